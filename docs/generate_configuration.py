@@ -86,7 +86,7 @@ TYPE_NAMES: dict[Any, str] = {
     schedule.TimeZone: "string",
     values.Command: "command",
     values.Plugs: "list or table",
-    values.Server: "server",
+    values.ZooKeeperAddress: "server",
     values.Address: "IP address",
     values.Interface: "address/prefix",
     values.LinkName: "interface",

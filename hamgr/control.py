@@ -185,7 +185,7 @@ class Outage(Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended: Instant | None = None
 
 
-class Period(NamedTuple):
+class MonotonicPeriod(NamedTuple):
     """A period on the agent's monotonic clock."""
 
     start: Instant
@@ -200,9 +200,9 @@ class Timeline(Struct, frozen=True, kw_only=True):
     now: Instant = 0
     """When the status was built."""
     outages: tuple[Outage, ...] = ()
-    running: tuple[Period, ...] = ()
+    running: tuple[MonotonicPeriod, ...] = ()
     """The periods for which `outages` is complete."""
-    online: tuple[Period, ...] = ()
+    online: tuple[MonotonicPeriod, ...] = ()
     """The parts of `running` in which the agent was in contact with a majority of the voters."""
 
 

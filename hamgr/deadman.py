@@ -157,7 +157,7 @@ def copy_removal(message: bytes) -> list[bytes]:
     return [HEADER.pack(HEADER.size + len(body), RTM_SETLINK, NLM_F_REQUEST, 0, 0) + body, deletion]
 
 
-class Kernel:
+class AddressSocket:
     """Access to this network namespace's addresses through a pre-opened rtnetlink socket."""
 
     def __init__(self) -> None:
@@ -207,7 +207,7 @@ class Kernel:
                     found.append(message)
 
 
-class Group:
+class GuardedGroup:
     """What the deadman does for one group, as given by a LOAD message."""
 
     __slots__ = ("after", "deletions", "name", "others", "paths", "places")
@@ -245,13 +245,13 @@ class Deadman:
     """Watches the deadline, and removes the VIPs of all armed groups when it passes."""
 
     def __init__(
-        self, link: socket.socket, page_fields: "memoryview[int]", kernel: Kernel, mount: int
+        self, link: socket.socket, page_fields: "memoryview[int]", kernel: AddressSocket, mount: int
     ) -> None:
         self._link = link
         self._page = page_fields
         self._kernel = kernel
         self._mount = mount
-        self._groups: dict[int, Group] = {}
+        self._groups: dict[int, GuardedGroup] = {}
         self._buffer = memoryview(bytearray(LARGEST))
         self._killed: dict[int, int] = {}
         self._withdrawn: set[int] = set()
@@ -349,7 +349,7 @@ class Deadman:
     def _load(self, message: bytes) -> None:
         _, slot, after, length = LOAD_HEAD.unpack_from(message)
         body = message[LOAD_HEAD.size :]
-        self._groups[slot] = Group(after, body[:length], body[length:])
+        self._groups[slot] = GuardedGroup(after, body[:length], body[length:])
         self._withdrawn.discard(slot)
 
     def _act(self) -> tuple[str, float]:
@@ -482,7 +482,7 @@ def begin(link: socket.socket) -> Deadman:
     page_fields = memoryview(mmap.mmap(page, PAGE)).cast("q")
     page_fields[ACTING] = 0
     link.setblocking(False)
-    return Deadman(link, page_fields, Kernel(), mount[0] if mount else -1)
+    return Deadman(link, page_fields, AddressSocket(), mount[0] if mount else -1)
 
 
 def main() -> int:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.model.types import NodeName
 from hamgr.ports import PEER_STATUS_TIMEOUT_S
@@ -36,7 +36,7 @@ class PeerStatusExchange:
     """Implements the port `PeerStatus`."""
 
     def __init__(self, channel: Channel) -> None:
-        self._calls = Calls(channel, Topic.STATUS, Call[_Request, bytes], self._part)
+        self._calls = Calls(channel, Topic.STATUS, DatagramCall[_Request, bytes], self._part)
         self._build: Callable[[], bytes] | None = None
         self._own = b""
         self._rebuild_at = 0.0

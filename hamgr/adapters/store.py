@@ -57,7 +57,7 @@ class InMaintenance(Struct, frozen=True, forbid_unknown_fields=True):
     """The boot id at the time of the last write."""
 
 
-class Configuration(Struct, frozen=True, forbid_unknown_fields=True):
+class StoredConfiguration(Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of configuration.json: the applied configuration that this node uses."""
 
     revision: int
@@ -73,12 +73,12 @@ class SavedRecovery(Struct, frozen=True, forbid_unknown_fields=True):
     records: dict[str, tuple[int, msgspec.Raw]] = {}
 
 
-NOT_APPLIED = Configuration(0, "")
+NOT_APPLIED = StoredConfiguration(0, "")
 
 
 _COPIED: dict[str, type] = {
     "maintenance.json": InMaintenance,
-    "configuration.json": Configuration,
+    "configuration.json": StoredConfiguration,
     "attributes.json": dict,
 }
 
@@ -140,9 +140,9 @@ def current_boot_id() -> str:
         return ""
 
 
-def load_configuration(state_dir: Path) -> Configuration:
+def load_configuration(state_dir: Path) -> StoredConfiguration:
     """Return the saved configuration, with revision 0 if there is none. Raises StoreError."""
-    return _read(state_dir / "configuration.json", Configuration, NOT_APPLIED)
+    return _read(state_dir / "configuration.json", StoredConfiguration, NOT_APPLIED)
 
 
 def load_seen_revision(state_dir: Path) -> SeenRevision:
@@ -189,11 +189,11 @@ class DirectoryStore:
         """Set the VIPs to save for groups that enter maintenance from now on."""
         self._vips = vips
 
-    def configuration(self) -> Configuration:
+    def configuration(self) -> StoredConfiguration:
         """Return the saved configuration, with revision 0 if there is none."""
         return self._configuration
 
-    def save_configuration(self, value: Configuration) -> None:
+    def save_configuration(self, value: StoredConfiguration) -> None:
         """Save the applied configuration durably. Raises StoreError."""
         if value != self._configuration:
             self._save("configuration.json", value)

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from msgspec import Struct
 
 from hamgr.options.secrets import expiry_notice
-from hamgr.options.values import Server as Address
+from hamgr.options.values import ZooKeeperAddress as Address
 from hamgr.options.values import is_ip_address
 
 ANSWER_MAX = 1 << 20

@@ -12,7 +12,7 @@ from msgspec import DecodeError, json
 
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import Database, DatabaseError, Progress
+from hamgr.client.database import DatabaseClient, DatabaseError, Progress
 from hamgr.control import ErrorCode
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot, State
@@ -22,7 +22,7 @@ _POLL_S = 0.1
 _ANSWER_S = 15.0
 
 
-def acting_member(database: Database) -> NodeName:
+def acting_member(database: DatabaseClient) -> NodeName:
     """Return the primary, or without one a member that answers, if possible the local one."""
     local = agent.status(database.run_dir).node
     members = [each for each in database.summary().members if each.state is not None]
@@ -39,7 +39,7 @@ def new_task(kind: TaskKind, **fields: Any) -> Task:
     return Task(kind=kind, id=secrets.token_hex(8), **fields)
 
 
-def send(database: Database, node: NodeName, task: Task) -> TaskState:
+def send(database: DatabaseClient, node: NodeName, task: Task) -> TaskState:
     """Send a task to a member, and return its state, which has an origin."""
     request = {"do": "database", "group": database.group, "service": database.service}
     request |= {"operation": task.as_operation(), "node": node}
@@ -59,7 +59,7 @@ def send(database: Database, node: NodeName, task: Task) -> TaskState:
 
 
 def complete(
-    database: Database, node: NodeName, task: Task, progress: Progress = lambda text: None
+    database: DatabaseClient, node: NodeName, task: Task, progress: Progress = lambda text: None
 ) -> tuple[TaskResult, Ballot]:
     """Run a task, and return its result and the database's origin. Ctrl-C cancels the task."""
     shown = ""

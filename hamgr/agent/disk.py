@@ -19,7 +19,7 @@ T = TypeVar("T")
 logger = logging.getLogger("hamgr.disk")
 
 
-class Job(NamedTuple):
+class DiskJob(NamedTuple):
     """A queued disk operation."""
 
     description: str
@@ -41,7 +41,7 @@ class DiskWorker:
         """Create the worker. `changed` is called when jobs begin to fail or to succeed again."""
         self._retry_s, self._deadline_s, self._changed = retry_s, deadline_s, changed
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-disk")
-        self._jobs: deque[Job] = deque()
+        self._jobs: deque[DiskJob] = deque()
         self._worker: asyncio.Task[None] | None = None
         self.problem = ""
         """Why the last job failed or the current one hangs; empty if jobs succeed."""
@@ -63,7 +63,7 @@ class DiskWorker:
         If `run` raises OSError, the error is logged. With `retry`, the job is then repeated until
         it succeeds, and later jobs wait for it.
         """
-        self._jobs.append(Job(description, run, done, retry))
+        self._jobs.append(DiskJob(description, run, done, retry))
         if self._worker is None or self._worker.done():
             self._worker = spawn(self._work())
 

@@ -36,7 +36,7 @@ TICK_DELAY_MIN: Duration = MILLISECOND
 """Minimum time until the next Tick, so that other callbacks get a chance to run."""
 
 
-class Engine(Protocol):
+class LoopEngine(Protocol):
     """The part of `hamgr.engine.engine.Engine` that the loop uses."""
 
     def handle(self, event: Event, now: Instant) -> list[Effect]:
@@ -108,7 +108,7 @@ class EngineLoop:
         """
         self._perform, self._record, self._failed = perform, record, failed
         self._call_at, self._clock = call_at, clock
-        self._engine: Engine | None = None
+        self._engine: LoopEngine | None = None
         self._queue: deque[Event] = deque()
         self._busy = False
         self._timer: Timer | None = None
@@ -125,11 +125,11 @@ class EngineLoop:
         """The longest delay of a wake-up so far."""
 
     @property
-    def engine(self) -> Engine | None:
+    def engine(self) -> LoopEngine | None:
         """The engine that receives events, or None."""
         return self._engine
 
-    def begin(self, engine: Engine) -> None:
+    def begin(self, engine: LoopEngine) -> None:
         """Start delivering events to `engine`: first a timer tick, then the remembered state
         events.
         """

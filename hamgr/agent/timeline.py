@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable
 
 from msgspec.structs import replace
 
-from hamgr.control import Outage, OutageCause, Period, Timeline
+from hamgr.control import MonotonicPeriod, Outage, OutageCause, Timeline
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import current_heartbeats, groups_in_maintenance, node_and_spec
 from hamgr.model.effects import Effect, Log, SendHeartbeat
@@ -31,20 +31,20 @@ class _Periods:
     """The periods in which a condition was confirmed without a long interruption."""
 
     def __init__(self) -> None:
-        self._past: deque[Period] = deque(maxlen=PERIODS_KEPT)
+        self._past: deque[MonotonicPeriod] = deque(maxlen=PERIODS_KEPT)
         self._start = self._end = 0
 
     def confirm(self, at: Instant, gap_max: Duration) -> None:
         if at - self._end > gap_max:
             if self._end > self._start:
-                self._past.append(Period(self._start, self._end))
+                self._past.append(MonotonicPeriod(self._start, self._end))
             self._start = at
         self._end = at
 
-    def since(self, earliest: Instant, margin: Duration = 0) -> tuple[Period, ...]:
+    def since(self, earliest: Instant, margin: Duration = 0) -> tuple[MonotonicPeriod, ...]:
         """Return the periods from `earliest` on, each with `margin` removed from its end."""
-        periods = (*self._past, Period(self._start, self._end))
-        clipped = (Period(max(start, earliest), end - margin) for start, end in periods)
+        periods = (*self._past, MonotonicPeriod(self._start, self._end))
+        clipped = (MonotonicPeriod(max(start, earliest), end - margin) for start, end in periods)
         return tuple(period for period in clipped if period.end > period.start)
 
 

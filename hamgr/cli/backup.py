@@ -20,7 +20,7 @@ from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
 from hamgr.client import agent, jobs
-from hamgr.client.database import Database, DatabaseError
+from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.database.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
 from hamgr.model.jobs import RunState
 from hamgr.model.types import NodeName
@@ -53,7 +53,7 @@ def _run_job(
     group: str, job: str, arguments: Sequence[str], failure: int, *, as_json: bool, run_dir: Path
 ) -> None:
     with reported_errors():
-        target = Database.find(run_dir, group)
+        target = DatabaseClient.find(run_dir, group)
         name = job.format(target.service)
         if not any((j.group, j.name) == (target.group, name) for j in agent.status(run_dir).jobs):
             raise DatabaseError(f"{target} has no `backup` table; add one to the configuration")
@@ -98,7 +98,7 @@ def drill_restore(group: str, **options: Any) -> None:
 def list_backups(group: str, as_json: bool, run_dir: Path) -> None:
     """List the latest 200 backups, and the periods to which the database can be restored."""
     with reported_errors():
-        target = Database.find(run_dir, group)
+        target = DatabaseClient.find(run_dir, group)
         found, _ = backups.complete(target, backups.acting_member(target), new_task(TaskKind.LIST))
     if as_json:
         screen.echo_json(backups=found.backups, periods=found.periods, is_foreign=found.is_foreign)
@@ -159,7 +159,7 @@ def restore(group: str, into: Path | None, port: int | None, **options: Any) -> 
     choice = {"target": options.pop("to"), "backup": options.pop("backup")}
     is_old_site_down, as_json = options.pop("old_site_down"), options["as_json"]
     with reported_errors():
-        target = Database.find(options["run_dir"], group)
+        target = DatabaseClient.find(options["run_dir"], group)
         if into is not None:
             place = {"directory": str(into.absolute()), "port": port or 5433}
             _start_copy(target, new_task(TaskKind.COPY, **choice, **place), as_json)
@@ -197,7 +197,7 @@ def restore(group: str, into: Path | None, port: int | None, **options: Any) -> 
     run_operation(procedure, **options)
 
 
-def _replica_warnings(target: Database, node: NodeName, check: Task) -> Iterator[str]:
+def _replica_warnings(target: DatabaseClient, node: NodeName, check: Task) -> Iterator[str]:
     """A replica that lacks space must not prevent the restore in an emergency."""
     for member in target.summary().members:
         try:
@@ -209,7 +209,7 @@ def _replica_warnings(target: Database, node: NodeName, check: Task) -> Iterator
             yield f"{member.node} may be unable to rebuild its replica: {error}"
 
 
-def _start_copy(target: Database, task: Task, as_json: bool) -> None:
+def _start_copy(target: DatabaseClient, task: Task, as_json: bool) -> None:
     unit = f"hamgr-copy-{task.port}"
     is_active = ("systemctl", "is-active", unit)
     if not _error_of(is_active):

@@ -13,7 +13,7 @@ from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import json_option, run_dir_option
 from hamgr.client.database import (
-    Database,
+    DatabaseClient,
     all_databases,
     notes,
 )
@@ -102,7 +102,7 @@ def reinit(group: str, node: str, **options: Any) -> None:
     lacks, it is kept under another name.
     """
     with reported_errors():
-        target = Database.find(options["run_dir"], group)
+        target = DatabaseClient.find(options["run_dir"], group)
         _confirm(f"The data of {target} on {node} will be replaced.", options["yes"])
         target.operate("reinit", node)
         target.wait_for(node, State.STREAMING, options["timeout"], screen.echo)
@@ -140,7 +140,7 @@ def accept_loss(group: str, node: str, **options: Any) -> None:
     The command is also needed after the data of all members was restored from snapshots.
     """
     with reported_errors():
-        target = Database.find(options["run_dir"], group)
+        target = DatabaseClient.find(options["run_dir"], group)
         warning = f"{node} will become the primary of {target}. Acknowledged commits may be lost."
         _confirm(warning, options["yes"])
         target.operate("accept-loss", node)

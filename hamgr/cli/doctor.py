@@ -11,7 +11,7 @@ import click
 from msgspec.structs import replace
 
 from hamgr.admin.doctor.facts import Facts, Missing
-from hamgr.admin.doctor.finding import Finding, Severity
+from hamgr.admin.doctor.finding import Finding, FindingSeverity
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import STATE_DIR, config_option, json_option, run_dir_option
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 EXIT = {
-    Severity.OK: 0,
-    Severity.NOTE: 0,
-    Severity.WARNING: 1,
-    Severity.FAULT: 2,
-    Severity.UNKNOWN: 3,
+    FindingSeverity.OK: 0,
+    FindingSeverity.NOTE: 0,
+    FindingSeverity.WARNING: 1,
+    FindingSeverity.FAULT: 2,
+    FindingSeverity.UNKNOWN: 3,
 }
 COLOURS = {
-    Severity.OK: "green",
-    Severity.NOTE: "cyan",
-    Severity.WARNING: "yellow",
-    Severity.FAULT: "red",
-    Severity.UNKNOWN: "magenta",
+    FindingSeverity.OK: "green",
+    FindingSeverity.NOTE: "cyan",
+    FindingSeverity.WARNING: "yellow",
+    FindingSeverity.FAULT: "red",
+    FindingSeverity.UNKNOWN: "magenta",
 }
-WORST_FIRST = list(reversed(Severity))
+WORST_FIRST = list(reversed(FindingSeverity))
 
 
 @click.command()
@@ -100,7 +100,7 @@ def _write_archive(file: Path, hours: int, as_json: bool, config: Path, run_dir:
     from hamgr.files import write_file
     from hamgr.model.archive import NodePaths
 
-    failed = EXIT[Severity.UNKNOWN]
+    failed = EXIT[FindingSeverity.UNKNOWN]
     if os.geteuid():
         screen.fail("only root can read the secrets that must be masked; run this as root", failed)
     if os.path.lexists(file) or not file.parent.is_dir():
@@ -123,14 +123,16 @@ def _write_archive(file: Path, hours: int, as_json: bool, config: Path, run_dir:
 def render(
     facts: Facts,
     findings: Sequence[Finding],
-    result: Severity,
+    result: FindingSeverity,
     show_passed: bool,
     width: int | None = None,
 ) -> "Text":
     """Return the report: a heading, the findings with the worst first, and a summary line."""
     from rich.text import Text
 
-    shown = [finding for finding in findings if show_passed or finding.severity is not Severity.OK]
+    shown = [
+        finding for finding in findings if show_passed or finding.severity is not FindingSeverity.OK
+    ]
     shown.sort(key=lambda finding: WORST_FIRST.index(finding.severity))
     lines = [Text(printable(_heading(facts))), Text()]
     for finding, checks in _merge_duplicates(shown).items():
@@ -172,7 +174,7 @@ def _merge_duplicates(findings: Sequence[Finding]) -> dict[Finding, list[str]]:
 
 def _totals(findings: Sequence[Finding]) -> str:
     counts = Counter(finding.severity for finding in findings)
-    labels = {Severity.UNKNOWN: "not checked", Severity.OK: "ok"}
+    labels = {FindingSeverity.UNKNOWN: "not checked", FindingSeverity.OK: "ok"}
     return ", ".join(
         f"{count} {labels[severity]}" if severity in labels else plural(count, severity)
         for severity in WORST_FIRST

@@ -12,9 +12,9 @@ import click
 import msgspec
 
 from hamgr.admin.drill.planning import (
+    DrillOrder,
     DrillPlan,
     DrillRefused,
-    Request,
     choose_kind,
     plan_drill,
     warnings,
@@ -126,7 +126,7 @@ _DRILLS: dict[DrillKind, tuple[str, tuple[Option, ...]]] = {
 class _Settings(NamedTuple):
     """The options that all drills have."""
 
-    request: Request
+    request: DrillOrder
     limits: Limits
     yes: bool
     as_json: bool
@@ -217,7 +217,7 @@ def random_drills(count: int, seed: int | None, kinds: tuple[str, ...], **option
 def _settings(yes: bool, as_json: bool, run_dir: Path, **options: Any) -> _Settings:
     given = {name: value for name, value in options.items() if value is not None}
     limits = Limits(**{name: given.pop(name) for name in Limits._fields if name in given})
-    request = Request(**given)
+    request = DrillOrder(**given)
     path = request.path
     if not request.port and (path or request.tls or limits.load_rate):
         raise click.UsageError("--path, --tls and --load require --port")

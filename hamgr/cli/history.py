@@ -110,7 +110,7 @@ def history(
 def _incidents(directory: Path, since: float) -> list[HistoryEntry] | None:
     """Return the incidents and drills, oldest first, or None if the event log cannot be read."""
     try:
-        with closing(store.Store(directory, read_only=True)) as database:
+        with closing(store.MonitoringStore(directory, read_only=True)) as database:
             report = build_report(database, since, time.time())
     except sqlite3.Error as error:
         if os.path.lexists(directory):

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from hamgr.admin.importer.draft import SECRETS_DIRECTORY, Options, Result
+from hamgr.admin.importer.draft import SECRETS_DIRECTORY, ImportResult, Options
 from hamgr.admin.importer.notes import InputError, Kind
 from hamgr.admin.provision.config_text import NodeEntry
 from hamgr.cli import screen
@@ -117,7 +117,7 @@ def _options(
     return Options(name, entries, servers, interval)
 
 
-def _translated(translate: Callable[[], Result]) -> Result:
+def _translated(translate: Callable[[], ImportResult]) -> ImportResult:
     try:
         return translate()
     except InputError as error:
@@ -137,7 +137,7 @@ def _write_secrets(directory: Path, secrets: Mapping[str, str]) -> None:
         click.echo(f"wrote {path}", err=True)
 
 
-def _finish(result: Result, secrets_dir: Path | None) -> None:
+def _finish(result: ImportResult, secrets_dir: Path | None) -> None:
     if secrets_dir is not None:
         _write_secrets(secrets_dir, result.secrets)
         notes = tuple(note for note in result.notes if note.kind is not Kind.SECRET)

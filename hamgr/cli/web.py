@@ -14,7 +14,7 @@ import msgspec
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_UNKNOWN, config_option, run_dir_option
 from hamgr.options.issues import ConfigError
-from hamgr.web.monitoring.store import FILE, STATE_DIR, Store
+from hamgr.web.monitoring.store import FILE, STATE_DIR, MonitoringStore
 
 _state_dir_option = click.option(
     "--state-dir",
@@ -95,7 +95,7 @@ def report(since: str, until: str, form: str | None, state_dir: Path) -> None:
     if start >= end:
         raise click.UsageError("--since must be in the past, and earlier than --until")
     try:
-        with closing(Store(state_dir, read_only=True)) as store:
+        with closing(MonitoringStore(state_dir, read_only=True)) as store:
             built = build_report(store, start, end)
     except sqlite3.Error as error:
         screen.fail(

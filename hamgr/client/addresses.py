@@ -18,7 +18,7 @@ from hamgr.adapters.net.probe import probe_address
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
 from hamgr.ports import KernelAddress
-from hamgr.status.inputs import LocalState
+from hamgr.status.inputs import LocalVips
 from hamgr.status.model import ProbeReply, ProbeResult
 
 if TYPE_CHECKING:  # `hamgr status` normally does without the configuration's modules.
@@ -47,7 +47,7 @@ def probe_vips(status: AgentStatus) -> dict[str, ProbeResult]:
 
 def inspect_local_node(
     config: "Config", published_macs: Mapping[str, NodeName]
-) -> LocalState | None:
+) -> LocalVips | None:
     """Inspect and probe the configured VIPs without the agent's help.
 
     Returns None if this machine is not a cluster node or its addresses cannot be listed.
@@ -63,7 +63,7 @@ def inspect_local_node(
         return None
     rings = {name: map(str, settings.addresses) for name, settings in config.node.items()}
     probes = _identify(_probe_all(addresses), {**published_macs, **known_macs(node, rings)})
-    return LocalState(node=node, addresses=addresses, probes=probes)
+    return LocalVips(node=node, addresses=addresses, probes=probes)
 
 
 def _published_macs(config_file: Path) -> dict[str, NodeName]:

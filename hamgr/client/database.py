@@ -26,7 +26,7 @@ class DatabaseTimeoutError(Exception):
 
 
 @dataclass(frozen=True)
-class Database:
+class DatabaseClient:
     """One replicated service. Methods raise AgentDown and AgentRefused like `client.agent`."""
 
     run_dir: Path
@@ -34,7 +34,7 @@ class Database:
     service: str
 
     @classmethod
-    def find(cls, run_dir: Path, name: str) -> "Database":
+    def find(cls, run_dir: Path, name: str) -> "DatabaseClient":
         """Return the database that GROUP or GROUP/SERVICE names, or the only one.
 
         Raises DatabaseError."""
@@ -83,10 +83,10 @@ class Database:
             time.sleep(_POLL_S)
 
 
-def all_databases(run_dir: Path) -> list[Database]:
+def all_databases(run_dir: Path) -> list[DatabaseClient]:
     """Return the replicated databases of which the local node is a member or a voter."""
     return [
-        Database(run_dir, group, service)
+        DatabaseClient(run_dir, group, service)
         for group, services in agent.status(run_dir).databases.items()
         for service in services
     ]

@@ -8,7 +8,7 @@ from hamgr.config.load import cluster_spec, load, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import SECOND
 from hamgr.options.issues import ConfigError
-from hamgr.status.inputs import ClusterRecords, FenceTestHistory, StatusInputs
+from hamgr.status.inputs import ClusterRecords, LastFenceTests, StatusInputs
 
 
 def fallback_inputs(config_file: Path) -> StatusInputs:
@@ -39,13 +39,13 @@ def fallback_inputs(config_file: Path) -> StatusInputs:
     )
 
 
-def _fence_tests(config: Config, records: ClusterRecords) -> FenceTestHistory:
+def _fence_tests(config: Config, records: ClusterRecords) -> LastFenceTests:
     """Return the last tests. No record means never tested; a rejected record means unknown."""
     from hamgr.adapters.zookeeper.records import FENCE_TESTS
     from hamgr.config.wiring import fence_device_digests
 
     tests, digests = records.fence_tests, fence_device_digests(config)
-    return FenceTestHistory(
+    return LastFenceTests(
         last={
             node: test.if_devices_match(digests.get(node, ""))
             if (test := tests.get(node))

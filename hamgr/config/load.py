@@ -25,7 +25,7 @@ from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigError, ConfigIssue, Issues, closest_match
 from hamgr.options.line_numbers import key_lines, syntax_issue
 from hamgr.options.permissions import unsafe_path
-from hamgr.options.values import Address, Command, LinkName, Plugs, Server, TimeSpan
+from hamgr.options.values import Address, Command, LinkName, Plugs, TimeSpan, ZooKeeperAddress
 
 FILE_BYTES_MAX = 384 << 10
 """JSON escaping can double the size, and the result must fit into one znode."""
@@ -55,7 +55,7 @@ def _with_times(config: Config) -> Config:
 
 def _plain(value: object, defaults: bool) -> Any:
     match value:
-        case Server() | TimeSpan():
+        case ZooKeeperAddress() | TimeSpan():
             return str(value)
         case LinkName():
             return dict(value) if value.nodes else value.on("") or ""

@@ -1,6 +1,6 @@
 """Conversion of a group's network settings to the form that the address adapter uses."""
 
-from hamgr.adapters.net.vip import GroupNetwork, Route, Rule, Subnet, Vip
+from hamgr.adapters.net.vip import GroupNetwork, GroupRoute, GroupRule, GroupVip, Subnet
 from hamgr.config import schema
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.values import Network
@@ -28,13 +28,13 @@ def group_network(group: schema.Group, node: NodeName) -> GroupNetwork:
     )
 
 
-def local_vip(vip: schema.Vip, node: NodeName) -> Vip:
+def local_vip(vip: schema.Vip, node: NodeName) -> GroupVip:
     """Return a VIP with the interface name that applies to a node."""
-    return Vip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface.on(node))
+    return GroupVip(str(vip.address.ip), vip.address.network.prefixlen, vip.interface.on(node))
 
 
-def _route(route: schema.Route, node: NodeName) -> Route:
-    return Route(
+def _route(route: schema.Route, node: NodeName) -> GroupRoute:
+    return GroupRoute(
         _subnet(route.destination),
         gateway=route.gateway.packed if route.gateway else b"",
         interface=route.interface.on(node),
@@ -44,11 +44,11 @@ def _route(route: schema.Route, node: NodeName) -> Route:
     )
 
 
-def _rule(rule: schema.Rule) -> Rule:
+def _rule(rule: schema.Rule) -> GroupRule:
     given = rule.source or rule.destination
     assert given is not None, "the configuration has been validated"
     everything = given.supernet(new_prefix=0)
-    return Rule(
+    return GroupRule(
         rule.priority,
         rule.table,
         _subnet(rule.source or everything),

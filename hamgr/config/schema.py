@@ -53,8 +53,8 @@ from hamgr.options.values import (
     Plugs,
     Preference,
     Selector,
-    Server,
     TimeSpan,
+    ZooKeeperAddress,
 )
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     name: Annotated[str, Meta(examples=['"crm"'])]
     """Name of the cluster. Its records are stored under `/hamgr/NAME` in ZooKeeper."""
     zookeeper: Annotated[
-        tuple[Server, ...],
+        tuple[ZooKeeperAddress, ...],
         Meta(examples=['["10.0.0.11:2181", "10.0.0.12:2181", "10.0.0.13:2181"]']),
     ]
     """All servers of the ZooKeeper ensemble. The port defaults to 2181. Put an IPv6 address in
@@ -85,7 +85,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     records. `hamgr init` creates it. Only root may have access to it."""
 
     @property
-    def servers(self) -> dict[int, Server]:
+    def servers(self) -> dict[int, ZooKeeperAddress]:
         """The ZooKeeper servers by ID."""
         ids = self.zookeeper_ids or range(1, len(self.zookeeper) + 1)
         return dict(zip(ids, self.zookeeper, strict=True))

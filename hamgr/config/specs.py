@@ -14,7 +14,7 @@ from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, Service
 from hamgr.model.spec import (
     DENSE_NODES_MAX,
     CheckSpec,
-    Constraint,
+    ConstraintSpec,
     DeviceSpec,
     GroupSpec,
     ServiceSpec,
@@ -78,9 +78,9 @@ def group_spec(name: GroupName, group: Group) -> GroupSpec:
         stickiness=group.stickiness,
         failback=None if group.failback_after is None else int(group.failback_after),
         priority=group.priority,
-        colocate_with=tuple(Constraint(near.group, near.score) for near in group.colocate_with),
+        colocate_with=tuple(ConstraintSpec(near.group, near.score) for near in group.colocate_with),
         anti_colocate_with=tuple(
-            Constraint(near.group, near.score) for near in group.anti_colocate_with
+            ConstraintSpec(near.group, near.score) for near in group.anti_colocate_with
         ),
         start_after=group.start_after,
     )

@@ -45,7 +45,7 @@ from hamgr.options.secrets import (
     read_private,
     read_secret,
 )
-from hamgr.options.values import Address, Server, TimeSpan
+from hamgr.options.values import Address, TimeSpan, ZooKeeperAddress
 from hamgr.placement import validate
 
 FILES = ("ca_file", "cert_file", "key_file", "password_file")
@@ -818,7 +818,7 @@ def _names(config: Config, issues: Issues) -> None:
 def _cluster(config: Config, issues: Issues) -> None:
     cluster = config.cluster
     servers: KeyPath = ("cluster", "zookeeper")
-    seen: list[Server] = []
+    seen: list[ZooKeeperAddress] = []
     for path, server in issues.items(servers, cluster.zookeeper):
         if server in seen:
             issues.error(path, f'"{server}" is named twice; name each server once')

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from hamgr.config.schema import Config, Group, Service
 from hamgr.drivers.checks.settings import KINDS, Check
 from hamgr.options.issues import Issues, KeyPath, closest_match
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 _KINDS_OF_KEY = {
     **dict.fromkeys(("status", "body", "host", "ca_file", "verify"), ("http",)),
@@ -142,7 +142,7 @@ def _is_changed(check: Check, key: str) -> bool:
 
 def _tcp(target: str, path: KeyPath, issues: Issues) -> None:
     try:
-        is_valid = str(Server.parse(target)) == target
+        is_valid = str(ZooKeeperAddress.parse(target)) == target
     except ValueError:
         is_valid = False
     if not is_valid:

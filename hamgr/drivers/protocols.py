@@ -20,7 +20,7 @@ from hamgr.drivers.settings import (
     SettingsT,
 )
 from hamgr.model.database.backups import Task, TaskState
-from hamgr.model.database.requests import NotADatabaseError, Operation
+from hamgr.model.database.requests import MemberOperation, NotADatabaseError
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas
 from hamgr.model.types import Duration, NodeName
@@ -55,7 +55,7 @@ class Database(Generic[SettingsT]):
         return None
 
     async def begin_operation(
-        self, service: ServiceKey, operation: Operation, node: NodeName
+        self, service: ServiceKey, operation: MemberOperation, node: NodeName
     ) -> None:
         """Have the member on `node` begin an operation of `hamgr database`.
 

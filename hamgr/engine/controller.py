@@ -37,7 +37,7 @@ from hamgr.engine.grants import (
     own_grants,
     stop_reason,
 )
-from hamgr.engine.group import LocalGroup, Mode
+from hamgr.engine.group import HostingMode, LocalGroup
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import is_end_requested
 from hamgr.engine.managed_group import ManagedGroup
@@ -530,11 +530,11 @@ class GroupController:
             group, self.groups, self._view, now, shutting_down=shutting_down
         )
         if is_end_requested(local.spec, plan, self._view):
-            mode = Mode.END_REQUESTED if local.is_active else Mode.VERIFYING
+            mode = HostingMode.END_REQUESTED if local.is_active else HostingMode.VERIFYING
         elif plan is None or plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
-            mode = Mode.MANAGED if local.is_active else Mode.FROZEN
+            mode = HostingMode.MANAGED if local.is_active else HostingMode.FROZEN
         else:
-            mode = Mode.MANAGED
+            mode = HostingMode.MANAGED
         local.set_mode(mode, hosting=not (must_stop or local.is_unconfigured))
 
     def _update_backoff(self, group: ManagedGroup, now: Instant) -> None:

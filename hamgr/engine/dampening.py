@@ -48,7 +48,7 @@ class Exclusion(NamedTuple):
     allows_last_resort: bool = False
 
 
-class Assessment(NamedTuple):
+class SampleAssessment(NamedTuple):
     """What the samples mean for one group, before dampening."""
 
     exclusions: Mapping[tuple[str, str], Exclusion]
@@ -56,7 +56,7 @@ class Assessment(NamedTuple):
     score_delay: Duration
 
 
-def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> Assessment:
+def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> SampleAssessment:
     """Evaluate the samples for a group. `latency` is the time that a report needs to arrive."""
     attributes = samples.attributes
     exclusions: dict[tuple[str, str], Exclusion] = {}
@@ -90,14 +90,14 @@ def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> Assessment:
             exclusions["check", check.name] = Exclusion(
                 failed, delay, result.state, allows_last_resort=check.tests_network
             )
-    return Assessment(exclusions, score, score_delay)
+    return SampleAssessment(exclusions, score, score_delay)
 
 
 class Dampener:
     """Turns the assessments of one group into the failure and the score that this node reports."""
 
     def __init__(self) -> None:
-        self._current = Assessment({}, 0, 0)
+        self._current = SampleAssessment({}, 0, 0)
         self._since: dict[tuple[str, str], Instant] = {}
         """When each current exclusion began."""
         self._recovery: tuple[Instant, Reason] | None = None
@@ -137,7 +137,7 @@ class Dampener:
         """Whether `update` can be skipped, because nothing is being delayed."""
         return not (self.is_unsettled or self._former_scores or self.failure)
 
-    def observe(self, assessment: Assessment, now: Instant) -> None:
+    def observe(self, assessment: SampleAssessment, now: Instant) -> None:
         """Record a new assessment. Call `update` afterwards."""
         previous, self._current = self._current, assessment
         for key, exclusion in previous.exclusions.items():

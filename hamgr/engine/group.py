@@ -152,7 +152,7 @@ ADDRESS_TRANSITIONS = {
 }
 
 
-class Mode(Enum):
+class HostingMode(Enum):
     """Whether hamgr may start, stop or probe the services of a group that is not active here."""
 
     MANAGED = False, False
@@ -185,7 +185,7 @@ class LocalGroup:
         self.services = merge_services(spec)
         self.state = Lifecycle.INACTIVE
         self.addresses = AddressState.ABSENT
-        self.mode = Mode.MANAGED
+        self.mode = HostingMode.MANAGED
         self.hosting = False
         """Whether non-exclusive services should run on this node."""
         self.armed = False
@@ -406,7 +406,7 @@ class LocalGroup:
             if not self._monitors.is_running(service):
                 self._monitors.schedule(service, now)
 
-    def set_mode(self, mode: Mode, hosting: bool) -> None:
+    def set_mode(self, mode: HostingMode, hosting: bool) -> None:
         """Set how services are managed while the group is not active on this node.
 
         `hosting` says whether the group's replicas or clone instance should run here.
@@ -719,7 +719,7 @@ class LocalGroup:
         services = self.services
         if self.mode.is_frozen:
             services = [service for service in services if self._is_probed_while_frozen(service)]
-            if self.mode is Mode.VERIFYING and not services:
+            if self.mode is HostingMode.VERIFYING and not services:
                 # If a probe has found an instance, the operator decides what to stop.
                 strays = self.stray_services()
                 services = strays if all(map(self.is_verified_by_stop, strays)) else []
@@ -741,7 +741,7 @@ class LocalGroup:
         A group is unmanaged in maintenance, and until the leader's assignments have been read.
         """
         return not service.is_probed and (
-            self.spec.clone or (self.mode is Mode.VERIFYING and service.spec.has_status)
+            self.spec.clone or (self.mode is HostingMode.VERIFYING and service.spec.has_status)
         )
 
     def _inactive_role(self, service: LocalService) -> Role:

@@ -6,8 +6,8 @@ A service moves between three roles, one action at a time::
             <--stop---         <--demote---
 
 An action that the driver does not implement succeeds immediately. Three independent state machines
-describe each service: `ServiceState` (how much of it may be running), `Observation` (whether it
-has been probed and monitored) and `Requirement` (whether its group depends on it).
+describe each service: `ServiceState` (how much of it may be running), `ProbeProgress` (whether it
+has been probed and monitored) and `ServiceRequirement` (whether its group depends on it).
 """
 
 from collections.abc import Callable, Iterable
@@ -112,7 +112,7 @@ SERVICE_TRANSITIONS = {
 }
 
 
-class Observation(Enum):
+class ProbeProgress(Enum):
     """Whether a service has been probed, and whether it has been monitored since it started."""
 
     UNPROBED = auto()
@@ -123,7 +123,7 @@ class Observation(Enum):
 
 
 class ObservationEvent(Enum):
-    """An input of the `Observation` machine."""
+    """An input of the `ProbeProgress` machine."""
 
     INVALIDATED = auto()
     """Maintenance is ending, and an operator may have changed the service."""
@@ -139,29 +139,29 @@ class ObservationEvent(Enum):
 # started or demoted has no current score, so its node is not eligible until MONITORED is reached.
 # A monitor does not report the role and therefore cannot replace a probe.
 _PROBE_EVENTS = {
-    ObservationEvent.INVALIDATED: Observation.UNPROBED,
-    ObservationEvent.ROLE_FOUND: Observation.MONITORED,
-    ObservationEvent.PROBE_FAILED: Observation.UNMONITORED,
+    ObservationEvent.INVALIDATED: ProbeProgress.UNPROBED,
+    ObservationEvent.ROLE_FOUND: ProbeProgress.MONITORED,
+    ObservationEvent.PROBE_FAILED: ProbeProgress.UNMONITORED,
 }
 OBSERVATION_TRANSITIONS = {
-    Observation.UNPROBED: {
-        ObservationEvent.MONITOR_RETURNED: Observation.UNPROBED,
+    ProbeProgress.UNPROBED: {
+        ObservationEvent.MONITOR_RETURNED: ProbeProgress.UNPROBED,
         **_PROBE_EVENTS,
     },
-    Observation.UNMONITORED: {
-        ObservationEvent.BECOMING_REPLICA: Observation.UNMONITORED,
-        ObservationEvent.MONITOR_RETURNED: Observation.MONITORED,
+    ProbeProgress.UNMONITORED: {
+        ObservationEvent.BECOMING_REPLICA: ProbeProgress.UNMONITORED,
+        ObservationEvent.MONITOR_RETURNED: ProbeProgress.MONITORED,
         **_PROBE_EVENTS,
     },
-    Observation.MONITORED: {
-        ObservationEvent.BECOMING_REPLICA: Observation.UNMONITORED,
-        ObservationEvent.MONITOR_RETURNED: Observation.MONITORED,
+    ProbeProgress.MONITORED: {
+        ObservationEvent.BECOMING_REPLICA: ProbeProgress.UNMONITORED,
+        ObservationEvent.MONITOR_RETURNED: ProbeProgress.MONITORED,
         **_PROBE_EVENTS,
     },
 }
 
 
-class Requirement(Enum):
+class ServiceRequirement(Enum):
     """Whether a group depends on a service."""
 
     REQUIRED = auto()
@@ -172,7 +172,7 @@ class Requirement(Enum):
 
 
 class RequirementEvent(Enum):
-    """An input of the `Requirement` machine."""
+    """An input of the `ServiceRequirement` machine."""
 
     ADDED = auto()
     ADDED_TO_RUNNING_GROUP = auto()
@@ -187,27 +187,27 @@ class RequirementEvent(Enum):
 # until it has worked once or the whole group is started again (rules 10.7 and 12.12). An orphan
 # remains an orphan, whatever its actions return, until it is configured again (rule 11.4).
 REQUIREMENT_TRANSITIONS = {
-    Requirement.REQUIRED: {
-        RequirementEvent.ADDED: Requirement.REQUIRED,
-        RequirementEvent.ADDED_TO_RUNNING_GROUP: Requirement.OPTIONAL,
-        RequirementEvent.REMOVED: Requirement.ORPHAN,
-        RequirementEvent.WORKED: Requirement.REQUIRED,
-        RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
-        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.OPTIONAL,
+    ServiceRequirement.REQUIRED: {
+        RequirementEvent.ADDED: ServiceRequirement.REQUIRED,
+        RequirementEvent.ADDED_TO_RUNNING_GROUP: ServiceRequirement.OPTIONAL,
+        RequirementEvent.REMOVED: ServiceRequirement.ORPHAN,
+        RequirementEvent.WORKED: ServiceRequirement.REQUIRED,
+        RequirementEvent.GROUP_STARTED: ServiceRequirement.REQUIRED,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: ServiceRequirement.OPTIONAL,
     },
-    Requirement.OPTIONAL: {
-        RequirementEvent.REMOVED: Requirement.ORPHAN,
-        RequirementEvent.WORKED: Requirement.REQUIRED,
-        RequirementEvent.GROUP_STARTED: Requirement.REQUIRED,
-        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.OPTIONAL,
+    ServiceRequirement.OPTIONAL: {
+        RequirementEvent.REMOVED: ServiceRequirement.ORPHAN,
+        RequirementEvent.WORKED: ServiceRequirement.REQUIRED,
+        RequirementEvent.GROUP_STARTED: ServiceRequirement.REQUIRED,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: ServiceRequirement.OPTIONAL,
     },
-    Requirement.ORPHAN: {
-        RequirementEvent.ADDED: Requirement.REQUIRED,
-        RequirementEvent.ADDED_TO_RUNNING_GROUP: Requirement.OPTIONAL,
-        RequirementEvent.REMOVED: Requirement.ORPHAN,
-        RequirementEvent.WORKED: Requirement.ORPHAN,
-        RequirementEvent.GROUP_STARTED: Requirement.ORPHAN,
-        RequirementEvent.FAILED_IN_RUNNING_GROUP: Requirement.ORPHAN,
+    ServiceRequirement.ORPHAN: {
+        RequirementEvent.ADDED: ServiceRequirement.REQUIRED,
+        RequirementEvent.ADDED_TO_RUNNING_GROUP: ServiceRequirement.OPTIONAL,
+        RequirementEvent.REMOVED: ServiceRequirement.ORPHAN,
+        RequirementEvent.WORKED: ServiceRequirement.ORPHAN,
+        RequirementEvent.GROUP_STARTED: ServiceRequirement.ORPHAN,
+        RequirementEvent.FAILED_IN_RUNNING_GROUP: ServiceRequirement.ORPHAN,
     },
 }
 
@@ -249,8 +249,8 @@ class LocalService:
         """Create a service that is assumed to be stopped, unless `needs_probe` is set."""
         self.spec = spec
         self.state = ServiceState.STOPPED
-        self.observation = Observation.UNPROBED if needs_probe else Observation.UNMONITORED
-        self.requirement = Requirement.REQUIRED
+        self.observation = ProbeProgress.UNPROBED if needs_probe else ProbeProgress.UNMONITORED
+        self.requirement = ServiceRequirement.REQUIRED
         self.action: ServiceAction | None = None
         """The action in progress. Monitors are tracked separately."""
         self.reason = ""
@@ -306,17 +306,17 @@ class LocalService:
     @property
     def is_probed(self) -> bool:
         """Whether the state can be trusted without another probe."""
-        return self.observation is not Observation.UNPROBED
+        return self.observation is not ProbeProgress.UNPROBED
 
     @property
     def is_orphan(self) -> bool:
         """Whether the service has been removed from the configuration."""
-        return self.requirement is Requirement.ORPHAN
+        return self.requirement is ServiceRequirement.ORPHAN
 
     @property
     def is_optional(self) -> bool:
         """Whether the group can run without this service: it is new or no longer configured."""
-        return self.requirement is not Requirement.REQUIRED
+        return self.requirement is not ServiceRequirement.REQUIRED
 
     def is_new(self, now: Instant) -> bool:
         """Return whether a failure of this service must leave the rest of the group running."""
@@ -366,7 +366,7 @@ class LocalService:
     def is_ready(self) -> bool:
         """Whether the service is a started replica that could report its promotion score."""
         return self.is_in(Role.STARTED) and (
-            self.observation is Observation.MONITORED or not self.spec.monitor_interval
+            self.observation is ProbeProgress.MONITORED or not self.spec.monitor_interval
         )
 
     @property

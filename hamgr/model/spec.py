@@ -111,7 +111,7 @@ FORBIDDEN = -MANDATORY
 """The `prefer` score that bans a group from a node."""
 
 
-class Constraint(Struct, frozen=True):
+class ConstraintSpec(Struct, frozen=True):
     """A colocation or anti-colocation with another group."""
 
     group: GroupName
@@ -170,9 +170,9 @@ class GroupSpec(Struct, frozen=True, kw_only=True):
     """
     priority: int = 0
     """Groups with a higher priority are placed first when constraints conflict."""
-    colocate_with: tuple[Constraint, ...] = ()
+    colocate_with: tuple[ConstraintSpec, ...] = ()
     """The groups on whose node this group runs."""
-    anti_colocate_with: tuple[Constraint, ...] = ()
+    anti_colocate_with: tuple[ConstraintSpec, ...] = ()
     """The groups with which this group does not share a node."""
     start_after: tuple[GroupName, ...] = ()
     """The groups that must be up on some node before this group starts."""

@@ -261,7 +261,7 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     values.LongTimeSpan: values.LongTimeSpan.parse,
     values.Plugs: values.Plugs.parse,
     values.Command: values.Command.parse,
-    values.Server: values.Server.parse,
+    values.ZooKeeperAddress: values.ZooKeeperAddress.parse,
     values.Address: values.parse_address,
     values.Interface: values.parse_interface,
     schedule.Schedule: schedule.parse_schedule,

@@ -156,14 +156,14 @@ class Command(tuple[str, ...]):
         return cls(arguments)
 
 
-class Server(Struct, frozen=True):
+class ZooKeeperAddress(Struct, frozen=True):
     """The client address of one ZooKeeper server."""
 
     host: str
     port: int = ZOOKEEPER_PORT
 
     @classmethod
-    def parse(cls, value: object) -> "Server":
+    def parse(cls, value: object) -> "ZooKeeperAddress":
         """Parse "host:port", "host" or "[IPv6]:port". Raises ValueError with a remedy."""
         if not isinstance(value, str):
             raise ValueError(f'{value!r} is not a server address; write it as "host:port"')

@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, Constraint, GroupSpec
+from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, ConstraintSpec, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import UNPLACED, Ban, GroupState, PlacementInput
 
@@ -49,11 +49,11 @@ class ConstraintGraph:
     def __init__(self, specs: dict[GroupName, GroupSpec]) -> None:
         self.dependents: dict[GroupName, list[GroupName]] = {}
         """The direct mandatory dependents of each group."""
-        self.optional_dependents: dict[GroupName, list[Constraint]] = {}
+        self.optional_dependents: dict[GroupName, list[ConstraintSpec]] = {}
         """The groups that have an optional colocation with each group, and its score."""
         self.anti_colocated: dict[GroupName, list[GroupName]] = {}
         """The groups that must not share a node with each group. The relation is symmetric."""
-        self.optional_anti_colocated: dict[GroupName, list[Constraint]] = {}
+        self.optional_anti_colocated: dict[GroupName, list[ConstraintSpec]] = {}
         """The groups that should not share a node with each group. The relation is symmetric."""
         self.components: dict[GroupName, int] = {}
         """The connected component of each group. Groups without constraints have no entry."""
@@ -77,7 +77,7 @@ class ConstraintGraph:
             if constraint.mandatory:
                 self.dependents.setdefault(target, []).append(spec.name)
             else:
-                reverse = Constraint(spec.name, constraint.score)
+                reverse = ConstraintSpec(spec.name, constraint.score)
                 self.optional_dependents.setdefault(target, []).append(reverse)
                 self._has_optional.update((spec.name, target))
 
@@ -97,7 +97,7 @@ class ConstraintGraph:
                     self.anti_colocated.setdefault(name, []).append(other)
                 else:
                     optional = self.optional_anti_colocated.setdefault(name, [])
-                    optional.append(Constraint(other, score))
+                    optional.append(ConstraintSpec(other, score))
                     self._has_optional.add(name)
 
     def _connect(self, first: GroupName, second: GroupName) -> None:

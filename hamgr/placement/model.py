@@ -36,7 +36,7 @@ class Immovable(str, Enum):
     """The holder sends no heartbeats, but its grant has not ended."""
 
 
-class NodeState(Struct, frozen=True, kw_only=True):
+class NodeInputs(Struct, frozen=True, kw_only=True):
     """The placement inputs that apply to a node for all groups."""
 
     ban: Ban | None = None
@@ -58,7 +58,7 @@ class GroupState(Struct, frozen=True, kw_only=True):
     immovable: Immovable | None = None
     """A reason other than maintenance for which the group cannot be moved."""
     bans: dict[NodeName, Ban] = {}
-    """Bans that apply to this group only, in addition to `NodeState.ban`."""
+    """Bans that apply to this group only, in addition to `NodeInputs.ban`."""
     scores: dict[NodeName, int] = {}
     """Scores reported by the group's services, such as promotion scores. A negative score bans
     the node."""
@@ -82,7 +82,7 @@ class PlacementInput(Struct, frozen=True, kw_only=True):
     now: Instant
     specs: tuple[GroupSpec, ...]
     """The configured groups. Their order does not affect the result."""
-    nodes: dict[NodeName, NodeState] = {}
+    nodes: dict[NodeName, NodeInputs] = {}
     """A missing node has no ban."""
     groups: dict[GroupName, GroupState] = {}
     """A missing group has the state UNPLACED."""
@@ -142,7 +142,7 @@ class Decision(Struct, frozen=True, kw_only=True):
     """Set if the group was left in place without comparing nodes."""
 
 
-class Placement(Struct, frozen=True, kw_only=True):
+class PlacementResult(Struct, frozen=True, kw_only=True):
     """The nodes selected for all groups, with any requested explanations; the result of `place`."""
 
     assignments: dict[GroupName, Assignment]

@@ -24,8 +24,8 @@ from hamgr.placement.model import (
     Decision,
     GroupState,
     Immovable,
-    Placement,
     PlacementInput,
+    PlacementResult,
 )
 from hamgr.placement.rearrangement import Rearrangement
 from hamgr.placement.selection import NodeSelection
@@ -34,7 +34,7 @@ EXTRA_PASSES_MAX = 5
 """The limit on passes after the first. A single extra pass is nearly always sufficient."""
 
 
-def place(inputs: PlacementInput, explain: Collection[GroupName] = ()) -> Placement:
+def place(inputs: PlacementInput, explain: Collection[GroupName] = ()) -> PlacementResult:
     """Select nodes for every group, and return them with the reasons for the groups in `explain`.
 
     Constraints that `validate.find_errors` would reject do not raise an exception.
@@ -67,7 +67,7 @@ def place(inputs: PlacementInput, explain: Collection[GroupName] = ()) -> Placem
         )
         for name, (candidates, reason) in scheduler.explanations.items()
     }
-    return Placement(assignments=assignments, wake=scheduler.wake, decisions=decisions)
+    return PlacementResult(assignments=assignments, wake=scheduler.wake, decisions=decisions)
 
 
 class _Scheduler:

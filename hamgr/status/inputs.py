@@ -48,7 +48,7 @@ class ClusterRecords(Struct, frozen=True, kw_only=True):
     """The records that failed authentication or validation, by path."""
 
 
-class LocalState(Struct, frozen=True, kw_only=True):
+class LocalVips(Struct, frozen=True, kw_only=True):
     """The VIPs as observed on the local node."""
 
     node: NodeName
@@ -57,7 +57,7 @@ class LocalState(Struct, frozen=True, kw_only=True):
     """ARP/ND probe results by address with prefix length, if no agent runs."""
 
 
-class FenceTestHistory(Struct, frozen=True, kw_only=True):
+class LastFenceTests(Struct, frozen=True, kw_only=True):
     """The last successful fence test of each node."""
 
     last: Mapping[NodeName, FenceTestRecord | None] = field(default_factory=dict)
@@ -76,8 +76,8 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
     """The configured VIPs of each group, with prefix length."""
     agent: AgentStatus | None = None
     records: ClusterRecords | None = None
-    local: LocalState | None = None
-    fence_tests: FenceTestHistory = field(default_factory=FenceTestHistory)
+    local: LocalVips | None = None
+    fence_tests: LastFenceTests = field(default_factory=LastFenceTests)
     agent_error: str = ""
     """The reason why `agent` is missing."""
     agent_down: bool = False
@@ -147,8 +147,8 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
                 members=snapshot.members,
                 requests=snapshot.requests,
             ),
-            local=LocalState(node=status.node, addresses=status.addresses),
-            fence_tests=FenceTestHistory(
+            local=LocalVips(node=status.node, addresses=status.addresses),
+            fence_tests=LastFenceTests(
                 last=status.fence_tests,
                 interval_s=status.fence_test_interval_s,
                 now=status.wall_clock,

@@ -25,7 +25,7 @@ from hamgr.status.peers import reachable_peers
 from hamgr.status.user_impact import can_judge
 
 
-class Outcome(NamedTuple):
+class PredictedOutcome(NamedTuple):
     """One consequence, as a sentence. The level FAILED means a lasting outage."""
 
     level: Health
@@ -36,11 +36,13 @@ class Loss(NamedTuple):
     """What follows if any one of these nodes fails. The worst effect is first."""
 
     nodes: list[NodeName]
-    effects: tuple[Outcome, ...]
+    effects: tuple[PredictedOutcome, ...]
 
 
-_NO_MOVE = Outcome(Health.HEALTHY, "No group has to move.")
-_NO_MAJORITY = Outcome(Health.FAILED, "The majority is lost. All groups except clones stop.")
+_NO_MOVE = PredictedOutcome(Health.HEALTHY, "No group has to move.")
+_NO_MAJORITY = PredictedOutcome(
+    Health.FAILED, "The majority is lost. All groups except clones stop."
+)
 
 
 class WhatIf:
@@ -61,31 +63,35 @@ class WhatIf:
 
     def losses(self) -> list[Loss]:
         """Return the losses of the running nodes, the worst first; none if the state is unknown."""
-        found: dict[tuple[Outcome, ...], list[NodeName]] = {}
+        found: dict[tuple[PredictedOutcome, ...], list[NodeName]] = {}
         holders = {node for g in self._status.groups if not g.clone for node in g.active or ()}
         for node in sorted(self._status.nodes, key=lambda each: each.name not in holders):
             if node.alive and can_judge(self._status):
                 found.setdefault(tuple(self.node_fails(node.name)), []).append(node.name)
         return [Loss(found[each], each) for each in sorted(found, key=lambda each: _rank(each[0]))]
 
-    def node_fails(self, node: NodeName) -> list[Outcome]:
+    def node_fails(self, node: NodeName) -> list[PredictedOutcome]:
         """Return what follows if a node and its ZooKeeper server fail for good, the worst first."""
         effects = sorted(self._node_effects(node), key=_rank) or [_NO_MOVE]
         if effects[0].level == Health.HEALTHY and self._is_uncertain(node):
-            effects.insert(0, Outcome(Health.DEGRADED, "A current problem may interfere."))
+            effects.insert(0, PredictedOutcome(Health.DEGRADED, "A current problem may interfere."))
         return effects
 
-    def zookeeper_fails(self) -> list[Outcome]:
+    def zookeeper_fails(self) -> list[PredictedOutcome]:
         """Return what follows if no node can reach ZooKeeper."""
         if 2 * len(self._acking) <= len(self._voters):
             return [_NO_MAJORITY]
         leased = {each.name for each in self._status.nodes if each.state is NodeState.ZK_LEASE}
         names = [g.name for g in self._status.groups if not g.clone and g.holder in leased]
         if names:
-            return [Outcome(Health.FAILED, f"The lease of {listed(names)} depends on ZooKeeper.")]
+            return [
+                PredictedOutcome(
+                    Health.FAILED, f"The lease of {listed(names)} depends on ZooKeeper."
+                )
+            ]
         return [_NO_MOVE]
 
-    def service_fails(self, group: GroupName, node: NodeName) -> list[Outcome]:
+    def service_fails(self, group: GroupName, node: NodeName) -> list[PredictedOutcome]:
         """Return what follows if a service of a group exceeds its restart limit on a node."""
         row, spec = self._groups[group], self._specs[group]
         is_active = node in (row.active or ())
@@ -99,16 +105,16 @@ class WhatIf:
         ]
         # A group that has no other node is started again where it is.
         if not is_active or spec.nodes == (node,):
-            effects.append(Outcome(Health.HEALTHY, f"{node} restarts the service."))
+            effects.append(PredictedOutcome(Health.HEALTHY, f"{node} restarts the service."))
         else:
             effects += self.group_leaves(group, node)
         return sorted(effects, key=_rank)
 
-    def node_enters_standby(self, node: NodeName) -> list[Outcome]:
+    def node_enters_standby(self, node: NodeName) -> list[PredictedOutcome]:
         """Return what a standby does to a node's groups. A group that cannot move may stay."""
         return sorted(self._group_effects(node, self._groups), key=_rank) or [_NO_MOVE]
 
-    def group_leaves(self, group: GroupName, node: NodeName) -> list[Outcome]:
+    def group_leaves(self, group: GroupName, node: NodeName) -> list[PredictedOutcome]:
         """Return what follows if a group and those that must be with it leave a node."""
         names = self.moving_with(group)
         return sorted(self._group_effects(node, names), key=_rank) or [_NO_MOVE]
@@ -138,17 +144,17 @@ class WhatIf:
             if not (each.code.has(Trait.ENDS_WITH_NODE) and each.about.node == node)
         )
 
-    def _node_effects(self, node: NodeName) -> Iterator[Outcome]:
+    def _node_effects(self, node: NodeName) -> Iterator[PredictedOutcome]:
         keeps_zookeeper = self._keeps_zookeeper(node)
         if loses_majority(node, self._acking, len(self._voters), ()):
             if not keeps_zookeeper:  # Otherwise the other nodes use ZooKeeper leases (rule 20).
                 yield _NO_MAJORITY
                 return
             text = "The majority is lost. Groups may be interrupted, and then depend on ZooKeeper."
-            yield Outcome(Health.DEGRADED, text)
+            yield PredictedOutcome(Health.DEGRADED, text)
         elif not keeps_zookeeper:
             text = "ZooKeeper would lack a quorum, so no later move is possible."
-            yield Outcome(Health.DEGRADED, text)
+            yield PredictedOutcome(Health.DEGRADED, text)
         endangered = set()
         for (group, service), summary in database_summaries(self._agent, node).items():
             for effect in self._database_effects(f"{group}/{service}", summary, node):
@@ -158,49 +164,55 @@ class WhatIf:
         # The successor waits until the leader has recorded the fencing in the plan (rule 13.1).
         for name, spec in self._specs.items():
             if spec.fencing_required and self._groups[name].holder == node and not keeps_zookeeper:
-                yield Outcome(Health.FAILED, f"{name} waits for fencing, which needs ZooKeeper.")
+                yield PredictedOutcome(
+                    Health.FAILED, f"{name} waits for fencing, which needs ZooKeeper."
+                )
                 endangered.add(name)
         yield from self._group_effects(node, self._groups.keys() - endangered)
 
     def _database_effects(
         self, name: str, summary: Summary | None, node: NodeName
-    ) -> Iterator[Outcome]:
+    ) -> Iterator[PredictedOutcome]:
         if summary is None:
-            yield Outcome(Health.UNKNOWN, f"No node reports the members of {name}.")
+            yield PredictedOutcome(Health.UNKNOWN, f"No node reports the members of {name}.")
         elif node in working_members(summary) and copy_risk(name, summary, [node]):
-            yield Outcome(Health.FAILED, f"No replica of {name} can take over promptly.")
+            yield PredictedOutcome(Health.FAILED, f"No replica of {name} can take over promptly.")
         elif commit_risk(name, summary, [node], nodes_in_standby(self._agent)):
-            yield Outcome(Health.FAILED, f"Too few members of {name} remain to commit.")
+            yield PredictedOutcome(Health.FAILED, f"Too few members of {name} remain to commit.")
         elif _loses_commits(summary, node):
-            yield Outcome(Health.DEGRADED, f"The last commits of {name} may be lost.")
+            yield PredictedOutcome(Health.DEGRADED, f"The last commits of {name} may be lost.")
 
-    def _group_effects(self, node: NodeName, names: Collection[GroupName]) -> Iterator[Outcome]:
-        outcomes: dict[Outcome, list[GroupName]] = {}
+    def _group_effects(
+        self, node: NodeName, names: Collection[GroupName]
+    ) -> Iterator[PredictedOutcome]:
+        outcomes: dict[PredictedOutcome, list[GroupName]] = {}
         for row in sorted(self._status.groups, key=lambda each: each.clone):
             if node in (row.active or ()) and row.name in names:
                 outcomes.setdefault(self._group_outcome(row, node), []).append(row.name)
         for (level, text), alike in outcomes.items():
-            yield Outcome(level, text.format(listed(alike)))
+            yield PredictedOutcome(level, text.format(listed(alike)))
 
-    def _group_outcome(self, row: GroupRow, node: NodeName) -> Outcome:
+    def _group_outcome(self, row: GroupRow, node: NodeName) -> PredictedOutcome:
         """Return what becomes of a group without a node. The text has {} for the group's name."""
         if row.clone and row.active == (node,):
-            return Outcome(Health.FAILED, "No other node runs {}.")
+            return PredictedOutcome(Health.FAILED, "No other node runs {}.")
         if row.clone:
-            return Outcome(Health.HEALTHY, "Other nodes keep running {}.")
+            return PredictedOutcome(Health.HEALTHY, "Other nodes keep running {}.")
         if row.in_maintenance:
-            return Outcome(Health.FAILED, "Maintenance prevents a move of {}.")
+            return PredictedOutcome(Health.FAILED, "Maintenance prevents a move of {}.")
         successor = row.successor or ""
         if successor == node or successor not in self._alive:
-            return Outcome(Health.FAILED, "No successor is ready for {}.")
+            return PredictedOutcome(Health.FAILED, "No successor is ready for {}.")
         if self._breaks_constraint(row.name, successor):
-            return Outcome(Health.FAILED, f"A constraint keeps {{}} from running on {successor}.")
+            return PredictedOutcome(
+                Health.FAILED, f"A constraint keeps {{}} from running on {successor}."
+            )
         if any(
             each.about.group == row.name and each.about.node == successor for each in self._problems
         ):
             text = f"{successor} is the successor for {{}}, but has a problem."
-            return Outcome(Health.DEGRADED, text)
-        return Outcome(Health.HEALTHY, f"{successor} takes over {{}}.")
+            return PredictedOutcome(Health.DEGRADED, text)
+        return PredictedOutcome(Health.HEALTHY, f"{successor} takes over {{}}.")
 
     def _breaks_constraint(self, name: GroupName, successor: NodeName) -> bool:
         """Return whether a group could not start on its successor, or would displace another."""
@@ -269,7 +281,7 @@ def loses_majority(
     return ""
 
 
-def _rank(effect: Outcome) -> int:
+def _rank(effect: PredictedOutcome) -> int:
     return -SEVERITIES.index(effect.level)
 
 

@@ -21,7 +21,7 @@ class ListenError(Exception):
     """A listener cannot be opened. The message gives the cause and the remedy."""
 
 
-class Endpoint(NamedTuple):
+class ListenerSettings(NamedTuple):
     """The settings that cannot change while a listener is open."""
 
     listen: str
@@ -47,18 +47,18 @@ class _Server(uvicorn.Server):
             connection.drop()
 
 
-class Listener:
+class HttpListener:
     """Serves one address."""
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
         self.app: Any = None
         """The ASGI application. It can be replaced without closing any connection."""
-        self.endpoint: Endpoint | None = None
+        self.endpoint: ListenerSettings | None = None
         """None while the listener is closed."""
         self._tasks = tasks
         self._running: tuple[_Server, asyncio.Task[None]] | None = None
 
-    async def move_to(self, endpoint: Endpoint | None) -> None:
+    async def move_to(self, endpoint: ListenerSettings | None) -> None:
         """Listen on `endpoint`, or nowhere. Raises ListenError, and is then closed."""
         if endpoint == self.endpoint:
             return
@@ -72,7 +72,7 @@ class Listener:
             self._running = server, self._tasks.create_task(server.serve_on(_bind(endpoint.listen)))
             self.endpoint = endpoint
 
-    def _settings(self, endpoint: Endpoint) -> uvicorn.Config:
+    def _settings(self, endpoint: ListenerSettings) -> uvicorn.Config:
         async def app(scope: Any, receive: Any, send: Any) -> None:
             await self.app(scope, receive, send)
 

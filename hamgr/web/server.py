@@ -14,7 +14,7 @@ from hamgr.config.load import digest, load, parse
 from hamgr.config.schema import Config
 from hamgr.config.web import parse_listener
 from hamgr.web.app import full_app, probe_app
-from hamgr.web.listener import Endpoint, Listener, ListenError
+from hamgr.web.listener import HttpListener, ListenError, ListenerSettings
 from hamgr.web.monitoring.alerts.delivery import receivers
 from hamgr.web.monitoring.alerts.notices import Notice
 from hamgr.web.monitoring.collector import APPLIED_FILE, POLL_S, Collector
@@ -37,8 +37,8 @@ class WebServer:
 
     def __init__(self, tasks: asyncio.TaskGroup, source: AgentSource, collector: Collector) -> None:
         self._source, self._collector = source, collector
-        self._probe, self._main = Listener(tasks), Listener(tasks)
-        self._endpoints: dict[Listener, Endpoint | None] = {}
+        self._probe, self._main = HttpListener(tasks), HttpListener(tasks)
+        self._endpoints: dict[HttpListener, ListenerSettings | None] = {}
         self._integrations = IntegrationTasks(tasks, source, collector)
         self._app_settings: object = None
         self._ecs_address = ""
@@ -56,8 +56,8 @@ class WebServer:
             self._probe.app = probe_app(config, self._source, self._collector)
             self._main.app = full_app(config, self._source, self._collector)
         self._endpoints = {
-            self._probe: Endpoint(web.probe_listen) if web.probe_listen else None,
-            self._main: Endpoint(web.listen, web.cert_file, web.key_file),
+            self._probe: ListenerSettings(web.probe_listen) if web.probe_listen else None,
+            self._main: ListenerSettings(web.listen, web.cert_file, web.key_file),
         }
         await self._update_listeners()
         await self._integrations.configure(config)

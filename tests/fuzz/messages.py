@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import msgpack
 
-from hamgr.adapters.datagram.calls import Call
+from hamgr.adapters.datagram.calls import DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic, route
 from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.adapters.drill.participant import DrillParticipant
@@ -20,8 +20,8 @@ from hamgr.adapters.peer_status import PeerStatusExchange
 from hamgr.databases.bootstrap import membership
 from hamgr.databases.promotion import model
 from hamgr.databases.runtime.messages import Configure
-from hamgr.databases.runtime.transport import Envelope, Transport
-from hamgr.model.database.requests import Operation
+from hamgr.databases.runtime.transport import Envelope, ReportTransport
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.drill import DrillFault, DrillKind, Inject, Release, Reserve
 from hamgr.model.freshness import Packet, Session, Stamp
@@ -42,17 +42,23 @@ CONFIGURE = Configure(
     paused=False,
     settings={},
 )
-_REPORT = model.Report(node="n2", state=State.PRIMARY, promised=Ballot(1, 1), sync_set=None)
+_REPORT = model.PromotionReport(
+    node="n2", state=State.PRIMARY, promised=Ballot(1, 1), sync_set=None
+)
 AGENT, REPLICATED, SELF_ELECTING = range(3)
 MESSAGES: tuple[tuple[int, Topic, object], ...] = (
-    (AGENT, Topic.STATUS, Call(1, (7, 0))),
-    (AGENT, Topic.STATUS, Call(2, reply=b"part")),
-    (AGENT, Topic.DRILL, Call(3, Reserve(DrillFault(kind=DrillKind.ZOOKEEPER, group="g"), "me"))),
-    (AGENT, Topic.DRILL, Call(4, Inject("token"))),
-    (AGENT, Topic.DRILL, Call(5, Release("token"))),
-    (REPLICATED, Topic.OPERATION, Call(6, Operation.RESTART)),
+    (AGENT, Topic.STATUS, DatagramCall(1, (7, 0))),
+    (AGENT, Topic.STATUS, DatagramCall(2, reply=b"part")),
+    (
+        AGENT,
+        Topic.DRILL,
+        DatagramCall(3, Reserve(DrillFault(kind=DrillKind.ZOOKEEPER, group="g"), "me")),
+    ),
+    (AGENT, Topic.DRILL, DatagramCall(4, Inject("token"))),
+    (AGENT, Topic.DRILL, DatagramCall(5, Release("token"))),
+    (REPLICATED, Topic.OPERATION, DatagramCall(6, MemberOperation.RESTART)),
     (REPLICATED, Topic.REPORT, Envelope(_REPORT, {"error": "none"})),
-    (SELF_ELECTING, Topic.REPORT, Envelope(membership.Report(node="n2"), {})),
+    (SELF_ELECTING, Topic.REPORT, Envelope(membership.BootstrapReport(node="n2"), {})),
 )
 
 
@@ -68,7 +74,11 @@ class MessageVictim(Receiver):
         PeerStatusExchange(agent).serve(lambda: b"status")
         faults: Any = self
         DrillParticipant("n1", agent, faults, DrillResults())
-        self._channels = [agent, self._worker(model.Report), self._worker(membership.Report)]
+        self._channels = [
+            agent,
+            self._worker(model.PromotionReport),
+            self._worker(membership.BootstrapReport),
+        ]
         for channel in self._channels:
             channel._clock = lambda: self.now
             channel._peers["n2"].session = Session(1)
@@ -76,7 +86,9 @@ class MessageVictim(Receiver):
         self._delivered: set[tuple[Channel, bytes]] = set()
 
     def _worker(self, report_type: type[Any]) -> Channel:
-        transport = Transport(CONFIGURE, report_type, self._on_report, lambda: None, self.prepare)
+        transport = ReportTransport(
+            CONFIGURE, report_type, self._on_report, lambda: None, self.prepare
+        )
         transport.configure(CONFIGURE)
         return transport._channel
 

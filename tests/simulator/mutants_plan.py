@@ -12,7 +12,7 @@ from hamgr.engine.fencing import FenceIntent, Fencing
 from hamgr.engine.leader import draft, inputs, planner, requests
 from hamgr.engine.leader.election import Election
 from hamgr.engine.leader.leader import Leadership
-from hamgr.engine.leader.reconfigure import Answer
+from hamgr.engine.leader.reconfigure import ChangeProgress
 from hamgr.engine.lease import LeaseManager
 from hamgr.engine.maintenance import LocalMaintenance, MaintenanceState
 from hamgr.model.effects import Effect, PinAddresses, SaveMaintenance
@@ -263,15 +263,15 @@ def removed_group_not_stopped(stack: ExitStack) -> None:
 def voters_change_at_once(stack: ExitStack) -> None:
     """The voter set is replaced in a single step (rule 23)."""
 
-    def change(draft: Any, request: Any) -> Answer:
+    def change(draft: Any, request: Any) -> ChangeProgress:
         voters = draft.plan.voters
         if set(request.voters) == set(voters.names):
-            return Answer(RequestState.DONE, Code.TEXT(detail="changed"))
+            return ChangeProgress(RequestState.DONE, Code.TEXT(detail="changed"))
         draft.plan = replace(
             draft.plan, voters=Voters(number=voters.number + 1, names=request.voters)
         )
         draft.lines.append("voters change")
-        return Answer(RequestState.OPEN, Code.TEXT(detail="changing"))
+        return ChangeProgress(RequestState.OPEN, Code.TEXT(detail="changing"))
 
     patch_attribute(stack, requests, "change_voters", change)
 
@@ -279,12 +279,12 @@ def voters_change_at_once(stack: ExitStack) -> None:
 def timing_changes_at_once(stack: ExitStack) -> None:
     """The timing changes in a single step, ignoring the leases that peers use (rule 24)."""
 
-    def change(draft: Any, request: Any) -> Answer:
+    def change(draft: Any, request: Any) -> ChangeProgress:
         if draft.plan.times == request.times:
-            return Answer(RequestState.DONE, Code.TEXT(detail="changed"))
+            return ChangeProgress(RequestState.DONE, Code.TEXT(detail="changed"))
         draft.plan = replace(draft.plan, times=request.times)
         draft.note(Code.TEXT(detail="timing changed"))
-        return Answer(RequestState.OPEN, Code.TEXT(detail="changing"))
+        return ChangeProgress(RequestState.OPEN, Code.TEXT(detail="changing"))
 
     patch_attribute(stack, requests, "change_timing", change)
     patch_attribute(

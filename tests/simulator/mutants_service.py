@@ -6,7 +6,7 @@ from typing import Any
 from hamgr.engine import controller, dependencies, eligibility, group
 from hamgr.engine.address_failure import AddressFailure
 from hamgr.engine.preparation import Preparation
-from hamgr.engine.service import LocalService, Observation, merge_services
+from hamgr.engine.service import LocalService, ProbeProgress, merge_services
 from hamgr.model.effects import Effect
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.spec import GroupSpec
@@ -69,7 +69,7 @@ def services_not_probed(stack: ExitStack) -> None:
         result = original(*args)
         for service in result:
             if not service.is_probed:
-                service.observation = Observation.UNMONITORED
+                service.observation = ProbeProgress.UNMONITORED
         return result
 
     patch_attribute(stack, group, "merge_services", assume_stopped)

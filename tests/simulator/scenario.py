@@ -3,7 +3,14 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.model.spec import ClusterSpec, Constraint, DeviceSpec, GroupSpec, NodeSpec, ServiceSpec
+from hamgr.model.spec import (
+    ClusterSpec,
+    ConstraintSpec,
+    DeviceSpec,
+    GroupSpec,
+    NodeSpec,
+    ServiceSpec,
+)
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Instant, OnFailure
 
@@ -143,10 +150,10 @@ def _with_policies(scenario: Scenario, groups: tuple[GroupSpec, ...]) -> tuple[G
     if others and scenario.constraint == "start_after":
         others[0] = replace(others[0], start_after=(first.name,))
     elif others and scenario.constraint == "colocate":
-        others[0] = replace(others[0], colocate_with=(Constraint(first.name),))
+        others[0] = replace(others[0], colocate_with=(ConstraintSpec(first.name),))
     elif others and scenario.constraint:
         assert scenario.constraint == "anti_colocate", f"unknown constraint: {scenario.constraint}"
-        others[0] = replace(others[0], anti_colocate_with=(Constraint(first.name),))
+        others[0] = replace(others[0], anti_colocate_with=(ConstraintSpec(first.name),))
     return (first, *others)
 
 

@@ -21,7 +21,7 @@ from collections import Counter, deque
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_period, format_time
 from tests.integration.install import images
@@ -128,7 +128,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--faults", type=int, default=100)
     add("--seed", type=int, default=1)
     add("--database", choices=list(DATABASES), default="postgresql")
-    add("--mode", type=Mode, choices=list(Mode), default=Mode.SYNCHRONOUS)
+    add("--mode", type=CommitMode, choices=list(CommitMode), default=CommitMode.SYNCHRONOUS)
     add("--kinds", nargs="+", choices=list(KINDS), metavar="KIND", help=", ".join(KINDS))
     add("--all-kinds", action="store_true", help="include the kinds that are known to fail")
     add("--each", action="store_true", help="inject each kind once and alone, in the given order")
@@ -142,7 +142,7 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if min(arguments.faults, arguments.first) < 1:
         parser.error("--faults and --first must be at least 1")
-    needs_postgresql = arguments.disable_fsync or arguments.mode is not Mode.SYNCHRONOUS
+    needs_postgresql = arguments.disable_fsync or arguments.mode is not CommitMode.SYNCHRONOUS
     if (needs_postgresql or arguments.restores) and arguments.database != "postgresql":
         parser.error("--mode, --restores and --disable-fsync need --database postgresql")
     if arguments.database != "crm" and CRM_KINDS.keys() & set(arguments.kinds or ()):
@@ -172,7 +172,7 @@ def main() -> int:
     shutil.rmtree(arguments.logs, ignore_errors=True)
     faults, keys = choose_faults(arguments), FREQUENT_JOBS if arguments.restores else ""
     options = Options(arguments.mode, arguments.timing, keys, alerts=True)
-    allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is Mode.ASYNCHRONOUS else [])]
+    allowed = [*REPORTED_ONLY, *(["lost"] if arguments.mode is CommitMode.ASYNCHRONOUS else [])]
     log(f"reported only: {', '.join(allowed)}")
     kind = WithRepositoryHost if arguments.restores else DATABASES[arguments.database]
     totals, is_complete = Counter[str](), False

@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.model.types import Instant
 from tests.integration.install.cluster import NODES, VIP, Cluster, install_package
 from tests.integration.install.images import ROOT
@@ -41,7 +41,7 @@ _ZOOKEEPER_PORT = 2281
 class Options(NamedTuple):
     """The parameters of a cluster."""
 
-    mode: Mode = Mode.SYNCHRONOUS
+    mode: CommitMode = CommitMode.SYNCHRONOUS
     timing: str = "virtual-machine"
     """The argument of `hamgr init --timing`."""
     keys: str = ""

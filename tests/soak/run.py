@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.model.types import SECOND, Instant
 from hamgr.web.monitoring import store
 from tests.integration.install.cluster import VIP
@@ -351,7 +351,7 @@ class Run:
             states.append(member.get("state"))
             if states[-1] not in ("primary", "streaming") or member["problem"]:
                 yield f"{name} is {states[-1]}: {member.get('problem', 'no status')}"
-            elif database.options.mode is not Mode.ASYNCHRONOUS and not member["in_sync_set"]:
+            elif database.options.mode is not CommitMode.ASYNCHRONOUS and not member["in_sync_set"]:
                 yield f"{name} is not in the sync set"
         if states.count("primary") != 1:
             yield f"the members are {states}"

@@ -316,6 +316,25 @@ def test_every_module_is_used() -> None:
     assert unused - STARTED_BY_NAME == set()
 
 
+SHARED_CLASS_NAMES = {
+    "GroupReport": "one is a schema of the HTTP API, and the other a term of the protocol",
+    "Maintenance": "one is a schema of the HTTP API, and the other a term of the protocol",
+    "Role": "one is a schema of the HTTP API, and the other a term of the protocol",
+    "Summary": "both are schemas of the HTTP API",
+}
+
+
+def test_no_two_public_classes_share_a_name() -> None:
+    files: dict[str, list[str]] = {}
+    for path in modules():
+        for node in parse(path).body:
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                files.setdefault(node.name, []).append(short(path))
+    shared = {name: paths for name, paths in files.items() if len(paths) > 1}
+    assert {name: paths for name, paths in shared.items() if name not in SHARED_CLASS_NAMES} == {}
+    assert sorted(SHARED_CLASS_NAMES.keys() - shared.keys()) == []
+
+
 def test_no_test_module_is_imported() -> None:
     files = {*texts(), *modules(ROOT / "packaging")} - {Path(__file__).resolve()}
     found = {short(path): imported_test_modules(path.read_text()) for path in files}

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.adapters.attributes.records import Stamp, StampedValue
+from hamgr.adapters.attributes.records import StampedValue, UpdateStamp
 from hamgr.adapters.attributes.replication import AttributeKey, SharedAttributes
 from hamgr.adapters.attributes.store import Lifetime
 from hamgr.model.events import Event, HeartbeatReceived
@@ -33,20 +33,20 @@ ECHO_AGE_MAX = SECOND
 """Heartbeats with an older echo are ignored, because they may be delayed or replayed."""
 LIST_BYTES = 2
 """Additional header bytes that msgpack needs for a list of more than 15 items."""
-NEVER_SET = Stamp(0, "")
+NEVER_SET = UpdateStamp(0, "")
 
 
 class _SentUpdates(NamedTuple):
     """The echo and the attribute updates that one outgoing heartbeat contained."""
 
     echo: Echo
-    stamps: list[tuple[AttributeKey, Stamp]]
+    stamps: list[tuple[AttributeKey, UpdateStamp]]
 
 
 class _Peer:
     def __init__(self, incarnation: int = 0) -> None:
         self.incarnation = incarnation
-        self.acknowledged: dict[AttributeKey, Stamp] = {}
+        self.acknowledged: dict[AttributeKey, UpdateStamp] = {}
         """The newest stamp of each attribute that the peer is known to have."""
         self.sent_updates: dict[Instant, _SentUpdates] = {}
         """Recent heartbeats to the peer that carried updates, by send time."""
@@ -109,7 +109,7 @@ class AttributeGossip:
     ) -> Heartbeat:
         peer = self._peers[to]
         updates: list[AttributeUpdate] = []
-        stamps: list[tuple[AttributeKey, Stamp]] = []
+        stamps: list[tuple[AttributeKey, UpdateStamp]] = []
         left = BODY_MAX - size(heartbeat) - LIST_BYTES
         first = peer.next % len(due)
         for key, entry in (*due[first:], *due[:first]):
@@ -176,9 +176,9 @@ class AttributeGossip:
         lifetime = Lifetime.FOREVER if update.forever else Lifetime.REBOOT
         return (
             (update.of or self._node, lifetime, update.name),
-            StampedValue(update.value, Stamp(update.time, update.by or sender)),
+            StampedValue(update.value, UpdateStamp(update.time, update.by or sender)),
         )
 
-    def _acknowledge(self, peer: _Peer, stamps: list[tuple[AttributeKey, Stamp]]) -> None:
+    def _acknowledge(self, peer: _Peer, stamps: list[tuple[AttributeKey, UpdateStamp]]) -> None:
         for key, stamp in stamps:
             peer.acknowledged[key] = max(stamp, peer.acknowledged.get(key, NEVER_SET))

@@ -34,7 +34,7 @@ TIME_MAX = 1 << 60
 """About 36 years in nanoseconds. Later timestamps are treated as corrupt."""
 
 
-class Stamp(NamedTuple):
+class UpdateStamp(NamedTuple):
     """The time and writer of an update. A greater stamp is newer."""
 
     time: int
@@ -47,7 +47,7 @@ class StampedValue(NamedTuple):
 
     value: str | None
     """None if the attribute was deleted."""
-    stamp: Stamp
+    stamp: UpdateStamp
 
 
 Updates = Mapping[tuple[Lifetime, str], StampedValue]
@@ -60,7 +60,7 @@ class AttributeRecord(Struct, frozen=True, kw_only=True):
     forever: Mapping[str, str] = field(default_factory=dict)
     reboot: Mapping[str, str] = field(default_factory=dict)
     boot: str = ""
-    by: Mapping[Lifetime, Mapping[str, Stamp]] = field(default_factory=dict)
+    by: Mapping[Lifetime, Mapping[str, UpdateStamp]] = field(default_factory=dict)
     extra: Mapping[str, Any] = field(default_factory=dict)
 
     def of(self, lifetime: Lifetime) -> Mapping[str, str]:
@@ -73,7 +73,7 @@ class AttributeRecord(Struct, frozen=True, kw_only=True):
         for lifetime in Lifetime:
             values, stamps = self.of(lifetime), self.by.get(lifetime, {})
             for name in {**values, **stamps}:
-                stamp = stamps.get(name, Stamp(0, ""))
+                stamp = stamps.get(name, UpdateStamp(0, ""))
                 entries[lifetime, name] = StampedValue(values.get(name), stamp)
         return entries
 
@@ -109,7 +109,7 @@ def is_newer(record: AttributeRecord, key: tuple[Lifetime, str], entry: StampedV
     lifetime, name = key
     values, stamps = record.of(lifetime), record.by.get(lifetime, {})
     if name in stamps or name in values:
-        return entry.stamp > stamps.get(name, Stamp(0, ""))
+        return entry.stamp > stamps.get(name, UpdateStamp(0, ""))
     # The attribute may have been deleted so long ago that the stamp has been dropped.
     deletions = [stamp for other, stamp in stamps.items() if other not in values]
     return len(deletions) < DELETED_MAX or entry.stamp > min(deletions)

@@ -20,9 +20,9 @@ from hamgr.adapters.attributes.records import (
     EMPTY,
     TIME_MAX,
     AttributeRecord,
-    Stamp,
     StampedValue,
     Updates,
+    UpdateStamp,
     apply_updates,
     check_limits,
     decode_record,
@@ -114,7 +114,7 @@ class SharedAttributes:
         else:
             record = _record(node)
             stored = self.stored(record)
-            entry = StampedValue(value, Stamp(self._time + 1, self._node))
+            entry = StampedValue(value, UpdateStamp(self._time + 1, self._node))
             check_limits(name, value, apply_updates(stored, {(lifetime, name): entry}))
             if stored.of(lifetime).get(name) == value:
                 return

@@ -19,7 +19,7 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
-class Call(Struct, Generic[RequestT, ReplyT], frozen=True, array_like=True):
+class DatagramCall(Struct, Generic[RequestT, ReplyT], frozen=True, array_like=True):
     """A request, or the reply to the request with the same random number."""
 
     number: int
@@ -34,7 +34,7 @@ class Calls(Generic[RequestT, ReplyT]):
         self,
         channel: Channel,
         topic: Topic,
-        call_type: type[Call[RequestT, ReplyT]],
+        call_type: type[DatagramCall[RequestT, ReplyT]],
         execute: Callable[[NodeName, RequestT], Coroutine[Any, Any, ReplyT]],
     ) -> None:
         """`execute` returns the reply to a peer's request. Neither of them may be None."""
@@ -50,7 +50,7 @@ class Calls(Generic[RequestT, ReplyT]):
         self._awaited[peer, number] = request, reply
         try:
             while not reply.done():
-                self._channel.send(peer, self._topic, Call(number, request))
+                self._channel.send(peer, self._topic, DatagramCall(number, request))
                 await asyncio.wait([reply], timeout=RETRY_S)
         finally:
             self._awaited.pop((peer, number), None)
@@ -59,9 +59,9 @@ class Calls(Generic[RequestT, ReplyT]):
     def _resend(self, peer: NodeName) -> None:
         for (node, number), (request, _) in self._awaited.items():
             if node == peer:
-                self._channel.send(peer, self._topic, Call(number, request))
+                self._channel.send(peer, self._topic, DatagramCall(number, request))
 
-    def _receive(self, peer: NodeName, call: Call[RequestT, ReplyT]) -> None:
+    def _receive(self, peer: NodeName, call: DatagramCall[RequestT, ReplyT]) -> None:
         if call.request is not None:
             self._serve(peer, call.number, call.request)
         elif call.reply is not None and (awaited := self._awaited.pop((peer, call.number), None)):
@@ -70,7 +70,7 @@ class Calls(Generic[RequestT, ReplyT]):
     def _serve(self, peer: NodeName, number: int, request: RequestT) -> None:
         def reply(task: asyncio.Task[ReplyT]) -> None:
             if not task.cancelled():
-                self._channel.send(peer, self._topic, Call(number, reply=task.result()))
+                self._channel.send(peer, self._topic, DatagramCall(number, reply=task.result()))
 
         served = self._served[peer]
         if (task := served.pop(number, None)) is None:

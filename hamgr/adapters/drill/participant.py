@@ -7,7 +7,7 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.drill.faults import Action, LocalFaults
 from hamgr.adapters.drill.results import DrillResults
@@ -61,7 +61,7 @@ class DrillParticipant:
         self._calls = Calls(
             channel,
             Topic.DRILL,
-            Call[Reserve | Inject | Release, DrillReply],
+            DatagramCall[Reserve | Inject | Release, DrillReply],
             lambda peer, step: self._execute(step),
         )
 

@@ -1,6 +1,6 @@
 """Fence devices, operated through unmodified ClusterLabs fence agents or custom commands."""
 
-from hamgr.adapters.fence.catalogue import AgentUnknownError, Catalogue
+from hamgr.adapters.fence.catalogue import Catalogue, FenceAgentUnknownError
 from hamgr.adapters.fence.checks import OptionMismatch, check
 from hamgr.adapters.fence.device import AGENTS, Device
 from hamgr.adapters.fence.devices import Devices
@@ -8,11 +8,11 @@ from hamgr.adapters.fence.last_tests import FenceTestRecords
 
 __all__ = [
     "AGENTS",
-    "AgentUnknownError",
     "Catalogue",
     "Device",
     "Devices",
-    "OptionMismatch",
+    "FenceAgentUnknownError",
     "FenceTestRecords",
+    "OptionMismatch",
     "check",
 ]

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from pathlib import Path
 
 from hamgr.adapters.fence.device import AGENTS, Device
-from hamgr.adapters.fence.metadata import Metadata, MetadataError, parse
+from hamgr.adapters.fence.metadata import FenceMetadataError, Metadata, parse
 from hamgr.adapters.fence.output import NOT_INSTALLED
 from hamgr.adapters.process.masking import masked
 
@@ -17,7 +17,7 @@ WITHIN_S = 20.0
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class AgentUnknownError(Exception):
+class FenceAgentUnknownError(Exception):
     """A fence agent is not installed or returns no metadata. The message gives the remedy."""
 
 
@@ -38,16 +38,16 @@ class Catalogue:
         except OSError as error:
             close = get_close_matches(name, self.names(), 1, 0.8)
             remedy = f"did you mean {close[0]}?" if close else NOT_INSTALLED
-            raise AgentUnknownError(
+            raise FenceAgentUnknownError(
                 f"{name} is not installed on this node: {error.strerror}; {remedy}"
             ) from error
-        except (MetadataError, subprocess.TimeoutExpired) as error:
+        except (FenceMetadataError, subprocess.TimeoutExpired) as error:
             reason = (
                 f"no answer in {self._within_s:g} s"
                 if isinstance(error, subprocess.TimeoutExpired)
                 else error
             )
-            raise AgentUnknownError(f"cannot read the metadata of {name}: {reason}") from error
+            raise FenceAgentUnknownError(f"cannot read the metadata of {name}: {reason}") from error
 
     def plugs(self, device: Device) -> dict[str, str]:
         """Return a device's plugs and their aliases, from the fence agent's `list` action.

@@ -12,11 +12,11 @@ from msgspec import Struct
 _ROOT = "resource-agent"
 
 
-class MetadataError(ValueError):
+class FenceMetadataError(ValueError):
     """The text is not valid fence agent metadata."""
 
 
-class Option(Struct, frozen=True, kw_only=True):
+class FenceOption(Struct, frozen=True, kw_only=True):
     """One option of a fence agent."""
 
     name: str
@@ -35,12 +35,12 @@ class Metadata(Struct, frozen=True, kw_only=True):
 
     name: str
     about: str = ""
-    options: tuple[Option, ...] = ()
+    options: tuple[FenceOption, ...] = ()
     actions: tuple[str, ...] = ()
     unfences: bool = False
     """True for fabric fencing, which isolates a node from storage or a network but leaves it on."""
 
-    def option(self, name: str) -> Option | None:
+    def option(self, name: str) -> FenceOption | None:
         """Return the option with this name, or None."""
         return next((item for item in self.options if item.name == name), None)
 
@@ -49,11 +49,11 @@ def parse(text: str) -> Metadata:
     """Parse metadata, ignoring other output around it. Raises MetadataError."""
     begin, end = text.find(f"<{_ROOT}"), text.rfind(f"</{_ROOT}>")
     if begin < 0 or end < begin:
-        raise MetadataError("its output contains no resource-agent element")
+        raise FenceMetadataError("its output contains no resource-agent element")
     try:
         root = ElementTree.fromstring(text[begin:end] + f"</{_ROOT}>")
     except ElementTree.ParseError as error:
-        raise MetadataError(f"its output is not valid XML: {error}") from error
+        raise FenceMetadataError(f"its output is not valid XML: {error}") from error
     found = {item.name: item for item in map(_option, root.iterfind("parameters/parameter"))}
     return Metadata(
         name=root.get("name", ""),
@@ -66,11 +66,11 @@ def parse(text: str) -> Metadata:
     )
 
 
-def _option(element: Element) -> Option:
+def _option(element: Element) -> FenceOption:
     content = element.find("content")
     content = Element("content") if content is None else content
     about = element.find("shortdesc")
-    return Option(
+    return FenceOption(
         name=element.get("name", ""),
         obsoletes=element.get("obsoletes", ""),
         deprecated=element.get("deprecated") == "1",

@@ -11,9 +11,9 @@ from hamgr.adapters.net.group import VipGroup, VipState
 from hamgr.adapters.net.guard import VipGuard, describe_conflict
 from hamgr.adapters.net.interfaces import NetworkState, VipLocation
 from hamgr.adapters.net.lan import PROBE_REPEATS_S, PROBE_TIMEOUT_S, Lan
-from hamgr.adapters.net.reconciler import Reconciler
+from hamgr.adapters.net.reconciler import NetworkReconciler
 from hamgr.adapters.net.timers import Announcer
-from hamgr.adapters.net.vip import GroupNetwork, Nic, Vip
+from hamgr.adapters.net.vip import GroupNetwork, GroupVip, Nic
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.model.events import AddressesAdded, AddressesRemoved
 from hamgr.model.types import SECOND, SUSPENSION_MAX, Epoch, GroupName, Instant, ProbeMode
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 _CONFLICTS_SHOWN = 5
 
 
-class Addresses:
+class KernelAddresses:
     """Manages the VIPs of all groups on this node, in the agent's event loop (ports.Addresses).
 
     `lifetime_s` is the lifetime of a VIP in the kernel. `interfaces_changed` is called by `start`,
@@ -51,7 +51,7 @@ class Addresses:
         self._lan = Lan(conflict=self._conflict_detected, refresh_requested=self._refresh_requested)
         self._guard = VipGuard(self._lan, post, self._holding_group)
         self._announcer = Announcer(self._announce)
-        self._reconciler = Reconciler(self._groups, self._lan, post, self)
+        self._reconciler = NetworkReconciler(self._groups, self._lan, post, self)
         self._reconciler.lifetime_s = lifetime_s
         self._model = self._reconciler.model
         self.renewal = PeriodicTask(renew_interval_s, self._reconciler.tick)
@@ -93,7 +93,7 @@ class Addresses:
             if group.state is VipState.HELD and group.obsolete.addresses:
                 raise OSError(f"cannot remove {group.obsolete.addresses[0].label}")
 
-    async def probe_new_vips(self, groups: Mapping[GroupName, GroupNetwork]) -> list[Vip]:
+    async def probe_new_vips(self, groups: Mapping[GroupName, GroupNetwork]) -> list[GroupVip]:
         """Check that no host uses the VIPs that are not configured yet. Raises OSError otherwise.
 
         Returns the new VIPs that could not be probed, because this node has no working interface
@@ -103,7 +103,7 @@ class Addresses:
 
     async def _check_new_vips(
         self, groups: Mapping[GroupName, GroupNetwork], probed_groups: Collection[GroupName]
-    ) -> list[Vip]:
+    ) -> list[GroupVip]:
         """Like `probe_new_vips`, but look for other hosts' addresses only for `probed_groups`."""
         known = {vip for group in self._groups.values() for vip in group.network.vips}
         to_probe = {vip for name in probed_groups if name in groups for vip in groups[name].vips}
@@ -115,7 +115,7 @@ class Addresses:
         state = NetworkState(self._reconciler.netlink, packed)
         bound = {(vip.packed, binding.nic.index) for vip, binding in self._model.bindings.items()}
         local = {(address.packed, address.ifindex) for address in state.vip_addresses}
-        probed: dict[Vip, Nic] = {}
+        probed: dict[GroupVip, Nic] = {}
         skipped, conflicts = [], []
         for vip in vips:
             choice = state.choose(vip)
@@ -231,7 +231,7 @@ class Addresses:
             for name, group in self._groups.items()
         }
 
-    def statuses(self) -> dict[Vip, VipLocation]:
+    def statuses(self) -> dict[GroupVip, VipLocation]:
         """Return the state of each configured VIP. Raises OSError."""
         present: dict[tuple[bytes, GroupName], int | None] = {}
         for address in self._reconciler.netlink.addresses():
@@ -356,17 +356,17 @@ class Addresses:
             # A probe detects a host that has the address but never announces it.
             self._send_probes(group)
 
-    def _conflict_detected(self, vip: Vip, mac: bytes) -> None:
+    def _conflict_detected(self, vip: GroupVip, mac: bytes) -> None:
         group = self._model.group_of.get(vip)
         if group is not None and group.state is VipState.PROBING:
             self._fail(group, describe_conflict(vip, mac))
         else:
             self._guard.handle_conflict(vip, mac)
 
-    def _refresh_requested(self, vip: Vip) -> None:
+    def _refresh_requested(self, vip: GroupVip) -> None:
         self._guard.defend(vip)
 
-    def _holding_group(self, vip: Vip) -> GroupName | None:
+    def _holding_group(self, vip: GroupVip) -> GroupName | None:
         group = self._model.group_of.get(vip)
         if group is not None and group.state is VipState.HELD and self._reconciler.is_lease_valid():
             return group.name

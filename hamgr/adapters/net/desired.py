@@ -16,11 +16,11 @@ from hamgr.adapters.net.vip import (
     LINK_LOCAL,
     Binding,
     GroupNetwork,
+    GroupRoute,
+    GroupRule,
+    GroupVip,
     Nic,
-    Route,
-    Rule,
     Subnet,
-    Vip,
     text_of,
 )
 from hamgr.model.types import GroupName
@@ -29,14 +29,14 @@ _SUBNET_METRIC = 1 << 30
 """The lowest metric of a route to a VIP's subnet. Any route of the node takes precedence."""
 
 
-class Desired(Struct, frozen=True):
+class DesiredNetwork(Struct, frozen=True):
     """The addresses, routes and rules that a group has on this node while it is held."""
 
-    bindings: Mapping[Vip, Binding] = {}
+    bindings: Mapping[GroupVip, Binding] = {}
     """Lacks the VIPs that have no interface."""
-    routes: tuple[tuple[Route, int], ...] = ()
+    routes: tuple[tuple[GroupRoute, int], ...] = ()
     """Each route with the index of its interface, in the order in which they can be added."""
-    rules: tuple[Rule, ...] = ()
+    rules: tuple[GroupRule, ...] = ()
     links: tuple[tuple[int, str], ...] = ()
     """The index and name of each interface that must work."""
     missing_link: str = ""
@@ -51,7 +51,7 @@ class Desired(Struct, frozen=True):
         return {each.device: each.nic for each in bindings if each.device != each.nic.index}
 
 
-class Step(NamedTuple):
+class NetlinkStep(NamedTuple):
     """The requests that add and remove one address, route or rule, or set a macvlan up and down."""
 
     label: str
@@ -60,15 +60,15 @@ class Step(NamedTuple):
 
 
 class Steps(NamedTuple):
-    """The encoded form of `Desired`."""
+    """The encoded form of `DesiredNetwork`."""
 
-    links: tuple[Step, ...] = ()
-    addresses: tuple[Step, ...] = ()
-    routes: tuple[Step, ...] = ()
+    links: tuple[NetlinkStep, ...] = ()
+    addresses: tuple[NetlinkStep, ...] = ()
+    routes: tuple[NetlinkStep, ...] = ()
     """Routes, followed by rules."""
 
     @property
-    def removals(self) -> tuple[Step, ...]:
+    def removals(self) -> tuple[NetlinkStep, ...]:
         """All steps in the order of removal. The addresses go first, because safety needs that."""
         return (*self.addresses, *reversed(self.routes), *self.links)
 
@@ -93,8 +93,8 @@ def subnet_metric(group: GroupName) -> int:
 
 
 def resolve(
-    group: GroupName, network: GroupNetwork, state: NetworkState, in_use: Mapping[Vip, Binding]
-) -> Desired:
+    group: GroupName, network: GroupNetwork, state: NetworkState, in_use: Mapping[GroupVip, Binding]
+) -> DesiredNetwork:
     """Return what a group needs. `in_use` has its bindings if its VIPs are on this node now."""
     errors: list[str] = []
     bindings = _bind(network, state, in_use, errors)
@@ -114,7 +114,7 @@ def resolve(
             links[nic.index] = nic.name
         else:
             missing_link = f"there is no interface {name}"
-    return Desired(
+    return DesiredNetwork(
         bindings,
         tuple(routes),
         network.rules,
@@ -124,10 +124,10 @@ def resolve(
     )
 
 
-def encode(desired: Desired, lifetime_s: int) -> Steps:
+def encode(desired: DesiredNetwork, lifetime_s: int) -> Steps:
     """Return the requests for a group. VIPs expire after `lifetime_s` unless they are renewed."""
     links = (
-        Step(
+        NetlinkStep(
             f"the virtual MAC on {parent.name}",
             messages.set_link(index, up=True),
             messages.set_link(index, up=False),
@@ -135,7 +135,7 @@ def encode(desired: Desired, lifetime_s: int) -> Steps:
         for index, parent in desired.macvlans.items()
     )
     addresses = (
-        Step(
+        NetlinkStep(
             f"{vip.address} on {binding.nic.name}",
             messages.add_address(vip.packed, binding.device, lifetime_s),
             messages.remove_address(vip.packed, binding.device),
@@ -143,7 +143,7 @@ def encode(desired: Desired, lifetime_s: int) -> Steps:
         for vip, binding in desired.bindings.items()
     )
     routes = (
-        Step(
+        NetlinkStep(
             f"the route to {route.destination}",
             messages.add_route(route, ifindex),
             messages.remove_route(route),
@@ -151,15 +151,18 @@ def encode(desired: Desired, lifetime_s: int) -> Steps:
         for route, ifindex in desired.routes
     )
     rules = (
-        Step(f"rule {rule.priority}", messages.add_rule(rule), messages.remove_rule(rule))
+        NetlinkStep(f"rule {rule.priority}", messages.add_rule(rule), messages.remove_rule(rule))
         for rule in desired.rules
     )
     return Steps(tuple(links), tuple(addresses), (*routes, *rules))
 
 
 def _bind(
-    network: GroupNetwork, state: NetworkState, in_use: Mapping[Vip, Binding], errors: list[str]
-) -> dict[Vip, Binding]:
+    network: GroupNetwork,
+    state: NetworkState,
+    in_use: Mapping[GroupVip, Binding],
+    errors: list[str],
+) -> dict[GroupVip, Binding]:
     """Return the binding of each VIP that has one, and append the reasons for the others."""
     bindings = {}
     by_address = {vip.packed: binding for vip, binding in in_use.items()}
@@ -190,8 +193,8 @@ def _bind(
 
 
 def _subnet_routes(
-    group: GroupName, bindings: Mapping[Vip, Binding], state: NetworkState
-) -> Iterator[tuple[Route, int]]:
+    group: GroupName, bindings: Mapping[GroupVip, Binding], state: NetworkState
+) -> Iterator[tuple[GroupRoute, int]]:
     """Yield a route to the clients for each subnet to which the node has no route of its own."""
     seen: set[tuple[Subnet, int]] = set()
     for vip, binding in bindings.items():
@@ -203,14 +206,17 @@ def _subnet_routes(
             # The kernel deletes an IPv4 route when its source address expires.
             source = vip.packed if vip.version == 4 else b""
             metric, table = subnet_metric(group), binding.nic.table
-            yield Route(binding.subnet, source=source, metric=metric, table=table), binding.device
+            yield (
+                GroupRoute(binding.subnet, source=source, metric=metric, table=table),
+                binding.device,
+            )
 
 
 def _route_interface(
-    route: Route,
-    bindings: Mapping[Vip, Binding],
+    route: GroupRoute,
+    bindings: Mapping[GroupVip, Binding],
     state: NetworkState,
-    earlier: Sequence[tuple[Route, int]],
+    earlier: Sequence[tuple[GroupRoute, int]],
 ) -> int | str:
     """Return the index of a route's interface, or the reason why the route cannot be added.
 

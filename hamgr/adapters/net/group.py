@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from enum import Enum, auto
 
-from hamgr.adapters.net.desired import Desired, Steps
+from hamgr.adapters.net.desired import DesiredNetwork, Steps
 from hamgr.adapters.net.vip import GroupNetwork
 from hamgr.engine.address_failure import AddressFailure
 from hamgr.model.types import Epoch, GroupName
@@ -30,7 +30,7 @@ class VipGroup:
         self.name, self.network = name, network
         self.state = VipState.IDLE
         self.epoch: Epoch = 0
-        self.desired = Desired()
+        self.desired = DesiredNetwork()
         self.steps = Steps()
         self.obsolete = Steps()
         """What an earlier `desired` required and may still be in the kernel."""

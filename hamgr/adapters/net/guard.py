@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from hamgr.adapters.net.lan import Lan
 from hamgr.adapters.net.timers import RateLimiter
-from hamgr.adapters.net.vip import Vip
+from hamgr.adapters.net.vip import GroupVip
 from hamgr.model.events import AddressesDisturbed
 from hamgr.model.types import GroupName
 from hamgr.ports import Post
@@ -15,7 +15,7 @@ REPORT_INTERVAL_S = 5.0
 """Minimum interval between conflict reports for a VIP, whichever hosts cause them."""
 
 
-def describe_conflict(vip: Vip, mac: bytes) -> str:
+def describe_conflict(vip: GroupVip, mac: bytes) -> str:
     """Return the message for another host that uses a VIP."""
     return f"{mac.hex(':')} answers for {vip.address}"
 
@@ -28,19 +28,19 @@ class VipGuard:
     """
 
     def __init__(
-        self, lan: Lan, post: Post, holding_group: Callable[[Vip], GroupName | None]
+        self, lan: Lan, post: Post, holding_group: Callable[[GroupVip], GroupName | None]
     ) -> None:
         self._lan, self._post, self._holding_group = lan, post, holding_group
         self._defend = RateLimiter(self._defend_now, DEFEND_INTERVAL_S)
         self._report = RateLimiter(self._report_now, REPORT_INTERVAL_S)
-        self._latest_macs: dict[Vip, bytes] = {}
+        self._latest_macs: dict[GroupVip, bytes] = {}
 
-    def defend(self, vip: Vip) -> None:
+    def defend(self, vip: GroupVip) -> None:
         """Announce a held VIP again."""
         if self._holding_group(vip) is not None:
             self._defend(vip)
 
-    def handle_conflict(self, vip: Vip, mac: bytes) -> None:
+    def handle_conflict(self, vip: GroupVip, mac: bytes) -> None:
         """Announce a held VIP again and report that the host with `mac` announced it.
 
         Clients follow the most recent announcement. The holder therefore always responds, even if
@@ -56,11 +56,11 @@ class VipGuard:
         self._defend.close()
         self._report.close()
 
-    def _defend_now(self, vip: Vip) -> None:
+    def _defend_now(self, vip: GroupVip) -> None:
         if self._holding_group(vip) is not None:
             self._lan.announce(vip)
 
-    def _report_now(self, vip: Vip) -> None:
+    def _report_now(self, vip: GroupVip) -> None:
         group, mac = self._holding_group(vip), self._latest_macs.pop(vip, None)
         if group is not None and mac is not None:
             detail = describe_conflict(vip, mac)

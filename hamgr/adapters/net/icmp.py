@@ -10,7 +10,7 @@ _TOKEN_BYTES = 20
 """The identifier, the sequence number and the data, all of which a reply repeats."""
 
 
-class Echo:
+class IcmpEcho:
     """One echo request to an IP address. The constructor raises OSError for an invalid address."""
 
     def __init__(self, target: str) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from hamgr.adapters.net import macvlan
 from hamgr.adapters.net.route_backups import NODE_PROTOCOLS
 from hamgr.adapters.net.rtnetlink import RTPROT_KERNEL, InterfaceAddress, Rtnetlink
-from hamgr.adapters.net.vip import Nic, Subnet, Vip
+from hamgr.adapters.net.vip import GroupVip, Nic, Subnet
 
 
 class NetworkState:
@@ -61,7 +61,7 @@ class NetworkState:
             for own in self.node_addresses
         )
 
-    def choose(self, vip: Vip, current: int = 0) -> tuple[Nic, Subnet] | str:
+    def choose(self, vip: GroupVip, current: int = 0) -> tuple[Nic, Subnet] | str:
         """Return a VIP's interface and the clients' subnet, or why no interface is suitable.
 
         `current` is the index of the interface on which the VIP is in use. That interface is kept
@@ -96,7 +96,7 @@ class NetworkState:
             ]
         return self._candidates[key]
 
-    def _rank(self, own: InterfaceAddress, vip: Vip, current: int) -> tuple[int, ...]:
+    def _rank(self, own: InterfaceAddress, vip: GroupVip, current: int) -> tuple[int, ...]:
         has_problem = bool(self.nics[own.ifindex].problem)
         is_other_prefix = own.prefix != vip.prefix
         return own.ifindex != current, is_other_prefix, -own.prefix, has_problem, own.ifindex
@@ -112,7 +112,7 @@ class VipLocation(NamedTuple):
     """The remaining lifetime, or None if the VIP is absent or does not expire."""
 
 
-def locate_vips(vips: Sequence[Vip]) -> list[VipLocation]:
+def locate_vips(vips: Sequence[GroupVip]) -> list[VipLocation]:
     """Return the location of each VIP, in order, without the help of a running agent.
 
     Pass all configured VIPs, so that none is taken for an address of the node. Raises OSError.
@@ -124,7 +124,7 @@ def locate_vips(vips: Sequence[Vip]) -> list[VipLocation]:
     return [_locate(vip, state, copies.get(vip.packed, ())) for vip in vips]
 
 
-def missing_interface_reasons(vips: Sequence[Vip], others: Sequence[Vip]) -> list[str]:
+def missing_interface_reasons(vips: Sequence[GroupVip], others: Sequence[GroupVip]) -> list[str]:
     """Return for each of `vips` why this node has no suitable interface, or "" if it has one.
 
     `others` are the remaining configured VIPs, which must not be taken for addresses of the node.
@@ -134,12 +134,12 @@ def missing_interface_reasons(vips: Sequence[Vip], others: Sequence[Vip]) -> lis
     return [choice if isinstance(choice, str) else "" for choice in map(state.choose, vips)]
 
 
-def _read_state(vips: Iterable[Vip]) -> NetworkState:
+def _read_state(vips: Iterable[GroupVip]) -> NetworkState:
     with closing(Rtnetlink()) as netlink:
         return NetworkState(netlink, {vip.packed for vip in vips})
 
 
-def _locate(vip: Vip, state: NetworkState, copies: Iterable[InterfaceAddress]) -> VipLocation:
+def _locate(vip: GroupVip, state: NetworkState, copies: Iterable[InterfaceAddress]) -> VipLocation:
     choice = state.choose(vip)
     chosen = None if isinstance(choice, str) else choice[0]
     for copy in copies:

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from hamgr.adapters.net import messages, sysctl
-from hamgr.adapters.net.desired import Step, Steps
+from hamgr.adapters.net.desired import NetlinkStep, Steps
 from hamgr.adapters.net.rtnetlink import UNLIMITED, InterfaceAddress, Rtnetlink
 from hamgr.adapters.net.sockets import SocketDestroyer
 from hamgr.adapters.net.vip import Nic, text_of
@@ -128,7 +128,7 @@ def _add_result(steps: Steps, results: list[int]) -> AddResult:
     first_route = len(steps.links) + len(steps.addresses)
     if not steps.routes and not any(results):
         return AddResult("", False, ())
-    ordered: list[Step] = [step for part in steps for step in part]
+    ordered: list[NetlinkStep] = [step for part in steps for step in part]
     new_routes = tuple(
         step.label
         for step, result in zip(steps.routes, results[first_route:], strict=True)

@@ -29,7 +29,7 @@ from hamgr.adapters.net.frames import (
     refresh_request,
 )
 from hamgr.adapters.net.templates import build_templates
-from hamgr.adapters.net.vip import Binding, Nic, Vip
+from hamgr.adapters.net.vip import Binding, GroupVip, Nic
 
 logger = logging.getLogger(__name__)
 
@@ -145,16 +145,19 @@ class Lan:
     """
 
     def __init__(
-        self, *, conflict: Callable[[Vip, bytes], None], refresh_requested: Callable[[Vip], None]
+        self,
+        *,
+        conflict: Callable[[GroupVip, bytes], None],
+        refresh_requested: Callable[[GroupVip], None],
     ) -> None:
         self._conflict, self._refresh_requested = conflict, refresh_requested
-        self._bindings: dict[Vip, Binding] = {}
+        self._bindings: dict[GroupVip, Binding] = {}
         self._templates: dict[int, Templates] = {}
         """By IP version."""
-        self._frames: dict[Vip, Frames] = {}
+        self._frames: dict[GroupVip, Frames] = {}
         self._sockets: dict[int, PacketSockets] = {}
         """By interface index."""
-        self._vips: dict[tuple[bytes, int], Vip] = {}
+        self._vips: dict[tuple[bytes, int], GroupVip] = {}
         """By packed address and interface index."""
         self._nics: Mapping[int, Nic] = {}
 
@@ -163,7 +166,9 @@ class Lan:
         if not self._templates:
             self._templates = await build_templates()
 
-    def update(self, bindings: Mapping[Vip, Binding], nics: Mapping[int, Nic]) -> list[Vip]:
+    def update(
+        self, bindings: Mapping[GroupVip, Binding], nics: Mapping[int, Nic]
+    ) -> list[GroupVip]:
         """Open the sockets and prepare the frames for the bindings. Returns VIPs with new frames.
 
         Raises OSError if a socket cannot be opened. The previous sockets then stay open, and VIPs
@@ -196,31 +201,31 @@ class Lan:
             )
         return new
 
-    def announce(self, vip: Vip) -> None:
+    def announce(self, vip: GroupVip) -> None:
         """Send gratuitous ARP or a neighbor advertisement. Does nothing without frames."""
         if vip in self._frames:
             for frame in self._frames[vip].announcements:
                 self._send(vip, frame)
 
-    def probe(self, vip: Vip) -> bool:
+    def probe(self, vip: GroupVip) -> bool:
         """Send a conflict probe. Returns False if the VIP has no frames and nothing was sent."""
         if vip in self._frames:
             self._send(vip, self._frames[vip].probe)
         return vip in self._frames
 
-    def request_refresh(self, vip: Vip) -> None:
+    def request_refresh(self, vip: GroupVip) -> None:
         """Ask the holder of a VIP to announce it, because clients may have learned this node."""
         if vip in self._frames:
             self._send(vip, refresh_request(self._frames[vip].probe))
 
-    async def find_conflicts(self, vips: Mapping[Vip, Nic]) -> dict[Vip, bytes]:
+    async def find_conflicts(self, vips: Mapping[GroupVip, Nic]) -> dict[GroupVip, bytes]:
         """Probe VIPs that need not be bound, and return the MAC address of each that is in use.
 
         Raises OSError.
         """
-        found: dict[Vip, bytes] = {}
+        found: dict[GroupVip, bytes] = {}
 
-        def received(by_packed: Mapping[bytes, Vip], announcement: Announcement) -> None:
+        def received(by_packed: Mapping[bytes, GroupVip], announcement: Announcement) -> None:
             if announcement.mac and not self._is_local(announcement.mac):
                 found[by_packed[announcement.packed]] = announcement.mac
 
@@ -248,10 +253,10 @@ class Lan:
         self._sockets.clear()
         self._frames.clear()
 
-    def _send(self, vip: Vip, frame: bytes) -> None:
+    def _send(self, vip: GroupVip, frame: bytes) -> None:
         self._sockets[self._bindings[vip].nic.index].send(frame)
 
-    def _open_sockets(self, bindings: Mapping[Vip, Binding]) -> None:
+    def _open_sockets(self, bindings: Mapping[GroupVip, Binding]) -> None:
         """Open the sockets that `bindings` need and close the others. No change on failure."""
         wanted = _by_nic((vip, binding.nic) for vip, binding in bindings.items())
         opened: dict[int, PacketSockets] = {}
@@ -288,9 +293,9 @@ class Lan:
             self._conflict(vip, announcement.mac)
 
 
-def _by_nic(vips: Iterable[tuple[Vip, Nic]]) -> dict[Nic, list[Vip]]:
+def _by_nic(vips: Iterable[tuple[GroupVip, Nic]]) -> dict[Nic, list[GroupVip]]:
     """Return the VIPs of each Ethernet interface."""
-    result: dict[Nic, list[Vip]] = {}
+    result: dict[Nic, list[GroupVip]] = {}
     for vip, nic in vips:
         if nic.ethernet:
             result.setdefault(nic, []).append(vip)

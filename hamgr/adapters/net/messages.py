@@ -29,7 +29,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
 from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from hamgr.adapters.net.rtnetlink import PROTOCOL, RTN_UNICAST, InterfaceAddress
-from hamgr.adapters.net.vip import Nic, Route, Rule, family_of, text_of
+from hamgr.adapters.net.vip import GroupRoute, GroupRule, Nic, family_of, text_of
 
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_ANY = 0, 253, 255
 _Attributes = Sequence[tuple[str, object]]
@@ -106,7 +106,7 @@ def _placeholder(name: bytes, length: int) -> bytes:
     return bytes([_PLACEHOLDERS[name]]) * length
 
 
-def add_route(route: Route, ifindex: int) -> bytes:
+def add_route(route: GroupRoute, ifindex: int) -> bytes:
     """Return the request that adds a route, and fails with EEXIST if it is present.
 
     It never replaces another route. An IPv4 route goes before others with the same metric.
@@ -118,12 +118,12 @@ def add_route(route: Route, ifindex: int) -> bytes:
     return _route(RTM_NEWROUTE, NLM_F_CREATE, route, scope, attributes)
 
 
-def remove_route(route: Route) -> bytes:
+def remove_route(route: GroupRoute) -> bytes:
     """Return the request that removes a route from any interface, if hamgr added it."""
     return _route(RTM_DELROUTE, 0, route, _SCOPE_ANY, [])
 
 
-def _route(kind: int, flags: int, route: Route, scope: int, more: _Attributes) -> bytes:
+def _route(kind: int, flags: int, route: GroupRoute, scope: int, more: _Attributes) -> bytes:
     packed, prefix = route.destination
     attributes = [
         ("RTA_DST", text_of(packed)),
@@ -143,17 +143,17 @@ def _route(kind: int, flags: int, route: Route, scope: int, more: _Attributes) -
     return _encode(rtmsg(), kind, flags, fields, attributes)
 
 
-def add_rule(rule: Rule) -> bytes:
+def add_rule(rule: GroupRule) -> bytes:
     """Return the request that adds a rule, and fails with EEXIST if it is present."""
     return _rule(RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule)
 
 
-def remove_rule(rule: Rule) -> bytes:
+def remove_rule(rule: GroupRule) -> bytes:
     """Return the request that removes a rule, if hamgr added it."""
     return _rule(RTM_DELRULE, 0, rule)
 
 
-def _rule(kind: int, flags: int, rule: Rule) -> bytes:
+def _rule(kind: int, flags: int, rule: GroupRule) -> bytes:
     attributes: list[tuple[str, object]] = [
         ("FRA_PRIORITY", rule.priority),
         ("FRA_TABLE", rule.table),

@@ -10,7 +10,7 @@ from hamgr.adapters.net.group import VipGroup, VipState
 from hamgr.adapters.net.interfaces import NetworkState
 from hamgr.adapters.net.kernel import Kernel
 from hamgr.adapters.net.rtnetlink import InterfaceAddress, KernelRoute, Rtnetlink
-from hamgr.adapters.net.vip import Binding, Nic, Subnet, Vip
+from hamgr.adapters.net.vip import Binding, GroupVip, Nic, Subnet
 from hamgr.model.types import GroupName
 
 RELATED_MACS_MAX = 32
@@ -36,8 +36,8 @@ class NetworkModel:
         self.nics: dict[int, Nic] = {}
         self.node_addresses: list[InterfaceAddress] = []
         self.vip_addresses: list[InterfaceAddress] = []
-        self.bindings: dict[Vip, Binding] = {}
-        self.group_of: dict[Vip, VipGroup] = {}
+        self.bindings: dict[GroupVip, Binding] = {}
+        self.group_of: dict[GroupVip, VipGroup] = {}
         self.by_packed: dict[bytes, VipGroup] = {}
         self.macvlan_errors: dict[GroupName, str] = {}
         self._places: dict[tuple[bytes, int], tuple[VipGroup, Binding]] = {}

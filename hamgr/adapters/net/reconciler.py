@@ -17,7 +17,7 @@ from typing import Protocol
 
 from hamgr.adapters.net import messages
 from hamgr.adapters.net.conditions import ConditionReporter
-from hamgr.adapters.net.desired import Step, Steps, subnet_metric
+from hamgr.adapters.net.desired import NetlinkStep, Steps, subnet_metric
 from hamgr.adapters.net.group import VipGroup, VipState
 from hamgr.adapters.net.kernel import AddResult, Kernel
 from hamgr.adapters.net.lan import Lan
@@ -26,7 +26,7 @@ from hamgr.adapters.net.monitor import ChangeMonitor
 from hamgr.adapters.net.route_backups import RouteBackups
 from hamgr.adapters.net.rtnetlink import PROTOCOL, InterfaceAddress, KernelRoute, Rtnetlink
 from hamgr.adapters.net.timers import RateLimiter
-from hamgr.adapters.net.vip import LINK_LOCAL, Nic, Route, text_of
+from hamgr.adapters.net.vip import LINK_LOCAL, GroupRoute, Nic, text_of
 from hamgr.model.events import AddressesDisturbed
 from hamgr.model.types import NEVER, GroupName, Instant
 from hamgr.ports import Post
@@ -39,7 +39,7 @@ LOG_INTERVAL_S = 5.0
 """Minimum interval between equal log messages."""
 
 
-class Listener(Protocol):
+class ReconcilerListener(Protocol):
     """What the reconciler needs from the owner of the groups."""
 
     def announce_again(self, group: GroupName) -> None:
@@ -52,7 +52,7 @@ class Listener(Protocol):
         """Return whether the group is known not to be in maintenance."""
 
 
-class Reconciler:
+class NetworkReconciler:
     """Performs all changes of addresses, routes, rules and macvlans, and reports their failures.
 
     A posted event can make the engine call back immediately. Events are therefore posted from the
@@ -60,7 +60,11 @@ class Reconciler:
     """
 
     def __init__(
-        self, groups: Mapping[GroupName, VipGroup], lan: Lan, post: Post, listener: Listener
+        self,
+        groups: Mapping[GroupName, VipGroup],
+        lan: Lan,
+        post: Post,
+        listener: ReconcilerListener,
     ) -> None:
         self._groups, self._lan, self._post, self._listener = groups, lan, post, listener
         self.deadline: Instant = NEVER
@@ -450,18 +454,20 @@ class Reconciler:
             if vip.packed not in present
         }
 
-    def _leftover_routes(self, groups: Sequence[VipGroup]) -> Iterable[Step]:
+    def _leftover_routes(self, groups: Sequence[VipGroup]) -> Iterable[NetlinkStep]:
         """Yield the removal of the groups' routes and rules, whichever interface they are on."""
         metrics = {subnet_metric(group.name) for group in groups}
         routes = [route for group in groups for route in group.network.routes] + [
-            Route(route.destination, metric=route.metric, table=route.table)
+            GroupRoute(route.destination, metric=route.metric, table=route.table)
             for route in self.netlink.routes(PROTOCOL)
             if route.metric in metrics
         ]
         for route in routes:
-            yield Step(f"the route to {route.destination}", b"", messages.remove_route(route))
+            yield NetlinkStep(
+                f"the route to {route.destination}", b"", messages.remove_route(route)
+            )
         for rule in (rule for group in groups for rule in group.network.rules):
-            yield Step(f"rule {rule.priority}", b"", messages.remove_rule(rule))
+            yield NetlinkStep(f"rule {rule.priority}", b"", messages.remove_rule(rule))
 
     def _destroy_sockets(self, group: VipGroup) -> None:
         if group.keeps_connections:

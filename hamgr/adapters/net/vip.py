@@ -51,7 +51,7 @@ class Subnet(NamedTuple):
         return int.from_bytes(packed) >> shift == int.from_bytes(self.packed) >> shift
 
 
-class Vip(Struct, frozen=True, dict=True):
+class GroupVip(Struct, frozen=True, dict=True):
     """A virtual IP address of a group."""
 
     address: str
@@ -76,7 +76,7 @@ class Vip(Struct, frozen=True, dict=True):
         return 4 if len(self.packed) == 4 else 6
 
 
-class Route(Struct, frozen=True):
+class GroupRoute(Struct, frozen=True):
     """A route that exists while a group's VIPs do. Addresses are packed, or empty if unset."""
 
     destination: Subnet
@@ -88,7 +88,7 @@ class Route(Struct, frozen=True):
     table: int = MAIN_TABLE
 
 
-class Rule(Struct, frozen=True):
+class GroupRule(Struct, frozen=True):
     """A policy routing rule (ip-rule(8)) that exists while a group's VIPs do."""
 
     priority: int
@@ -101,9 +101,9 @@ class Rule(Struct, frozen=True):
 class GroupNetwork(Struct, frozen=True):
     """The network settings of one group, as they apply to this node."""
 
-    vips: tuple[Vip, ...] = ()
-    routes: tuple[Route, ...] = ()
-    rules: tuple[Rule, ...] = ()
+    vips: tuple[GroupVip, ...] = ()
+    routes: tuple[GroupRoute, ...] = ()
+    rules: tuple[GroupRule, ...] = ()
     virtual_mac: bytes = b""
     tracked: tuple[str, ...] = ()
     """Names of further interfaces that must work."""

@@ -150,7 +150,7 @@ class Worker:
             del self._calls[number]
             self._fail_fast.discard(number)
             if self._unsent.pop(number, None) is None and not answer.done():
-                self._send(protocol.frame(protocol.Cancel(number)))
+                self._send(protocol.frame(protocol.CancelCall(number)))
         outcome = answer.result() if answer.done() else WorkerTimeoutError()
         if isinstance(outcome, WorkerTimeoutError):
             raise self._timeout_error(timeout_s)

@@ -21,7 +21,7 @@ class Call(Struct, tag=True):
     """Seconds on CLOCK_MONOTONIC, which both processes share."""
 
 
-class Cancel(Struct, tag=True):
+class CancelCall(Struct, tag="Cancel"):
     """To the worker: the caller no longer waits for this call."""
 
     number: int
@@ -60,7 +60,7 @@ class Logged(Struct, tag=True):
     message: str
 
 
-ToWorker = Call | Cancel | Ping
+ToWorker = Call | CancelCall | Ping
 ToAgent = Reply | Failure | Pushed | Logged | Ping
 
 

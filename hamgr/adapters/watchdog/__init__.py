@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from hamgr.adapters.watchdog.device import KernelDevice, Opener
-from hamgr.adapters.watchdog.feeder import Feeder, Settings
+from hamgr.adapters.watchdog.feeder import Feeder, FeederSettings
 from hamgr.adapters.watchdog.orphan import Leftover
 from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND, Duration, GroupName, Instant
@@ -49,7 +49,7 @@ class KernelWatchdog:
         self._clock = clock
         self._feeder = Feeder(run_dir, opens, clock)
         self._leftover = Leftover(run_dir, opens)
-        self._settings: Settings | None = None
+        self._settings: FeederSettings | None = None
         self._stop_limits: Mapping[GroupName, Duration] = {}
         self._armed: dict[GroupName, None] = {}
         """The armed groups. The device is open while there is at least one."""
@@ -58,7 +58,7 @@ class KernelWatchdog:
         self._tried: Instant = 0
 
     def configure(
-        self, settings: Settings | None, stop_limits: Mapping[GroupName, Duration]
+        self, settings: FeederSettings | None, stop_limits: Mapping[GroupName, Duration]
     ) -> None:
         """Apply new settings. `stop_limits` maps each group to its stop_within in nanoseconds.
 
@@ -161,7 +161,7 @@ class KernelWatchdog:
             )
         await asyncio.to_thread(self._feeder.join)
 
-    def _open(self, settings: Settings) -> threading.Event:
+    def _open(self, settings: FeederSettings) -> threading.Event:
         """Ask the feeder to open the device. Return an event that is set after the attempt."""
         tried = threading.Event()
 

@@ -22,7 +22,7 @@ SYSFS = Path("/sys")
 logger = logging.getLogger("hamgr.watchdog")
 
 
-class Device(Protocol):
+class OpenWatchdog(Protocol):
     """An open, and therefore running, watchdog device. All methods can raise OSError."""
 
     identity: str
@@ -81,7 +81,7 @@ class KernelDevice:
             os.close(self._fd)
 
 
-Opener = Callable[[str], Device]
+Opener = Callable[[str], OpenWatchdog]
 
 
 def attribute(device: str, name: str) -> str:

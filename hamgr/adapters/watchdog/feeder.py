@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.adapters.watchdog.device import Device, Opener
+from hamgr.adapters.watchdog.device import Opener, OpenWatchdog
 from hamgr.adapters.watchdog.orphan import MarkerFile
 from hamgr.model.types import SECOND, Duration, Instant
 from hamgr.ports import WatchdogStatus
@@ -25,7 +25,7 @@ CLOSES_WITHIN_S = 1.0
 logger = logging.getLogger("hamgr.watchdog")
 
 
-class Settings(Struct, frozen=True, kw_only=True):
+class FeederSettings(Struct, frozen=True, kw_only=True):
     """The [watchdog] settings."""
 
     device: str
@@ -38,8 +38,8 @@ class Feeder:
 
     def __init__(self, run_dir: Path, opens: Opener, clock: Callable[[], Instant]) -> None:
         self._run_dir, self._opens, self._clock = run_dir, opens, clock
-        self._held: tuple[Device, MarkerFile] | None = None
-        self._settings: Settings | None = None
+        self._held: tuple[OpenWatchdog, MarkerFile] | None = None
+        self._settings: FeederSettings | None = None
         """The settings with which the device was opened."""
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -67,7 +67,7 @@ class Feeder:
             self._thread.join(CLOSES_WITHIN_S)
             self._thread = None
 
-    def open(self, settings: Settings) -> None:
+    def open(self, settings: FeederSettings) -> None:
         """Open the device with these settings. A failure is logged and recorded in `facts`."""
         if self._held is not None and settings == self._settings:
             return
@@ -108,7 +108,7 @@ class Feeder:
         self.facts = replace(self.facts, held=False)
         logger.info("watchdog %s is stopped because no group is active", self.facts.device)
 
-    def _take(self, settings: Settings) -> None:
+    def _take(self, settings: FeederSettings) -> None:
         mark = MarkerFile(self._run_dir, settings.device)
         try:
             device = self._opens(settings.device)
@@ -148,7 +148,7 @@ class Feeder:
                 logger.exception("internal error in the watchdog thread; please report this bug")
 
 
-def _grant(device: Device, seconds: int) -> int:
+def _grant(device: OpenWatchdog, seconds: int) -> int:
     """Set the timeout and return the granted seconds. Raises OSError if they exceed it."""
     granted = device.set_timeout(seconds)
     if granted > seconds:

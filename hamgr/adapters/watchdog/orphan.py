@@ -9,7 +9,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.adapters.watchdog.device import Device, KernelDevice, Opener
+from hamgr.adapters.watchdog.device import KernelDevice, Opener, OpenWatchdog
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 MARKER = "watchdog"
@@ -52,7 +52,7 @@ class Leftover:
 
     def __init__(self, run_dir: Path, opens: Opener = KernelDevice) -> None:
         self._path, self._opens = run_dir / MARKER, opens
-        self._device: Device | None = None
+        self._device: OpenWatchdog | None = None
         self._fed: Instant = 0
         self.name, self._until = "", 0
         with suppress(OSError, ValueError):

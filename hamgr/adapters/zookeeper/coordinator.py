@@ -40,7 +40,7 @@ from hamgr.adapters.zookeeper.records import (
 )
 from hamgr.adapters.zookeeper.rejections import Rejections
 from hamgr.adapters.zookeeper.servers import ServerList
-from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, Session
+from hamgr.adapters.zookeeper.session import DEADLINE_S, NotAnswered, ZooKeeperSession
 from hamgr.adapters.zookeeper.shared_records import Owner, SharedRecords
 from hamgr.adapters.zookeeper.tree import TimedHistoryEntry, Tree, record_read
 from hamgr.model.codec import encode
@@ -98,7 +98,7 @@ class ZooKeeper:
         self._session_timeout_s = session_timeout_s
         self._servers = ServerList(hosts)
         self._new_session = functools.partial(
-            Session,
+            ZooKeeperSession,
             self._servers,
             timeout_s=session_timeout_s,
             deadline_s=deadline_s,
@@ -107,7 +107,7 @@ class ZooKeeper:
             stalled=self._stalled,
             failed=self._failed,
         )
-        self._session: Session | None = None
+        self._session: ZooKeeperSession | None = None
         self._tree = Tree(cluster, self._current, codec)
         self._rejections = Rejections(self._tree, lambda path: path in self._member_paths)
         self._tree.observe = self._rejections.observe
@@ -283,12 +283,12 @@ class ZooKeeper:
         self._lost()
         self._begin()
 
-    def _stalled(self, session: Session) -> None:
+    def _stalled(self, session: ZooKeeperSession) -> None:
         if session is self._session:
             log.warning("ZooKeeper does not answer; reconnecting")
             self._replace()
 
-    def _changed(self, session: Session, connected: bool) -> None:
+    def _changed(self, session: ZooKeeperSession, connected: bool) -> None:
         if session is not self._session:
             return
         assert self._replace_timer is not None
@@ -342,7 +342,7 @@ class ZooKeeper:
         if self._usable:
             self.announce_again()
 
-    def _failed(self, session: Session, server: str, reason: str) -> None:
+    def _failed(self, session: ZooKeeperSession, server: str, reason: str) -> None:
         """Record a server's refusal, and log each distinct reason once per outage."""
         if session is self._session and not self._connected:
             if reason and reason not in self._logged:
@@ -351,7 +351,7 @@ class ZooKeeper:
             self._refusals.pop(server, None)
             self._refusals[server] = reason
 
-    def _current(self) -> Session:
+    def _current(self) -> ZooKeeperSession:
         if self._session is None or not self._connected:
             raise NotSent("no connection to ZooKeeper")
         return self._session
@@ -378,7 +378,9 @@ class ZooKeeper:
         )
         future.add_done_callback(functools.partial(self._listed, self._session, folder))
 
-    def _listed(self, session: Session | None, folder: str, future: "asyncio.Future[Any]") -> None:
+    def _listed(
+        self, session: ZooKeeperSession | None, folder: str, future: "asyncio.Future[Any]"
+    ) -> None:
         error = future.exception()
         if session is not self._session or not self._connected:
             return
@@ -401,7 +403,11 @@ class ZooKeeper:
         future.add_done_callback(functools.partial(self._on_read, self._session, path, force))
 
     def _on_read(
-        self, session: Session | None, path: str, force: bool, future: "asyncio.Future[Any]"
+        self,
+        session: ZooKeeperSession | None,
+        path: str,
+        force: bool,
+        future: "asyncio.Future[Any]",
     ) -> None:
         error = future.exception()
         if session is not self._session or not self._connected:

@@ -19,7 +19,7 @@ from hamgr.adapters.zookeeper.records import (
     AgentSession,
     RecordRejectedError,
 )
-from hamgr.adapters.zookeeper.session import NotAnswered, Session
+from hamgr.adapters.zookeeper.session import NotAnswered, ZooKeeperSession
 from hamgr.adapters.zookeeper.tree import Tree
 from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.types import NodeName
@@ -37,7 +37,7 @@ class SessionRecord:
         self._macs = macs
         self._task: asyncio.Task[None] | None = None
 
-    def begin(self, session: Session) -> None:
+    def begin(self, session: ZooKeeperSession) -> None:
         """Start creating or updating the record, cancelling any earlier attempt."""
         self.cancel()
         if self._tree.codec.cluster_ids:
@@ -53,7 +53,7 @@ class SessionRecord:
         if self._task is not None:
             await self._task
 
-    async def _announce(self, session: Session) -> None:
+    async def _announce(self, session: ZooKeeperSession) -> None:
         """Write this session's record, replacing one that an earlier session left."""
         tree, path = self._tree, self._path
         body = msgspec.json.encode(
@@ -78,7 +78,7 @@ class SessionRecord:
             log.warning("cannot write the session record of %s: %r", self._node, error)
 
 
-async def _other_owner(session: Session, path: str) -> bool:
+async def _other_owner(session: ZooKeeperSession, path: str) -> bool:
     """Return whether the record must be created. A record of another session is deleted."""
     stat = await session.submit(lambda zk: zk.exists_async(path))
     if stat is None or stat.ephemeralOwner == session.id:

@@ -68,7 +68,7 @@ class NotAnswered(TimeoutError):
     """No response arrived in time. The request may or may not have been executed."""
 
 
-class Session:
+class ZooKeeperSession:
     """One client, from its first connection attempt until it is closed or abandoned."""
 
     def __init__(
@@ -76,9 +76,9 @@ class Session:
         servers: ServerList,
         *,
         timeout_s: float,
-        changed: Callable[["Session", bool], None],
-        stalled: Callable[["Session"], None],
-        failed: Callable[["Session", str, str], None],
+        changed: Callable[["ZooKeeperSession", bool], None],
+        stalled: Callable[["ZooKeeperSession"], None],
+        failed: Callable[["ZooKeeperSession", str, str], None],
         deadline_s: float = DEADLINE_S,
         access: Access = OPEN,
     ) -> None:

@@ -17,7 +17,7 @@ from kazoo.exceptions import BadVersionError, KazooException, NodeExistsError, N
 from hamgr.adapters.zookeeper.client import NotSent
 from hamgr.adapters.zookeeper.permission import DENIED
 from hamgr.adapters.zookeeper.records import RecordRejectedError, UnwritableRecordError
-from hamgr.adapters.zookeeper.session import NotAnswered, Session
+from hamgr.adapters.zookeeper.session import NotAnswered, ZooKeeperSession
 from hamgr.adapters.zookeeper.tree import Tree
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class SharedRecords:
 
     def __init__(self, tree: Tree, folder: str, owner: Owner) -> None:
         self._tree, self._folder, self._owner = tree, folder, owner
-        self._session: Session | None = None
+        self._session: ZooKeeperSession | None = None
         self._connection = 0
         """A connection counter, used to ignore responses from earlier connections."""
         self._known: dict[str, tuple[bytes | None, int]] = {}
@@ -63,7 +63,7 @@ class SharedRecords:
         self._due: dict[str, asyncio.TimerHandle] = {}
         self._error_logged = False
 
-    def begin(self, session: Session) -> None:
+    def begin(self, session: ZooKeeperSession) -> None:
         """Read all records on a new connection, and write any pending changes."""
         self.stop()
         if not self._tree.codec.cluster_ids:

@@ -27,7 +27,7 @@ from hamgr.adapters.zookeeper.records import (
     needs_placeholder,
 )
 from hamgr.adapters.zookeeper.servers import ServerList
-from hamgr.adapters.zookeeper.session import DEADLINE_S, Session
+from hamgr.adapters.zookeeper.session import DEADLINE_S, ZooKeeperSession
 from hamgr.model.codec import encode
 from hamgr.model.drill import DrillResult
 from hamgr.model.events import RecordRead
@@ -67,7 +67,9 @@ class Tree:
     server. Writes also raise UnwritableRecordError.
     """
 
-    def __init__(self, cluster: str, session: Callable[[], Session], codec: RecordCodec) -> None:
+    def __init__(
+        self, cluster: str, session: Callable[[], ZooKeeperSession], codec: RecordCodec
+    ) -> None:
         """`session` returns the current session. Raises ValueError for an invalid name."""
         if not cluster or "/" in cluster or cluster in (".", ".."):
             raise ValueError(f"a cluster cannot be named {cluster!r}")
@@ -331,7 +333,7 @@ async def connected(
     up = asyncio.Event()
     refusals: dict[str, str] = {}
     servers = ServerList(hosts)
-    session = Session(
+    session = ZooKeeperSession(
         servers,
         timeout_s=session_timeout_s,
         deadline_s=deadline_s,

@@ -15,7 +15,7 @@ from hamgr.model.records import GroupPlan, Plan
 from hamgr.model.timing import Timing
 from hamgr.model.types import MILLISECOND, NEVER, GroupName, NodeName
 from hamgr.options.constraints import AT_AGENT_START, AT_NEXT_ACTION, changed_keys
-from hamgr.placement.model import Ban, GroupState, NodeState, PlacementInput
+from hamgr.placement.model import Ban, GroupState, NodeInputs, PlacementInput
 from hamgr.placement.scheduler import place
 
 Attributes = Mapping[NodeName, Mapping[str, str]]
@@ -137,7 +137,7 @@ def _predict_nodes(
             now=0,
             specs=tuple(group_spec(*item) for item in config.group.items()),
             nodes={
-                name: NodeState(
+                name: NodeInputs(
                     ban=None
                     if name in available
                     else Ban("not there", spares_running=name in plan.standby)

@@ -16,7 +16,7 @@ from hamgr.admin.changes.configuration import (
     ConfigClient,
     StateUnknown,
 )
-from hamgr.admin.changes.trial_rules import Assessment
+from hamgr.admin.changes.trial_rules import TrialAssessment
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import new_request_id
 from hamgr.config.diff import rollback_obstacle
@@ -101,7 +101,7 @@ def _previous(record: ConfigRecord) -> Config | None:
 
 
 class _Watcher:
-    """Feeds statuses to an `Assessment`, and stores its result."""
+    """Feeds statuses to an `TrialAssessment`, and stores its result."""
 
     def __init__(
         self,
@@ -114,7 +114,7 @@ class _Watcher:
         assert record.trial is not None
         self._client, self._old, self._new, self._progress = client, old, new, progress
         self._trial = record.trial
-        self._assessment = Assessment(old, new, record.trial)
+        self._assessment = TrialAssessment(old, new, record.trial)
         self._began = time.monotonic()
         change = record.history[0] if record.trial.is_rollback else record
         self._changed_at = self._began - max(0.0, time.time() - change.applied_at)

@@ -49,7 +49,7 @@ def new_trial(before: ClusterStatus, nodes: Mapping[NodeName, int]) -> Trial:
     )
 
 
-class Assessment:
+class TrialAssessment:
     """The evidence about one change. Times are seconds since the nodes adopted it."""
 
     def __init__(self, old: Config, new: Config, trial: Trial) -> None:

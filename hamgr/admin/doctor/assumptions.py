@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from ipaddress import ip_interface
 
-from hamgr.admin.doctor.facts import LocalNode, Network, Platform
+from hamgr.admin.doctor.facts import LocalNode, NetworkFacts, Platform
 from hamgr.admin.doctor.finding import Finding, ok, warning
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
@@ -70,7 +70,7 @@ def application_access(here: LocalNode) -> Iterator[Finding]:
         yield ok("cluster", "has an end-to-end check, or no database")
 
 
-def vip_observer(here: LocalNode, network: Network) -> Iterator[Finding]:
+def vip_observer(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that the third node can tell which of a group's two nodes is off the VIP's network."""
     config = here.config
     subnets = [ip_interface(each).network for link in network.links for each in link.addresses]

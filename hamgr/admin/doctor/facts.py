@@ -68,7 +68,7 @@ class VipInterface(Struct, frozen=True, kw_only=True):
     """Empty if no interface is suitable."""
 
 
-class Network(Struct, frozen=True, kw_only=True):
+class NetworkFacts(Struct, frozen=True, kw_only=True):
     """This node's interfaces, routes and network settings."""
 
     links: tuple[Link, ...]
@@ -91,7 +91,7 @@ class Network(Struct, frozen=True, kw_only=True):
         )
 
 
-class Server(Struct, frozen=True, kw_only=True):
+class ZooKeeperServerFacts(Struct, frozen=True, kw_only=True):
     """One ZooKeeper server's answers to four-letter commands (ZooKeeper Administrator's Guide)."""
 
     name: str
@@ -123,10 +123,10 @@ class Server(Struct, frozen=True, kw_only=True):
             return None
 
 
-class Ensemble(Struct, frozen=True, kw_only=True):
+class EnsembleFacts(Struct, frozen=True, kw_only=True):
     """Every ZooKeeper server of the configuration."""
 
-    servers: tuple[Server, ...]
+    servers: tuple[ZooKeeperServerFacts, ...]
     open_znodes: tuple[str, ...] | None = ()
     """The cluster's top-level znodes whose ACL admits anyone. None if they could not be read."""
     weak_settings: tuple[str, ...] = ()
@@ -227,7 +227,7 @@ class FenceDevice(Struct, frozen=True, kw_only=True):
     """The error of the `status` action, for each node whose state is unknown."""
 
 
-class FenceDevices(Struct, frozen=True, kw_only=True):
+class FenceDevicesFacts(Struct, frozen=True, kw_only=True):
     """All fence devices of the configuration."""
 
     devices: tuple[FenceDevice, ...] = ()
@@ -282,15 +282,15 @@ class Facts(Struct, frozen=True, kw_only=True):
     agent: AgentStatus | Missing
     status: ClusterStatus | Missing
     key: KeyFile | Missing
-    network: Network | Missing
-    ensemble: Ensemble | Missing
+    network: NetworkFacts | Missing
+    ensemble: EnsembleFacts | Missing
     clock: Clock | Missing
     wall_clocks: WallClocks | Missing
     managers: Managers | Missing
     platform: Platform | Missing
     units: Units | Missing
     drivers: DriverChecks | Missing
-    fence_devices: FenceDevices | Missing
+    fence_devices: FenceDevicesFacts | Missing
     home: AgentUnit | Missing
     disk: Disk | Missing
     watchdog: WatchdogDevice | Missing

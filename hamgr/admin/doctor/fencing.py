@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from hamgr.admin.doctor.facts import FenceDevices
+from hamgr.admin.doctor.facts import FenceDevicesFacts
 from hamgr.admin.doctor.finding import Finding, fault, ok, unknown, warning
 from hamgr.admin.doctor.heartbeats import reachable_peers
 from hamgr.control import AgentStatus
 
 
-def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
+def fence_device_settings(fence_devices: FenceDevicesFacts) -> Iterator[Finding]:
     """Check that each device's fence agent is installed and has valid options and secrets."""
     for device in fence_devices.devices:
         for mismatch in device.mismatches:
@@ -42,7 +42,7 @@ def fence_device_settings(fence_devices: FenceDevices) -> Iterator[Finding]:
             )
 
 
-def fence_device_status(fence_devices: FenceDevices) -> Iterator[Finding]:
+def fence_device_status(fence_devices: FenceDevicesFacts) -> Iterator[Finding]:
     """Check that each device answers this node and reports the power state of its nodes."""
     for device in fence_devices.devices:
         if device.own:
@@ -69,7 +69,7 @@ def fence_device_status(fence_devices: FenceDevices) -> Iterator[Finding]:
                 yield ok(device.name, "answers, but cannot report power states (status = false)")
 
 
-def fence_device_wiring(agent: AgentStatus, fence_devices: FenceDevices) -> Iterator[Finding]:
+def fence_device_wiring(agent: AgentStatus, fence_devices: FenceDevicesFacts) -> Iterator[Finding]:
     """Check that no device reports a running node as powered off."""
     alive = {
         agent.node: "but that is this node",

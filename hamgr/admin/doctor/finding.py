@@ -5,7 +5,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 
-class Severity(StrEnum):
+class FindingSeverity(StrEnum):
     """The severity of a finding, in ascending order."""
 
     OK = "ok"
@@ -22,7 +22,7 @@ class Severity(StrEnum):
 class Finding(Struct, frozen=True, kw_only=True):
     """One finding of one check."""
 
-    severity: Severity
+    severity: FindingSeverity
     check: str = ""
     """Name of the check. `registry.examine` sets it."""
     where: str
@@ -35,24 +35,24 @@ class Finding(Struct, frozen=True, kw_only=True):
 
 def ok(where: str, what: str) -> Finding:
     """Return a finding for a check that passed."""
-    return Finding(severity=Severity.OK, where=where, what=what)
+    return Finding(severity=FindingSeverity.OK, where=where, what=what)
 
 
 def note(where: str, what: str, remedy: str = "") -> Finding:
     """Return an informational finding."""
-    return Finding(severity=Severity.NOTE, where=where, what=what, remedy=remedy)
+    return Finding(severity=FindingSeverity.NOTE, where=where, what=what, remedy=remedy)
 
 
 def warning(where: str, what: str, remedy: str) -> Finding:
     """Return a finding for a problem that should be corrected."""
-    return Finding(severity=Severity.WARNING, where=where, what=what, remedy=remedy)
+    return Finding(severity=FindingSeverity.WARNING, where=where, what=what, remedy=remedy)
 
 
 def fault(where: str, what: str, remedy: str) -> Finding:
     """Return a finding for a problem that must be corrected."""
-    return Finding(severity=Severity.FAULT, where=where, what=what, remedy=remedy)
+    return Finding(severity=FindingSeverity.FAULT, where=where, what=what, remedy=remedy)
 
 
 def unknown(where: str, what: str, remedy: str = "") -> Finding:
     """Return a finding for a check that could not be run."""
-    return Finding(severity=Severity.UNKNOWN, where=where, what=what, remedy=remedy)
+    return Finding(severity=FindingSeverity.UNKNOWN, where=where, what=what, remedy=remedy)

@@ -8,7 +8,7 @@ from hamgr.admin.doctor.facts import (
     Disk,
     LocalNode,
     Managers,
-    Network,
+    NetworkFacts,
     Units,
     WallClocks,
 )
@@ -65,7 +65,9 @@ def wall_clock(wall_clocks: WallClocks) -> Iterator[Finding]:
             yield ok(node, f"its wall clock agrees within {abs(ahead):.2f} s")
 
 
-def managed_elsewhere(here: LocalNode, network: Network, managers: Managers) -> Iterator[Finding]:
+def managed_elsewhere(
+    here: LocalNode, network: NetworkFacts, managers: Managers
+) -> Iterator[Finding]:
     """Check that no other program adds or removes addresses on the interfaces that hamgr uses."""
     for name, pid in managers.processes.items():
         yield warning(

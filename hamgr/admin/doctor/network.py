@@ -8,7 +8,7 @@ both, and clients can learn the wrong MAC address for a VIP.
 from collections.abc import Iterator
 from ipaddress import ip_interface
 
-from hamgr.admin.doctor.facts import Link, LocalNode, Network
+from hamgr.admin.doctor.facts import Link, LocalNode, NetworkFacts
 from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
 
 MTU_MIN = 1280
@@ -19,7 +19,7 @@ ARP_NEVER = 8
 STRICT = 1
 
 
-def ring_links(here: LocalNode, network: Network) -> Iterator[Finding]:
+def ring_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that each ring address is on a working interface with a sufficient MTU."""
     for ring, address in enumerate(_own(here), 1):
         where, link = f"ring {ring}, {address}", network.link_of(address)
@@ -42,7 +42,7 @@ def ring_links(here: LocalNode, network: Network) -> Iterator[Finding]:
             yield ok(where, f"on {link.name}, MTU {link.mtu}")
 
 
-def ring_routes(here: LocalNode, network: Network) -> Iterator[Finding]:
+def ring_routes(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that heartbeats leave by the interface of their ring and pass no router."""
     for ring, address in enumerate(_own(here)):
         link = network.link_of(address)
@@ -66,7 +66,7 @@ def ring_routes(here: LocalNode, network: Network) -> Iterator[Finding]:
                 )
 
 
-def vip_links(here: LocalNode, network: Network) -> Iterator[Finding]:
+def vip_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that this node has a working interface for each VIP that it may hold."""
     for vip in _vips(here):
         place = next((item for item in network.vips if item.address == vip), None)
@@ -96,7 +96,7 @@ def vip_links(here: LocalNode, network: Network) -> Iterator[Finding]:
             yield ok(vip, f"belongs on {link.name}")
 
 
-def arp(here: LocalNode, network: Network) -> Iterator[Finding]:
+def arp(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that only the interface that has a VIP uses it in ARP replies and requests."""
     for link in _vip_links(here, network):
         ignore = link.settings.get("arp_ignore", 0)
@@ -132,7 +132,7 @@ def arp(here: LocalNode, network: Network) -> Iterator[Finding]:
             )
 
 
-def reverse_path(here: LocalNode, network: Network) -> Iterator[Finding]:
+def reverse_path(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that strict reverse path filtering (RFC 3704) does not drop clients of a VIP.
 
     The filter drops a packet that arrives on another interface than the reply would use.
@@ -161,7 +161,7 @@ def reverse_path(here: LocalNode, network: Network) -> Iterator[Finding]:
             yield ok(link.name, "filters sources strictly, but replies use the same interface")
 
 
-def nonlocal_bind(here: LocalNode, network: Network) -> Iterator[Finding]:
+def nonlocal_bind(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that a service can bind to a VIP, although services start before VIPs are added."""
     for name, group in here.config.group.items():
         families = {"ipv6" if ":" in str(vip.address) else "ipv4" for vip in group.vips}
@@ -225,14 +225,14 @@ def _direct(link: Link, address: str, peer: str) -> bool:
     return any(ip_interface(peer).ip in prefix.network for prefix in prefixes)
 
 
-def _vip_links(here: LocalNode, network: Network) -> list[Link]:
+def _vip_links(here: LocalNode, network: NetworkFacts) -> list[Link]:
     """Return the interfaces that carry IPv4 VIPs. IPv6 is not affected by the ARP settings."""
     local = {vip for vip in _vips(here) if ":" not in vip}
     names = dict.fromkeys(place.interface for place in network.vips if place.address in local)
     return [link for name in names for link in network.links if link.name == name]
 
 
-def _sharing(link: Link, network: Network) -> list[Link]:
+def _sharing(link: Link, network: NetworkFacts) -> list[Link]:
     """Return the other working interfaces that share an IPv4 subnet with `link`."""
     local = _subnets(link)
     return [

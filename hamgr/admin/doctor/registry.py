@@ -17,7 +17,7 @@ from hamgr.admin.doctor import (
     zookeeper,
 )
 from hamgr.admin.doctor.facts import Facts, Missing
-from hamgr.admin.doctor.finding import Finding, Severity, note, unknown
+from hamgr.admin.doctor.finding import Finding, FindingSeverity, note, unknown
 
 Check = Callable[..., Iterator[Finding]]
 """A pure function whose parameters name fields of Facts. Its name appears in the output."""
@@ -81,10 +81,12 @@ def name_of(check: Check) -> str:
     return check.__name__.replace("_", " ")
 
 
-def highest_severity(findings: list[Finding]) -> Severity:
+def highest_severity(findings: list[Finding]) -> FindingSeverity:
     """Return the highest severity among the findings, or OK if there are none."""
-    order = list(Severity)
-    return max((finding.severity for finding in findings), key=order.index, default=Severity.OK)
+    order = list(FindingSeverity)
+    return max(
+        (finding.severity for finding in findings), key=order.index, default=FindingSeverity.OK
+    )
 
 
 def _run(check: Check, facts: Facts) -> Iterator[Finding]:

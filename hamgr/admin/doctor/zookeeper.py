@@ -8,7 +8,7 @@ by default is just `srvr` (ZooKeeper Administrator's Guide).
 import re
 from collections.abc import Iterator
 
-from hamgr.admin.doctor.facts import Ensemble, LocalNode, Server
+from hamgr.admin.doctor.facts import EnsembleFacts, LocalNode, ZooKeeperServerFacts
 from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.admin.doctor.heartbeats import reachable_peers
 from hamgr.admin.provision.files import ZOO_CFG
@@ -49,7 +49,7 @@ def ensemble_size(here: LocalNode) -> Iterator[Finding]:
         yield ok("ensemble", f"{count} servers")
 
 
-def servers(ensemble: Ensemble) -> Iterator[Finding]:
+def servers(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that every server is reachable and is serving requests."""
     for server in ensemble.servers:
         if server.fault:
@@ -95,7 +95,7 @@ def servers(ensemble: Ensemble) -> Iterator[Finding]:
             )
 
 
-def access_control(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+def access_control(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that only the cluster can read or change its records, or join its managed servers."""
     settings, findings = here.config.zookeeper, []
     guide = "see docs/how-to/secure-zookeeper.md"
@@ -130,7 +130,7 @@ def access_control(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
         yield ok("ensemble", "is used with TLS and a login, and its ACLs exclude other clients")
 
 
-def server_certificates(ensemble: Ensemble) -> Iterator[Finding]:
+def server_certificates(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that no server presents a certificate that expires soon."""
     for server in ensemble.servers:
         if server.expires:
@@ -143,7 +143,7 @@ def server_certificates(ensemble: Ensemble) -> Iterator[Finding]:
         yield ok("ensemble", "no server presents a certificate that expires within 30 days")
 
 
-def server_versions(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that no server is exposed to a known defect that loses acknowledged writes."""
     guide = "see docs/reference/zookeeper-versions.md"
     if is_managed(here.config):
@@ -178,7 +178,7 @@ def server_versions(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
             yield warning(where, text, f"{remedy}; {guide}")
 
 
-def _sends_only_snapshots(ensemble: Ensemble) -> bool:
+def _sends_only_snapshots(ensemble: EnsembleFacts) -> bool:
     """Infer forceSnapshotSync from the counters of leaders, because no command reports it."""
     snapshots, differences = (
         any(server.number("mntr", counter) for server in ensemble.servers)
@@ -187,7 +187,7 @@ def _sends_only_snapshots(ensemble: Ensemble) -> bool:
     return snapshots and not differences
 
 
-def leader(ensemble: Ensemble) -> Iterator[Finding]:
+def leader(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that the servers form one ensemble with exactly one leader."""
     modes = {server.name: _mode(server) for server in ensemble.servers if _mode(server)}
     leaders = [name for name, mode in modes.items() if mode == "leader"]
@@ -218,7 +218,7 @@ def leader(ensemble: Ensemble) -> Iterator[Finding]:
         )
 
 
-def latency(ensemble: Ensemble) -> Iterator[Finding]:
+def latency(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check the current and the average response time of each server."""
     for server in ensemble.servers:
         if "srvr" not in server.answers:
@@ -244,7 +244,7 @@ def latency(ensemble: Ensemble) -> Iterator[Finding]:
             )
 
 
-def fsync(ensemble: Ensemble) -> Iterator[Finding]:
+def fsync(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that each server syncs its transaction log, and does so quickly."""
     remedy = (
         "put dataLogDir on a disk of its own, away from databases and logs (ZooKeeper "
@@ -277,7 +277,7 @@ def fsync(ensemble: Ensemble) -> Iterator[Finding]:
             yield ok(server.name, f"fsync: {average:.1f} ms on average, {worst:.0f} at worst")
 
 
-def session(here: LocalNode, ensemble: Ensemble) -> Iterator[Finding]:
+def session(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that each server would grant the configured session timeout."""
     requested = here.config.zookeeper.session_timeout / MILLISECOND
     for server in ensemble.servers:
@@ -314,11 +314,11 @@ def connected(agent: AgentStatus) -> Iterator[Finding]:
         yield ok(agent.node, "the agent is connected and has the current plan")
 
 
-def _mode(server: Server) -> str:
+def _mode(server: ZooKeeperServerFacts) -> str:
     return server.value("srvr", "Mode")
 
 
-def _average(server: Server) -> float | None:
+def _average(server: ZooKeeperServerFacts) -> float | None:
     """Return the average latency of "Latency min/avg/max: 0/13.15/68", in ms."""
     parts = server.value("srvr", "Latency min/avg/max").split("/")
     try:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterator
 from random import Random
 from typing import NamedTuple
 
-from hamgr.admin.drill.traffic import Endpoint
+from hamgr.admin.drill.traffic import TrafficTarget
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.drivers.balancer.settings import BalancerSettings
@@ -14,7 +14,7 @@ from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
 from hamgr.status.codes import Trait
 from hamgr.status.model import ClusterStatus, GroupRow, Health, Problem
-from hamgr.status.what_if import Outcome, WhatIf
+from hamgr.status.what_if import PredictedOutcome, WhatIf
 
 _NODE_FAULTS = (DrillKind.KILL_AGENT, DrillKind.ISOLATE, DrillKind.FENCE)
 
@@ -23,7 +23,7 @@ class DrillRefused(Exception):
     """A drill is unsafe or impossible, and no fault has been injected."""
 
 
-class Request(NamedTuple):
+class DrillOrder(NamedTuple):
     """What the operator has asked for. Empty values are chosen automatically."""
 
     group: GroupName = ""
@@ -35,7 +35,7 @@ class Request(NamedTuple):
     tls: bool = False
 
 
-class Observation(NamedTuple):
+class ObservedCluster(NamedTuple):
     """The cluster as the observer sees it."""
 
     config: Config
@@ -47,9 +47,9 @@ class DrillPlan(NamedTuple):
     """A drill that the cluster is predicted to survive."""
 
     fault: DrillFault
-    endpoint: Endpoint
-    observation: Observation
-    prediction: list[Outcome]
+    endpoint: TrafficTarget
+    observation: ObservedCluster
+    prediction: list[PredictedOutcome]
 
 
 def obstacles(status: ClusterStatus) -> list[Problem]:
@@ -57,7 +57,7 @@ def obstacles(status: ClusterStatus) -> list[Problem]:
     return [problem for problem in status.problems if not problem.code.has(Trait.REMINDER)]
 
 
-def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> DrillPlan:
+def plan_drill(kind: DrillKind, request: DrillOrder, observation: ObservedCluster) -> DrillPlan:
     """Return the plan of a drill. Raises DrillRefused."""
     if problems := obstacles(observation.status):
         raise DrillRefused(f"the cluster is not healthy: {problems[0].text}; see `hamgr status`")
@@ -70,12 +70,12 @@ def plan_drill(kind: DrillKind, request: Request, observation: Observation) -> D
     for reason in _losses(prediction, observation.status):
         raise DrillRefused(reason)
     address = observation.config.group[probed].vips[0].label.partition("/")[0]
-    endpoint = Endpoint(address, request.port, request.path, request.tls)
+    endpoint = TrafficTarget(address, request.port, request.path, request.tls)
     return DrillPlan(fault, endpoint, observation, prediction)
 
 
 def choose_kind(
-    kinds: list[DrillKind], request: Request, observation: Observation, rng: Random
+    kinds: list[DrillKind], request: DrillOrder, observation: ObservedCluster, rng: Random
 ) -> DrillKind:
     """Choose one of the kinds that apply. Raises DrillRefused.
 
@@ -93,7 +93,7 @@ def choose_kind(
 
 
 def _fault(
-    kind: DrillKind, request: Request, observation: Observation
+    kind: DrillKind, request: DrillOrder, observation: ObservedCluster
 ) -> tuple[DrillFault, GroupName]:
     """Return the fault, and the group whose VIP shows its effect."""
     config, status, _ = observation
@@ -143,7 +143,9 @@ def _group(name: GroupName, status: ClusterStatus) -> GroupRow:
     return groups[0]
 
 
-def _objections(fault: DrillFault, request: Request, observation: Observation) -> Iterator[str]:
+def _objections(
+    fault: DrillFault, request: DrillOrder, observation: ObservedCluster
+) -> Iterator[str]:
     """Yield the reasons why a fault would not undo itself, or could not be measured."""
     spec, status = observation.agent.spec, observation.status
     if fault.kind is DrillKind.SWITCHOVER:
@@ -166,7 +168,7 @@ def _objections(fault: DrillFault, request: Request, observation: Observation) -
             yield "a ping cannot show the outage of a service; give its --port"
 
 
-def _predict(fault: DrillFault, observation: Observation) -> list[Outcome]:
+def _predict(fault: DrillFault, observation: ObservedCluster) -> list[PredictedOutcome]:
     """Return what would follow if the fault were never undone."""
     what_if = WhatIf(observation.agent, observation.status)
     match fault.kind:
@@ -180,7 +182,7 @@ def _predict(fault: DrillFault, observation: Observation) -> list[Outcome]:
     return what_if.node_fails(fault.node)
 
 
-def _losses(prediction: list[Outcome], status: ClusterStatus) -> Iterator[str]:
+def _losses(prediction: list[PredictedOutcome], status: ClusterStatus) -> Iterator[str]:
     """Yield the reasons to doubt that all groups survive a fault."""
     for group in status.groups:
         # The prediction covers only the groups that run, and starts from their holders.

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.admin.drill.planning import DrillPlan, DrillRefused, Observation, obstacles
-from hamgr.admin.drill.traffic import Traffic, sending
+from hamgr.admin.drill.planning import DrillPlan, DrillRefused, ObservedCluster, obstacles
+from hamgr.admin.drill.traffic import DrillTraffic, sending
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.client import agent, operator_requests
@@ -61,7 +61,7 @@ class _DrillFailed(Exception):
     """The fault may have been injected, but the drill has not passed."""
 
 
-def read_observation(run_dir: Path) -> Observation:
+def read_observation(run_dir: Path) -> ObservedCluster:
     """Ask the local agent. Raises DrillRefused."""
     # The agent would refuse the first step, but only after the confirmation.
     if (run_dir / SOCKET).exists() and not os.access(run_dir / SOCKET, os.W_OK):
@@ -73,7 +73,7 @@ def read_observation(run_dir: Path) -> Observation:
         local, status = evaluated_status(run_dir)
         if local.snapshot is None or local.snapshot.plan is None:
             raise DrillRefused(f"the agent on {local.node} has not read the plan; use another node")
-        return Observation(config, status, local)
+        return ObservedCluster(config, status, local)
     except (AgentDown, AgentRefused) as error:
         raise DrillRefused(str(error)) from None
 
@@ -171,7 +171,7 @@ class DrillRunner:
             replies = self._call_all([*self._tokens], lambda node: Release(self._tokens[node]))
             self._errors += (f"{node}: {r.error}" for node, r in replies.items() if r and r.error)
 
-    def _await_first_reply(self, probe: Traffic) -> None:
+    def _await_first_reply(self, probe: DrillTraffic) -> None:
         deadline = time.monotonic() + _FIRST_REPLY_S
         while not probe.last_reply:
             if time.monotonic() > deadline:
@@ -222,7 +222,7 @@ class DrillRunner:
         if answer is None or answer.state != RequestState.DONE:
             raise _DrillFailed(f"{kind}: {answer.reason if answer else 'no result in time'}")
 
-    def _await_recovery(self, probe: Traffic, began: Instant) -> Instant:
+    def _await_recovery(self, probe: DrillTraffic, began: Instant) -> Instant:
         """Return when the cluster became healthy for good. Raises _DrillFailed."""
         fault = self._fault
         ends = time.monotonic_ns() + (fault.duration_s * SECOND if fault.is_timed else 0)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from hamgr.adapters.net.icmp import Echo
+from hamgr.adapters.net.icmp import IcmpEcho
 from hamgr.model.drill import LoadResult
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
@@ -37,7 +37,7 @@ class _Reply(NamedTuple):
     at: Instant
 
 
-class Endpoint(NamedTuple):
+class TrafficTarget(NamedTuple):
     """A VIP and the way to probe it: by ping, by connecting to `port`, or by HTTP with `path`."""
 
     address: str
@@ -66,10 +66,10 @@ class Endpoint(NamedTuple):
         return f"{scheme}://{self.authority}{self.path}"
 
 
-class Traffic:
+class DrillTraffic:
     """The requests of one thread. It ends after `limit_s`, or when `sending` stops it."""
 
-    def __init__(self, endpoint: Endpoint, rate: int, limit_s: float) -> None:
+    def __init__(self, endpoint: TrafficTarget, rate: int, limit_s: float) -> None:
         self._endpoint, self._rate, self._limit_s = endpoint, min(rate, RATE_MAX), limit_s
         self._sent = 0
         self._replies: list[_Reply] = []
@@ -162,9 +162,9 @@ class Traffic:
 
 
 @contextlib.contextmanager
-def sending(endpoint: Endpoint, rate: int, limit_s: float) -> Iterator[Traffic]:
+def sending(endpoint: TrafficTarget, rate: int, limit_s: float) -> Iterator[DrillTraffic]:
     """Send `rate` requests per second while the block runs, but for at most `limit_s`."""
-    traffic = Traffic(endpoint, rate, limit_s)
+    traffic = DrillTraffic(endpoint, rate, limit_s)
     thread = threading.Thread(target=lambda: asyncio.run(traffic.run()), daemon=True)
     thread.start()
     try:
@@ -175,7 +175,7 @@ def sending(endpoint: Endpoint, rate: int, limit_s: float) -> Iterator[Traffic]:
 
 
 async def _ping(address: str) -> None:
-    echo, loop = Echo(address), asyncio.get_running_loop()
+    echo, loop = IcmpEcho(address), asyncio.get_running_loop()
     with echo.open_socket() as sock:
         sock.setblocking(False)
         echo.send(sock)

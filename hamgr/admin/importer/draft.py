@@ -38,7 +38,7 @@ class Options(NamedTuple):
     interval: TimeSpan | None = None
 
 
-class Result(NamedTuple):
+class ImportResult(NamedTuple):
     """An imported configuration."""
 
     text: str
@@ -76,7 +76,7 @@ class Table:
             self.comments[key] = comment
 
 
-class Draft:
+class ConfigDraft:
     """The tables of a configuration, and the notes about its input."""
 
     def __init__(self, source: str, options: Options) -> None:
@@ -136,7 +136,7 @@ class Draft:
             file += "_"
         return f"{SECRETS_DIRECTORY}/{file}"
 
-    def finish(self, location: Location) -> Result:
+    def finish(self, location: Location) -> ImportResult:
         """Format the configuration and validate it. `location` is the main input file."""
         self._limit_voters()
         self._state_failovers()
@@ -156,7 +156,7 @@ class Draft:
                 self.notes.add(
                     Location(OUTPUT, error.line or 0), Kind.INVALID, error.key, error.text
                 )
-        return Result(text, self.notes.sorted(), self._secrets)
+        return ImportResult(text, self.notes.sorted(), self._secrets)
 
     def _state_failovers(self) -> None:
         for name, text, wait in failovers(self._format(["localhost"])):

@@ -20,7 +20,7 @@ from hamgr.admin.changes.configuration import (
 from hamgr.admin.nodes import ensemble, risks
 from hamgr.admin.nodes.config_editor import NodeEditor
 from hamgr.admin.provision import bundle, files, host, zookeeper
-from hamgr.admin.provision.bundle import Admission, Bundle
+from hamgr.admin.provision.bundle import Bundle, PendingJoin
 from hamgr.admin.provision.config_text import SERVERS_MAX
 from hamgr.admin.provision.files import Changes
 from hamgr.admin.provision.node import in_use
@@ -119,7 +119,7 @@ class NodeChanges:
         self._change(applied, editor, f"{name} will {effect}.", ends_standby=name)
         return self._bundle(name, votes=False, is_witness=False)
 
-    def admit(self, admission: Admission) -> None:
+    def admit(self, admission: PendingJoin) -> None:
         """Give the local node, whose units have been started, its votes."""
         name = admission.node
         self.progress("waiting for the agent to join")
@@ -271,7 +271,7 @@ class NodeChanges:
 
     def _bundle(self, name: NodeName, *, votes: bool, is_witness: bool) -> Bundle:
         applied, config, _ = self._read(self.timeout_s)
-        admission = Admission(name, applied.record.revision, votes, is_witness)
+        admission = PendingJoin(name, applied.record.revision, votes, is_witness)
         return bundle.collect(Changes(_ROOT), applied.parsed.text, config, admission)
 
     def _request(self, kind: RequestKind, name: NodeName) -> OperationResult:

@@ -11,7 +11,7 @@ from hamgr.admin.provision import zookeeper
 from hamgr.admin.provision.config_text import SERVERS_MAX
 from hamgr.config.schema import SERVER_ID_MAX, Config
 from hamgr.model.types import GroupName, NodeName
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 _NODE_KEYS = ("nodes", "prefer", "never_promote", "interface", "instances")
 """The keys in groups and fence devices whose lists or tables have an entry for each node."""
@@ -79,11 +79,11 @@ class NodeEditor:
         old_id = zookeeper.server_id(self._config, name) if name in self._config.node else None
         port = servers.pop(old_id).port if old_id else zookeeper.CLIENT_PORT
         if host is not None:
-            servers[new_id] = Server(host, port)
+            servers[new_id] = ZooKeeperAddress(host, port)
         self._tree["cluster"]["zookeeper"] = [str(server) for server in servers.values()]
         self._tree["cluster"]["zookeeper_ids"] = list(servers)
 
-    def _unused_id(self, servers: Mapping[int, Server]) -> int:
+    def _unused_id(self, servers: Mapping[int, ZooKeeperAddress]) -> int:
         """Derive an ID from the revision, so that it also differs from those of removed servers."""
         first = SERVERS_MAX + self._revision - 1
         ids = ((first + offset) % SERVER_ID_MAX + 1 for offset in range(SERVER_ID_MAX))

@@ -14,7 +14,7 @@ from hamgr.admin.provision import zookeeper
 from hamgr.config.schema import Config
 from hamgr.model.types import SECOND
 from hamgr.options.secrets import SecretFileError, client_context
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 _RETRY_S = 1.0
 
@@ -44,7 +44,7 @@ def read(config: Config) -> Ensemble:
     except SecretFileError as error:
         raise ChangeRefused(str(error)) from None
 
-    def ask(server: Server) -> Membership | None:
+    def ask(server: ZooKeeperAddress) -> Membership | None:
         try:
             return membership(query(tls, server, "conf", access.session_timeout / SECOND)[0])
         except OSError:

@@ -4,7 +4,7 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
-from hamgr.admin.operations.execution import Execution, OperationError, find_request
+from hamgr.admin.operations.execution import OperationAttempt, OperationError, find_request
 from hamgr.admin.operations.procedure import cluster_of, is_down, standby_nodes, started_group
 from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName, RequestKind
 from hamgr.status.inputs import StatusInputs
@@ -37,7 +37,7 @@ class CloneRestart:
                 )
         return nodes
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Restart the nodes in turn. A node that fails meanwhile is awaited, and restarted last."""
         nodes = run.remember("nodes", lambda: " ".join(self._nodes(run.inputs()))).split()
         for node in nodes:
@@ -51,12 +51,12 @@ class CloneRestart:
                 raise OperationError(f"{node} has failed twice during the restart")
         return f"restarted {self.group} on {', '.join(nodes)}"
 
-    def remainder(self, run: Execution) -> str:
+    def remainder(self, run: OperationAttempt) -> str:
         """Name the nodes that an interrupted restart has not completed."""
         nodes = self._not_restarted(run)
         return f"the restart is not complete on {', '.join(nodes)}" if nodes else ""
 
-    def _not_restarted(self, run: Execution) -> list[NodeName]:
+    def _not_restarted(self, run: OperationAttempt) -> list[NodeName]:
         results = run.checkpoint.results
         return [
             node
@@ -73,7 +73,9 @@ class CloneRestart:
             raise OperationError("all of its nodes are in standby; run `hamgr resume NODE` first")
         return [self.node] if self.node else nodes
 
-    def _attempt(self, run: Execution, node: NodeName, nodes: list[NodeName], label: str) -> str:
+    def _attempt(
+        self, run: OperationAttempt, node: NodeName, nodes: list[NodeName], label: str
+    ) -> str:
         try:
             self._restart(run, node, [name for name in nodes if name != node], label)
         except _NodeLostError:
@@ -84,7 +86,9 @@ class CloneRestart:
             return ""
         return _RESTARTED
 
-    def _restart(self, run: Execution, node: NodeName, others: list[NodeName], label: str) -> None:
+    def _restart(
+        self, run: OperationAttempt, node: NodeName, others: list[NodeName], label: str
+    ) -> None:
         obstacle = partial(self._obstacle, node=node, others=others)
 
         def prepare() -> str:

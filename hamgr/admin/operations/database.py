@@ -3,10 +3,10 @@
 import time
 from functools import partial
 
-from hamgr.admin.operations.execution import Execution, OperationError
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import SETTLE_S, Database, DatabaseError, describe
+from hamgr.client.database import SETTLE_S, DatabaseClient, DatabaseError, describe
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, MemberSummary
 from hamgr.model.types import GroupName, NodeName
@@ -40,7 +40,7 @@ class RestartDatabase(Procedure, frozen=True):
             )
         return f"{group}/{service} will be restarted on {self.node or 'each node'}."
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Restart the members.
 
         A replica cannot lower a limit before its primary has, so it may need a second restart.
@@ -58,11 +58,11 @@ class RestartDatabase(Procedure, frozen=True):
             restarted += done
         return f"restarted {', '.join(restarted) or 'no member'}"
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """A member finishes its restart by itself, so nothing has to be undone."""
         return "" if self.node else "no further member is restarted"
 
-    def _next(self, run: Execution, done: list[NodeName], pending: bool) -> NodeName:
+    def _next(self, run: OperationAttempt, done: list[NodeName], pending: bool) -> NodeName:
         run.require(self._obstacle)
         inputs = run.inputs()
         members = self._members(inputs).values()
@@ -76,7 +76,7 @@ class RestartDatabase(Procedure, frozen=True):
         own = agent.service_details.get(group, {}).get(service) if agent else None
         return bool(member.parsed.pending_restart or (own and SERVER_START in own.untried))
 
-    def _restart(self, run: Execution, node: NodeName, text: str) -> None:
+    def _restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
         def last_order() -> str:
             member = self._members(run.inputs()).get(node)
             return member.details.get(RESTART_ORDERED, "0") if member and member.state else ""
@@ -90,7 +90,7 @@ class RestartDatabase(Procedure, frozen=True):
             if earlier_order and int(last_order() or 0) > int(earlier_order):
                 return ""  # The restart has ended while the leader changed.
             try:
-                Database(run.run_dir, *self._find(run.inputs())).operate("restart", node)
+                DatabaseClient(run.run_dir, *self._find(run.inputs())).operate("restart", node)
             except (DatabaseError, AgentDown, AgentRefused) as error:
                 raise OperationError(f"{text}: {error}") from None
             return State.WAITING if member and member.state is State.WAITING else ""

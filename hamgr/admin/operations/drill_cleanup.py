@@ -2,7 +2,7 @@
 
 import time
 
-from hamgr.admin.operations.execution import Execution
+from hamgr.admin.operations.execution import OperationAttempt
 from hamgr.admin.operations.procedure import Procedure, standby_nodes
 from hamgr.model.drill import RESERVATION_MARGIN_S
 from hamgr.model.types import GroupName, InstanceState, NodeName, RequestKind
@@ -29,7 +29,7 @@ class DrillCleanup(Procedure, frozen=True):
         """The drill has made its own checks."""
         return ""
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Wait for the fault and for the recovery, and then clean up."""
         began = time.monotonic()
         before = run.remember("state", lambda: self._state(run.inputs()))

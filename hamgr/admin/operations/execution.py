@@ -39,7 +39,7 @@ class OperationCancelledError(OperationError):
     """An operator has cancelled the operation."""
 
 
-class Execution:
+class OperationAttempt:
     """One attempt to run an operation. The methods raise OperationError.
 
     They wait indefinitely for the local agent, which kills this process when it no longer leads.

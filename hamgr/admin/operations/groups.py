@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 
 from hamgr.admin.operations.clone_restart import CloneRestart
-from hamgr.admin.operations.execution import Execution, OperationError
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import (
     Procedure,
     cluster_of,
@@ -16,7 +16,7 @@ from hamgr.admin.operations.procedure import (
     started_group,
 )
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import Database, DatabaseError
+from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.probes import ProbeKind
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import GroupName, NodeName, RequestKind
@@ -41,12 +41,12 @@ class StopGroup(Procedure, frozen=True):
         _check_stop(inputs, names)
         return f"{', '.join(names)} will be stopped on all nodes until `{self._start_command}`."
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Stop the groups."""
         names = run.remember("groups", lambda: " ".join(_with_dependents(run.inputs(), self.group)))
         return stop_groups(run, names.split(), scope=self.group)
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """Start nothing, because the operator may have stopped a service that does damage."""
         return _orders_in_effect(run.inputs(), self.group)
 
@@ -66,7 +66,7 @@ class StartGroup(Procedure, frozen=True):
         _check_start(inputs, self._groups(inputs))
         return ""
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Start the groups."""
         names = run.remember("groups", lambda: " ".join(self._groups(run.inputs())))
         return start_groups(run, names.split())
@@ -107,7 +107,7 @@ class RestartGroup(Procedure, frozen=True):
             warning += " This includes the replicas; `hamgr database restart` has a shorter outage."
         return warning
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Restart the group. However the operation ends, the leader ends its stop orders."""
         if managed_group(run.inputs(), self.group).clone:
             return CloneRestart(self.group, self.node).run(run)
@@ -115,7 +115,7 @@ class RestartGroup(Procedure, frozen=True):
         stop_groups(run, names.split(), scope=self.group, temporary=True)
         return start_groups(run, names.split())
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """Say how far a rolling restart has come."""
         return CloneRestart(self.group, self.node).remainder(run)
 
@@ -130,12 +130,12 @@ class StopCluster(Procedure, frozen=True):
         _check_stop(inputs, [spec.name for spec in cluster_of(inputs).groups])
         return "All groups will be stopped until `hamgr cluster start`, even after a reboot."
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Stop the groups."""
         stopped = stop_groups(run, [spec.name for spec in cluster_of(run.inputs()).groups], "")
         return f"{stopped}; the nodes can be shut down, and need `hamgr cluster start` afterwards"
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """Start nothing, because the nodes may be about to lose their power."""
         return _orders_in_effect(run.inputs(), "")
 
@@ -153,7 +153,7 @@ class StartCluster(Procedure, frozen=True):
             managed_group(inputs, name)
         return "The groups of missing nodes will start on other nodes." if self.force else ""
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Wait for the nodes, so that no group has to move, and start the groups."""
         names = run.remember("groups", lambda: " ".join(_stopped_for(run.inputs(), ""))).split()
         if not names:
@@ -162,13 +162,13 @@ class StartCluster(Procedure, frozen=True):
             run.wait("waiting for the nodes", _missing_nodes)
         return start_groups(run, names)
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """Say whether the groups are still stopped."""
         return _orders_in_effect(run.inputs(), "")
 
 
 def stop_groups(
-    run: Execution, names: Sequence[GroupName], scope: GroupName, *, temporary: bool = False
+    run: OperationAttempt, names: Sequence[GroupName], scope: GroupName, *, temporary: bool = False
 ) -> str:
     """Stop groups on all nodes, each before those that it needs, and describe the result.
 
@@ -188,7 +188,7 @@ def stop_groups(
     return result
 
 
-def start_groups(run: Execution, names: Sequence[GroupName]) -> str:
+def start_groups(run: OperationAttempt, names: Sequence[GroupName]) -> str:
     """Let groups start, wait until they serve, and describe the result."""
     text = f"starting {', '.join(names)}"
     run.request(text, RequestKind.START, groups=tuple(names))
@@ -213,12 +213,12 @@ def start_groups(run: Execution, names: Sequence[GroupName]) -> str:
     return "; ".join(filter(None, (*places, remaining)))
 
 
-def _pause_poolers(run: Execution, names: Sequence[GroupName]) -> None:
+def _pause_poolers(run: OperationAttempt, names: Sequence[GroupName]) -> None:
     """Make the clients of databases wait for a restart. A failure does not prevent it."""
     for group, service in run.inputs().expected.databases:
         if group in names:
             with suppress(DatabaseError, AgentDown, AgentRefused):
-                Database(run.run_dir, group, service).operate("pause-poolers", "")
+                DatabaseClient(run.run_dir, group, service).operate("pause-poolers", "")
 
 
 def _needs(cluster: ClusterSpec, name: GroupName) -> list[GroupName]:

@@ -4,7 +4,7 @@ from typing import ClassVar
 
 import msgspec
 
-from hamgr.admin.operations.execution import Execution, OperationError
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.model.operation import Operation
 from hamgr.model.spec import ClusterSpec, GroupSpec
 from hamgr.model.types import GroupName, Maintenance, NodeName
@@ -24,11 +24,11 @@ class Procedure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Verify that the operation can begin. Return what the operator must confirm, or ""."""
         raise NotImplementedError
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Run the steps, and return a description of the result."""
         raise NotImplementedError
 
-    def undo(self, run: Execution) -> str | None:
+    def undo(self, run: OperationAttempt) -> str | None:
         """Run the steps that follow a failure or a cancellation. Describe the state they leave."""
         return None
 

@@ -5,10 +5,10 @@ import time
 from collections.abc import Callable
 
 from hamgr.admin import backups
-from hamgr.admin.operations.execution import Execution, Obstacle, OperationError
+from hamgr.admin.operations.execution import Obstacle, OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, standby_nodes, started_group
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import Database, DatabaseError
+from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.database.backups import (
     BACKUP_JOB,
     Task,
@@ -54,7 +54,7 @@ class RestoreDatabase(Procedure, frozen=True):
             raise OperationError(f"{self.node} is in standby; run `hamgr resume {self.node}`")
         return ""
 
-    def run(self, run: Execution) -> str:
+    def run(self, run: OperationAttempt) -> str:
         """Restore the database."""
         task = Task(
             kind=TaskKind.RESTORE,
@@ -83,7 +83,7 @@ class RestoreDatabase(Procedure, frozen=True):
             text += f"; {', '.join(absent)} will be rebuilt on return"
         return text
 
-    def undo(self, run: Execution) -> str:
+    def undo(self, run: OperationAttempt) -> str:
         """Cancel the task unless it has begun to replace the data, and say which data is in use."""
         try:
             state = self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0)
@@ -93,14 +93,14 @@ class RestoreDatabase(Procedure, frozen=True):
             return "the data has been replaced; hamgr keeps trying the remaining steps"
         return "the restore has not taken effect"
 
-    def _require_unchanged(self, run: Execution) -> None:
+    def _require_unchanged(self, run: OperationAttempt) -> None:
         """Later steps take any new origin for the result of this restore."""
         if self._finish(run, _ASK_ORIGIN, SILENCE_S).origin != self.origin:
             raise OperationError("another restore has replaced the data; repeat the command")
 
-    def _require_replaced(self, run: Execution) -> None:
+    def _require_replaced(self, run: OperationAttempt) -> None:
         """Wait for a primary. After an interruption, it may have the old data (rule R14)."""
-        database = Database(run.run_dir, self.group, self.service)
+        database = DatabaseClient(run.run_dir, self.group, self.service)
 
         def obstacle(inputs: StatusInputs) -> str:
             if (primary := self._primary(inputs)) is None:
@@ -117,14 +117,14 @@ class RestoreDatabase(Procedure, frozen=True):
 
         run.require(obstacle)
 
-    def _restore(self, run: Execution, task: Task) -> None:
+    def _restore(self, run: OperationAttempt, task: Task) -> None:
         state = self._finish(run, task, SILENCE_S)
         if state.error and state.origin == self.origin:
             raise OperationError(state.error)
 
-    def _finish(self, run: Execution, task: Task, silence_s: float) -> TaskState:
+    def _finish(self, run: OperationAttempt, task: Task, silence_s: float) -> TaskState:
         """Send a task until it has ended. A restarted member thus begins it again."""
-        database = Database(run.run_dir, self.group, self.service)
+        database = DatabaseClient(run.run_dir, self.group, self.service)
         state, last_contact = TaskState(), time.monotonic()
 
         def obstacle(_: StatusInputs) -> str:
@@ -142,7 +142,7 @@ class RestoreDatabase(Procedure, frozen=True):
 
     def _wait(
         self,
-        run: Execution,
+        run: OperationAttempt,
         obstacle: Obstacle,
         is_working: Callable[[StatusInputs], bool] = lambda _: False,
     ) -> None:

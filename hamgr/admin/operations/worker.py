@@ -8,7 +8,7 @@ import msgspec
 
 from hamgr.admin.operations.execution import (
     DETAIL_LENGTH_MAX,
-    Execution,
+    OperationAttempt,
     OperationCancelledError,
     OperationError,
     find_request,
@@ -28,12 +28,14 @@ def execute(run_dir: Path, name: str) -> None:
     """Run or continue an operation, and store its result. Raises AgentDown or AgentRefused."""
     request = find_request(StatusInputs.from_agent(agent.status(run_dir)), name)
     if request and request.operation and request.operation_state is OperationState.RUNNING:
-        run = Execution(run_dir, request)
+        run = OperationAttempt(run_dir, request)
         state, detail = _outcome(run, request.operation, request.submitted_at)
         run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX])
 
 
-def _outcome(run: Execution, operation: Operation, submitted_at: int) -> tuple[OperationState, str]:
+def _outcome(
+    run: OperationAttempt, operation: Operation, submitted_at: int
+) -> tuple[OperationState, str]:
     try:
         procedure = _procedure(operation)
         if not run.checkpoint.log:
@@ -74,7 +76,7 @@ def _check_age(submitted_at: int) -> None:
         )
 
 
-def _check(run: Execution, procedure: Procedure) -> None:
+def _check(run: OperationAttempt, procedure: Procedure) -> None:
     def obstacle(inputs: StatusInputs) -> str:
         try:
             procedure.check(inputs)

@@ -17,7 +17,7 @@ _BYTES_MAX = 16 << 20
 _REMEDY = "create one with `hamgr bundle` on a node of the cluster"
 
 
-class Admission(msgspec.Struct, frozen=True):
+class PendingJoin(msgspec.Struct, frozen=True):
     """What `hamgr join` has to finish for the node that `hamgr node` has changed."""
 
     node: str
@@ -36,7 +36,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     configuration: str
     files: dict[str, str]
     """The text of each shared file, by absolute path."""
-    admission: Admission | None = None
+    admission: PendingJoin | None = None
     cluster_id: str = ""
     """Empty if the bundle was written before the cluster first started."""
 
@@ -80,7 +80,7 @@ def shared_files(config: Config) -> dict[str, int]:
 
 
 def collect(
-    node: Changes, configuration: str, config: Config, admission: Admission | None = None
+    node: Changes, configuration: str, config: Config, admission: PendingJoin | None = None
 ) -> Bundle:
     """Return a bundle with the files of a node. Raises ProvisionError if one is missing."""
     for path in required_files(config):

@@ -17,7 +17,7 @@ from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.issues import ConfigError, ConfigIssue
-from hamgr.options.values import Server, TimeSpan
+from hamgr.options.values import TimeSpan, ZooKeeperAddress
 
 PRESETS = {
     "bare-metal": HeartbeatSettings().interval,
@@ -170,7 +170,7 @@ def _names_existing_ensemble(tree: Mapping[str, Any]) -> bool:
         return False
     addresses = {address for node in _nodes(tree) for address in node.addresses}
     try:
-        on_nodes = all(Server.parse(server).host in addresses for server in servers)
+        on_nodes = all(ZooKeeperAddress.parse(server).host in addresses for server in servers)
     except ValueError:
         return True  # Validation reports the server.
     return not on_nodes or not {"ca_file", "user"}.isdisjoint(_subtable(tree, "zookeeper"))
@@ -183,7 +183,7 @@ def _colocated_servers(nodes: Sequence[NodeEntry]) -> list[str]:
             "--witness NAME=ADDRESS, or use an existing ensemble with --zookeeper"
         )
     members = _majority_members(nodes, SERVERS_MAX)
-    return [str(Server(node.addresses[0], zookeeper.CLIENT_PORT)) for node in members]
+    return [str(ZooKeeperAddress(node.addresses[0], zookeeper.CLIENT_PORT)) for node in members]
 
 
 def _majority_members(nodes: Sequence[NodeEntry], limit: int) -> list[NodeEntry]:

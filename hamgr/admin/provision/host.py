@@ -21,7 +21,7 @@ from hamgr.config.schema import Config
 from hamgr.files import sync_tree
 from hamgr.model.types import SECOND, NodeName
 from hamgr.options.secrets import SecretFileError, client_context
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 AGENT_UNITS = ("hamgr-deadman.socket", "hamgr.service")
 _WEB_UNIT = "hamgr-web.service"
@@ -96,7 +96,7 @@ def check_addresses(config: Config, node: NodeName) -> None:
             )
 
 
-def _check_server(server: Server) -> None:
+def _check_server(server: ZooKeeperAddress) -> None:
     needed = [Path("/usr/bin/java"), *(zookeeper.JAR_DIRECTORY / jar for jar in zookeeper.JARS)]
     if missing := [str(path) for path in needed if not path.exists()]:
         raise ProvisionError(
@@ -217,7 +217,7 @@ def restart_server(config: Config, number: int) -> bool:
     return True
 
 
-def _serves(config: Config, server: Server) -> bool:
+def _serves(config: Config, server: ZooKeeperAddress) -> bool:
     access = config.zookeeper
     assert access.ca_file is not None, "a managed ensemble uses TLS"
     try:

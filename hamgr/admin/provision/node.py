@@ -14,7 +14,7 @@ from datetime import timedelta
 import msgspec
 
 from hamgr.adapters import certificates
-from hamgr.adapters.store import Configuration, load_configuration
+from hamgr.adapters.store import StoredConfiguration, load_configuration
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.bundle import Bundle, required_files, saved_cluster_id, shared_files
 from hamgr.admin.provision.config_text import validated
@@ -43,7 +43,7 @@ def in_use(node: Changes) -> Config:
     return parse(_saved(node).document, placeholders=True).config or installed(node)[1]
 
 
-def _saved(node: Changes) -> Configuration:
+def _saved(node: Changes) -> StoredConfiguration:
     try:
         return load_configuration(node.locate(files.APPLIED).parent)
     except OSError as error:
@@ -145,7 +145,7 @@ def _catch_up(node: Changes, revision: int, text: str, config: Config) -> Config
         node.replace(files.CONFIG, text, PUBLIC)
     if saved.revision:
         # The agent cannot reach the cluster with its former addresses to fetch the revision.
-        newer = Configuration(revision, text, (*saved.former, saved.document))
+        newer = StoredConfiguration(revision, text, (*saved.former, saved.document))
         node.replace(files.APPLIED, msgspec.json.encode(newer).decode() + "\n", PRIVATE)
     return config
 

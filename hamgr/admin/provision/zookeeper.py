@@ -10,7 +10,7 @@ from pathlib import Path
 from hamgr.admin.provision import files
 from hamgr.config.schema import Config
 from hamgr.model.types import MILLISECOND, Duration, NodeName
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 CLIENT_PORT, QUORUM_PORT, ELECTION_PORT = 2281, 2888, 3888
 USER = "hamgr"
@@ -110,10 +110,10 @@ def _properties(lines: Sequence[str]) -> dict[str, str]:
 
 def server_line(number: int, host: str) -> str:
     """Return the line that makes a server a member of the ensemble."""
-    return f"server.{number}={Server(host, QUORUM_PORT)}:{ELECTION_PORT}"
+    return f"server.{number}={ZooKeeperAddress(host, QUORUM_PORT)}:{ELECTION_PORT}"
 
 
-def address_settings(servers: Mapping[int, Server], number: int) -> list[str]:
+def address_settings(servers: Mapping[int, ZooKeeperAddress], number: int) -> list[str]:
     """Return the lines of zoo.cfg with the addresses of server `number` and of its peers."""
     own = servers[number]
     return [

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import MsgspecError, msgpack
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process.cipher import TIMEOUT_S, Cipher
 from hamgr.adapters.process.worker import WorkerError
@@ -26,7 +26,7 @@ class JobCalls:
         execute: Callable[[JobRequest], JobReply],
     ) -> None:
         self._cipher, self._execute = Cipher(keys, b"hamgr job"), execute
-        self._calls = Calls(channel, Topic.JOB, Call[bytes, bytes], self._serve)
+        self._calls = Calls(channel, Topic.JOB, DatagramCall[bytes, bytes], self._serve)
 
     async def call(self, peer: NodeName, request: JobRequest) -> JobReply | None:
         """Return a peer's reply, or None if the outcome is unknown."""

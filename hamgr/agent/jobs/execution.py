@@ -45,8 +45,8 @@ class Launcher:
 
     def launch(
         self, job: JobConfig, run: Run, arguments: tuple[str, ...], epoch: Epoch
-    ) -> "Execution":
-        """Begin a run. Its command starts only if `Execution.permit` is called."""
+    ) -> "JobExecution":
+        """Begin a run. Its command starts only if `JobExecution.permit` is called."""
         path = self.control_group(job)
         unit = Unit(
             name=job_unit_name(job.group, job.name),
@@ -65,7 +65,7 @@ class Launcher:
             "HAMGR_TRIGGER": run.trigger.value,
         }
         command, environment = (*job.command, *arguments), {**job.environment, **variables}
-        return Execution(replace(job, command=command, environment=environment), run, unit)
+        return JobExecution(replace(job, command=command, environment=environment), run, unit)
 
     @cached_property
     def _systemd_root(self) -> str:
@@ -76,7 +76,7 @@ class Launcher:
         return cgroup.mount_point()
 
 
-class Execution:
+class JobExecution:
     """A run in progress."""
 
     def __init__(self, job: JobConfig, run: Run, unit: Unit) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from hamgr.agent.jobs import due
-from hamgr.agent.jobs.execution import Execution, Launcher
+from hamgr.agent.jobs.execution import JobExecution, Launcher
 from hamgr.agent.jobs.records import JobRecords
 from hamgr.agent.jobs.supervisor import STOP_S
 from hamgr.drivers.settings import JobConfig
@@ -47,7 +47,7 @@ class LocalJob:
         self._schedule = config.schedule, config.time_zone
         self._queue: dict[tuple[str, ...], Run] = {}
         """The waiting runs by their arguments, oldest first."""
-        self._current: tuple[Run, Execution] | None = None
+        self._current: tuple[Run, JobExecution] | None = None
         self._results: deque[Run] = deque(maxlen=RUNS_MAX)
         """The latest runs that have ended here, with their output."""
 

@@ -71,7 +71,7 @@ def loaded_config(
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeState:
+class ReloadState:
     """The state of a node against which a proposed configuration is checked."""
 
     node: NodeName
@@ -84,7 +84,7 @@ class NodeState:
     """Returns the groups and VIPs in maintenance on this node that a configuration lacks."""
 
 
-def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
+def check_config(record: ConfigRecord, state: ReloadState) -> LoadedConfig:
     """Parse and check a proposed configuration, and return it.
 
     Raises ConfigRefusedError for the first problem found, and OSError if the network interfaces
@@ -101,7 +101,7 @@ def check_config(record: ConfigRecord, state: NodeState) -> LoadedConfig:
     return loaded_config(record, config, merge_configs(config, state.merged), has_former=True)
 
 
-def _checks(new: Config, state: NodeState) -> Iterator[tuple[RefusalCode, Iterable[object]]]:
+def _checks(new: Config, state: ReloadState) -> Iterator[tuple[RefusalCode, Iterable[object]]]:
     """Run each check of a proposed configuration, and yield its refusal code and the problems
     found.
     """

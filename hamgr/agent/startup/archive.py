@@ -14,7 +14,7 @@ from pathlib import Path
 
 from msgspec import json
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.systemd.diagnostics import BOOTED
@@ -38,7 +38,9 @@ class ArchiveExchange:
     def __init__(self, channel: Channel, paths: NodePaths, key_file: Callable[[], str]) -> None:
         self._paths, self._key_file = paths, key_file
         self._file = Path(paths.run_dir, "diagnostic-archive", "part")
-        self._calls = Calls(channel, Topic.ARCHIVE, Call[ArchiveRequest, ArchiveReply], self._serve)
+        self._calls = Calls(
+            channel, Topic.ARCHIVE, DatagramCall[ArchiveRequest, ArchiveReply], self._serve
+        )
         self._number, self._error, self._wanted_until = 0, "", 0.0
         self._task: asyncio.Task[None] | None = None
 

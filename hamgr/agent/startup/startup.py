@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 
-from hamgr.adapters.store import Configuration, load_configuration
+from hamgr.adapters.store import StoredConfiguration, load_configuration
 from hamgr.config.diff import merge_configs, requires_cluster_restart
 from hamgr.config.load import ParseResult, parse, read
 from hamgr.config.schema import Config
@@ -98,7 +98,7 @@ def _choose(
     config_file: Path,
     local: ParseResult,
     applied: ParseResult,
-    saved: Configuration,
+    saved: StoredConfiguration,
     identify_node: Callable[[Config], NodeName],
 ) -> tuple[Config, str, int]:
     """Return the configuration to start with, its text and its revision."""

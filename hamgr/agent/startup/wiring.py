@@ -16,9 +16,9 @@ from hamgr.adapters.drill.faults import LocalFaults, Surroundings
 from hamgr.adapters.drill.participant import DrillParticipant
 from hamgr.adapters.drill.results import DrillResults
 from hamgr.adapters.fence import Devices, FenceTestRecords
-from hamgr.adapters.net.addresses import Addresses
+from hamgr.adapters.net.addresses import KernelAddresses
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
-from hamgr.adapters.net.vip import Vip
+from hamgr.adapters.net.vip import GroupVip
 from hamgr.adapters.peer_status import PeerStatusExchange
 from hamgr.adapters.process.client import join_lines
 from hamgr.adapters.process.procedures import ProcedureProcess
@@ -26,21 +26,21 @@ from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import ManualCollector, RealTime
 from hamgr.adapters.runtime.timer import PreciseTimer
 from hamgr.adapters.store import (
-    Configuration,
     DirectoryStore,
+    StoredConfiguration,
     copy_directory,
     current_boot_id,
     write_copy,
 )
 from hamgr.adapters.systemd import JournalProbe, Notifier
 from hamgr.adapters.watchdog import KernelWatchdog
-from hamgr.adapters.watchdog.feeder import Settings
+from hamgr.adapters.watchdog.feeder import FeederSettings
 from hamgr.adapters.zookeeper import RecordCodec, ZooKeeper, deadline_for
 from hamgr.agent.jobs.execution import Launcher
 from hamgr.agent.jobs.records import JobRecords
 from hamgr.agent.jobs.scheduler import JobScheduler
 from hamgr.agent.reconfigure.config_programs import run_test, run_trial
-from hamgr.agent.reconfigure.reload import LoadedConfig, NodeState, check_config, rings
+from hamgr.agent.reconfigure.reload import LoadedConfig, ReloadState, check_config, rings
 from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
 from hamgr.agent.startup.protections import ProtectionMonitor
@@ -240,7 +240,7 @@ class Adapters:
         """Verify that this node can use a configuration record. Raises ConfigRefusedError or
         OSError.
         """
-        state = NodeState(
+        state = ReloadState(
             node=self._node,
             config=self.config,
             merged=self._merged,
@@ -313,7 +313,7 @@ class Adapters:
         """Save a configuration to the state directory, optionally along with the earlier ones."""
         saved = self.store.configuration()
         former = tuple(dict.fromkeys((*saved.former, self._text))) if keep_former else ()
-        self.store.save_configuration(Configuration(record.revision, record.document, former))
+        self.store.save_configuration(StoredConfiguration(record.revision, record.document, former))
 
     def commit(self, config: NodeConfig) -> None:
         """Make a prepared configuration the current one."""
@@ -372,7 +372,7 @@ class Adapters:
     def _configure_watchdog(self) -> None:
         device, timeout = self.config.watchdog.device, self.config.watchdog.timeout
         self.watchdog.configure(
-            None if device is None else Settings(device=device, timeout=int(timeout)),
+            None if device is None else FeederSettings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
         )
 
@@ -564,10 +564,10 @@ def create_addresses(
     post: Post,
     interfaces_changed: Callable[[], None] = lambda: None,
     is_managed: Callable[[GroupName], bool] = lambda group: False,
-) -> Addresses:
+) -> KernelAddresses:
     """Return the object that manages the VIPs of the current and former configurations."""
     config = startup.merged
-    return Addresses(
+    return KernelAddresses(
         group_networks(config, startup.node),
         post,
         interfaces_changed=interfaces_changed,
@@ -584,7 +584,7 @@ def missing_in_maintenance(config: Config, store: DirectoryStore) -> tuple[Confi
     """
     saved = store.maintenance_vips()
     saved_vips = [
-        Vip(address, ip_address(address).max_prefixlen, None)
+        GroupVip(address, ip_address(address).max_prefixlen, None)
         for addresses in saved.values()
         for address in addresses
     ]

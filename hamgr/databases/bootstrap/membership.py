@@ -56,7 +56,7 @@ _ALL_BEHIND = (
 )
 
 
-class Phase(StrEnum):
+class ServerPhase(StrEnum):
     """The state of a database server in relation to its group."""
 
     STOPPED = auto()
@@ -74,7 +74,7 @@ class Phase(StrEnum):
     """The server has no network, so that its data is compared before it can be elected (M15)."""
 
 
-WORKING = (Phase.REPLICA, Phase.PRIMARY)
+WORKING = (ServerPhase.REPLICA, ServerPhase.PRIMARY)
 
 
 class Action(StrEnum):
@@ -96,10 +96,10 @@ _ENTERING = (Action.BOOTSTRAP, Action.COPY, Action.JOIN)
 _INTERRUPTIBLE = (Action.START, *_ENTERING, Action.LEAVE, Action.ADMIT)
 
 
-class Observation(Struct, frozen=True, kw_only=True, array_like=True):
+class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     """The state of a server."""
 
-    phase: Phase = Phase.UNKNOWN
+    phase: ServerPhase = ServerPhase.UNKNOWN
     transactions: str = ""
     """All that the server has received (see `transactions`). It is "" only without any data."""
     system: str = ""
@@ -139,11 +139,11 @@ class Observation(Struct, frozen=True, kw_only=True, array_like=True):
     """The `server_id` of each server that the group lists, if none of them may join (M1)."""
 
 
-class Report(Struct, frozen=True, kw_only=True, array_like=True):
+class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
     """The state that each member sends to all others. Reports may be lost, repeated or delayed."""
 
     node: NodeName
-    server: Observation = Observation()
+    server: BootstrapObservation = BootstrapObservation()
     action: Action | None = None
     """The action in progress, which `server` may not reflect yet."""
     proposal: str = ""
@@ -171,7 +171,7 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def is_valid_primary(self) -> bool:
         """Whether the server is a primary that is not known to lack committed data."""
-        return self.server.phase is Phase.PRIMARY and not self.is_behind
+        return self.server.phase is ServerPhase.PRIMARY and not self.is_behind
 
     @property
     def is_entering(self) -> bool:
@@ -181,14 +181,14 @@ class Report(Struct, frozen=True, kw_only=True, array_like=True):
     @property
     def is_idle_outside(self) -> bool:
         """Whether the server belongs to no group and is not about to."""
-        return self.server.phase is Phase.OUTSIDE and self.action is None
+        return self.server.phase is ServerPhase.OUTSIDE and self.action is None
 
 
-class Step(NamedTuple):
+class BootstrapStep(NamedTuple):
     """An action, and for COPY and JOIN the report of a working member."""
 
     action: Action
-    source: Report | None = None
+    source: BootstrapReport | None = None
     absent: tuple[NodeName, ...] = ()
     """For BOOTSTRAP, the members that do not report. Their servers may still be in a group."""
     is_isolated: bool = False
@@ -200,7 +200,7 @@ class Step(NamedTuple):
 class Choice(NamedTuple):
     """What a member outside the group should do."""
 
-    step: Step | None = None
+    step: BootstrapStep | None = None
     founder: NodeName | None = None
     """The member that should bootstrap the group."""
     problem: str | None = None
@@ -208,7 +208,9 @@ class Choice(NamedTuple):
     """Only `accept-loss` or the return of a member resolves `problem`."""
 
 
-def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]) -> Choice:
+def choose(
+    members: Sequence[NodeName], own: BootstrapReport, peers: Mapping[NodeName, BootstrapReport]
+) -> Choice:
     """Return the next step of a member outside the group, given the reachable peers' reports."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
         if sum(peer.server.is_copying for peer in peers.values()) >= len(working):
@@ -218,7 +220,7 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
     present = [
         reports[node]
         for node in members
-        if node in reports and reports[node].server.phase is not Phase.STOPPED
+        if node in reports and reports[node].server.phase is not ServerPhase.STOPPED
     ]
     # Such a member may be in a group or about to form one, and a bootstrap would make a second.
     if busy := [report.node for report in present if not report.is_idle_outside]:
@@ -241,7 +243,7 @@ def choose(members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Re
     return Choice(problem=problem, needs_operator=True)
 
 
-def _founder_of_last_group(present: Sequence[Report]) -> NodeName | None:
+def _founder_of_last_group(present: Sequence[BootstrapReport]) -> NodeName | None:
     """Return the most complete member if all of its last group are present with data (M17)."""
     name = most_complete(present)
     with_data = {report.node: report for report in present if report.server.transactions}
@@ -255,7 +257,7 @@ def _founder_of_last_group(present: Sequence[Report]) -> NodeName | None:
     return name if name in component and component <= with_data.keys() else None
 
 
-def most_complete(reports: Sequence[Report]) -> NodeName | None:
+def most_complete(reports: Sequence[BootstrapReport]) -> NodeName | None:
     """Return the first member that has the transactions of all, or None if there is none (M2)."""
     everything = transactions.union(report.server.transactions for report in reports)
     complete = (r for r in reports if not transactions.subtract(everything, r.server.transactions))
@@ -263,7 +265,7 @@ def most_complete(reports: Sequence[Report]) -> NodeName | None:
     return best.node if best else None
 
 
-def errant_transactions(own: Report, working: Sequence[Report]) -> str:
+def errant_transactions(own: BootstrapReport, working: Sequence[BootstrapReport]) -> str:
     """Return the member's transactions that no working member has (M5)."""
     group = transactions.union(peer.server.transactions for peer in working)
     marks = transactions.union(peer.server.unreplicated for peer in working)
@@ -272,14 +274,14 @@ def errant_transactions(own: Report, working: Sequence[Report]) -> str:
     return transactions.subtract(own.server.transactions, group)
 
 
-def _differs(own: Report, peers: Iterable[Report]) -> bool:
+def _differs(own: BootstrapReport, peers: Iterable[BootstrapReport]) -> bool:
     """Return whether a replica has other unreplicated changes than the primary (M25)."""
     marks = {peer.server.unreplicated for peer in peers if peer.is_valid_primary}
-    return own.server.phase is Phase.REPLICA and bool(marks - {own.server.unreplicated})
+    return own.server.phase is ServerPhase.REPLICA and bool(marks - {own.server.unreplicated})
 
 
 def standalone_obstacle(
-    members: Sequence[NodeName], own: Report, peers: Mapping[NodeName, Report]
+    members: Sequence[NodeName], own: BootstrapReport, peers: Mapping[NodeName, BootstrapReport]
 ) -> str | None:
     """Return why a server with data would not serve again soon after a restart, or None (M14)."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
@@ -287,7 +289,8 @@ def standalone_obstacle(
     with_data = [
         report
         for report in (own, *peers.values())
-        if report.server.transactions and report.server.phase in (Phase.OUTSIDE, Phase.FAILED)
+        if report.server.transactions
+        and report.server.phase in (ServerPhase.OUTSIDE, ServerPhase.FAILED)
     ]
     ready = {r.node for r in (own, *peers.values()) if r in with_data or r.is_idle_outside}
     # The server would be stopped for a bootstrap that then waits for the missing member.
@@ -301,7 +304,7 @@ def standalone_obstacle(
     return None
 
 
-def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
+def _choose_join(own: BootstrapReport, working: Sequence[BootstrapReport]) -> Choice:
     # This member would give its vote to a group that has lost commits, or copy its data.
     if all(peer.is_behind for peer in working):
         return Choice(problem="the running group lacks committed data; see `hamgr database status`")
@@ -325,10 +328,10 @@ def _choose_join(own: Report, working: Sequence[Report]) -> Choice:
         key=lambda p: (
             bool(p.server.donor_problem),
             _differs(p, working),
-            p.server.phase is Phase.PRIMARY,
+            p.server.phase is ServerPhase.PRIMARY,
         ),
     )
-    return Choice(Step(Action.JOIN if own.server.transactions else Action.COPY, source))
+    return Choice(BootstrapStep(Action.JOIN if own.server.transactions else Action.COPY, source))
 
 
 class SelfElectingMember:
@@ -354,10 +357,10 @@ class SelfElectingMember:
         """The group is in maintenance, so the server is only observed."""
         self.operation: Action | None = None
         """STOP or SET_ASIDE while a restart or reinitialization is pending."""
-        self.report = Report(node=node)
+        self.report = BootstrapReport(node=node)
         self.choice = Choice()
         self._run, self._proposals = run, 0
-        self._peers: dict[NodeName, tuple[Report, Instant]] = {}
+        self._peers: dict[NodeName, tuple[BootstrapReport, Instant]] = {}
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
         # An earlier process of this member may have given a consent. If this one joined a group at
@@ -383,7 +386,7 @@ class SelfElectingMember:
         With None, the last decision stays in force, even if an earlier worker has made it.
         """
         keeper, server = self.keeper, self.report.server
-        is_primary = server.phase is Phase.PRIMARY
+        is_primary = server.phase is ServerPhase.PRIMARY
         # An election can be over before the reports of a failed primary have expired.
         lags = keeper.lacks_data and now - self._verified_at >= ABSTAIN_AFTER
         if lags or self._is_behind(now) or (keeper.is_unverified and not is_primary):
@@ -394,7 +397,7 @@ class SelfElectingMember:
     def is_waiting_for_data(self, now: Instant) -> bool:
         """Return whether the servers run, but none that is reachable has the recorded position."""
         reports = (self.report, *self.peers(now).values())
-        running = [r for r in reports if r.server.phase is not Phase.STOPPED or r.action]
+        running = [r for r in reports if r.server.phase is not ServerPhase.STOPPED or r.action]
         return bool(running) and all(report.is_behind for report in running)
 
     def is_peer_connecting(self, now: Instant) -> bool:
@@ -407,7 +410,7 @@ class SelfElectingMember:
         present = {node for node, (_, at) in self._peers.items() if now - at < REPORT_TTL}
         return [node for node in self.voters if node != self.report.node and node not in present]
 
-    def receive(self, report: Report, now: Instant) -> None:
+    def receive(self, report: BootstrapReport, now: Instant) -> None:
         """Take note of a peer's report."""
         self._peers[report.node] = report, now
         self.keeper.recall(report.record)
@@ -422,10 +425,10 @@ class SelfElectingMember:
         self.report = replace(self.report, is_moving=bool(reason) and stall.flush.should_move)
         if reason:
             stall.is_in_group = stall.is_primary = False
-            self.observe(Observation())  # The next observation may wait for the disk.
+            self.observe(BootstrapObservation())  # The next observation may wait for the disk.
         return reason
 
-    def peers(self, now: Instant) -> dict[NodeName, Report]:
+    def peers(self, now: Instant) -> dict[NodeName, BootstrapReport]:
         """Return the reports of the other members that are reachable."""
         return {
             node: report
@@ -433,20 +436,20 @@ class SelfElectingMember:
             if now - at < REPORT_TTL and node in self.members
         }
 
-    def observe(self, server: Observation, comparison: Comparison | None = None) -> None:
+    def observe(self, server: BootstrapObservation, comparison: Comparison | None = None) -> None:
         """Record the state of the server, and the comparison of its data if that was possible."""
-        if server.phase is Phase.STOPPED and self.report.is_entering:
-            server = replace(server, phase=Phase.UNKNOWN)  # It restarts, and is not absent.
-        is_stopped = server.phase is Phase.STOPPED and self.report.action is not Action.ADMIT
+        if server.phase is ServerPhase.STOPPED and self.report.is_entering:
+            server = replace(server, phase=ServerPhase.UNKNOWN)  # It restarts, and is not absent.
+        is_stopped = server.phase is ServerPhase.STOPPED and self.report.action is not Action.ADMIT
         if comparison is not None and comparison.position != self.keeper.position:
             self.stall.committed()
         self.keeper.observe(comparison, is_stopped=is_stopped)
         self.stall.is_silent = server.is_silent
-        self._has_committed = comparison is not None and server.phase is Phase.PRIMARY
-        if server.phase is not Phase.UNKNOWN:
-            self.stall.is_in_group = server.phase in (*WORKING, Phase.RECOVERING)
-            self.stall.is_primary = server.phase is Phase.PRIMARY
-            self._exit = (server.problem or None) if server.phase is Phase.STOPPED else None
+        self._has_committed = comparison is not None and server.phase is ServerPhase.PRIMARY
+        if server.phase is not ServerPhase.UNKNOWN:
+            self.stall.is_in_group = server.phase in (*WORKING, ServerPhase.RECOVERING)
+            self.stall.is_primary = server.phase is ServerPhase.PRIMARY
+            self._exit = (server.problem or None) if server.phase is ServerPhase.STOPPED else None
         elif self._exit:
             problems = (server.problem, f"before this start, {self._exit}")
             server = replace(server, problem="; ".join(filter(None, problems)))
@@ -454,7 +457,7 @@ class SelfElectingMember:
         if server.phase in WORKING:
             self._error, self._forced_until, self._retries = None, 0, {}
 
-    def decide(self, now: Instant) -> Step | None:
+    def decide(self, now: Instant) -> BootstrapStep | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
         peers, keeper = self.peers(now), self.keeper
         # Otherwise a restored primary that has not heard the voters, or the primary of another
@@ -481,9 +484,9 @@ class SelfElectingMember:
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
         is_new = own.server.is_outside_unit and not self.is_adopted
-        if is_new and own.server.phase is Phase.FAILED and own.server.transactions:
+        if is_new and own.server.phase is ServerPhase.FAILED and own.server.transactions:
             self.choice = Choice(problem=standalone_obstacle(self.members, own, peers))
-        needs_record = self.choice.founder == own.node or own.server.phase is Phase.ISOLATED
+        needs_record = self.choice.founder == own.node or own.server.phase is ServerPhase.ISOLATED
         # This member's record may have been restored with its data, so that only an absent voter
         # knows that commits are missing.
         if needs_record and not (own.forced or self._knows_record(now)):
@@ -506,7 +509,7 @@ class SelfElectingMember:
     def completed(
         self,
         error: str | None,
-        server: Observation,
+        server: BootstrapObservation,
         now: Instant,
         comparison: Comparison | None = None,
     ) -> None:
@@ -526,9 +529,9 @@ class SelfElectingMember:
     def score(self, now: Instant) -> tuple[int, str | None]:
         """Return the promotion score and its reason. Only a working member can be the primary."""
         server = self.report.server
-        is_primary = server.phase is Phase.PRIMARY
+        is_primary = server.phase is ServerPhase.PRIMARY
         can_write = not (server.is_disk_full or self.stall.flush.is_stalled)
-        is_usable = is_primary or (server.phase is Phase.REPLICA and can_write)
+        is_usable = is_primary or (server.phase is ServerPhase.REPLICA and can_write)
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         peers = self.peers(now)
         if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
@@ -537,7 +540,7 @@ class SelfElectingMember:
 
     def accept_loss(self, now: Instant) -> str | None:
         """Let this member be the primary even if it lacks data. Return a refusal, or None."""
-        is_electable = self.report.server.phase in (*WORKING, Phase.ISOLATED)
+        is_electable = self.report.server.phase in (*WORKING, ServerPhase.ISOLATED)
         if is_electable and self.keeper.lacks_data and not self._has_primary(now):
             self.keeper.accept_loss()
             return None
@@ -557,7 +560,7 @@ class SelfElectingMember:
         donors = [peer for peer in peers.values() if peer.server.phase in WORKING]
         if all(donor.server.donor_problem for donor in donors):
             return f"{donors[0].node} cannot be copied: {donors[0].server.donor_problem}"
-        is_voting = self.report.server.phase is Phase.REPLICA and not self._foreign(peers)
+        is_voting = self.report.server.phase is ServerPhase.REPLICA and not self._foreign(peers)
         # Stopping this replica would take the majority from the group, which then commits nothing.
         if is_voting and len(self.members) > 2 and not self._can_spare(peers):
             return "the database needs this member for its majority; repair the others first"
@@ -568,7 +571,7 @@ class SelfElectingMember:
         return any(peer.is_valid_primary for peer in self.peers(now).values())
 
     def _is_behind(self, now: Instant) -> bool:
-        is_primary = self.report.server.phase is Phase.PRIMARY
+        is_primary = self.report.server.phase is ServerPhase.PRIMARY
         return self.keeper.lacks_data and (is_primary or not self._has_primary(now))
 
     def _knows_record(self, now: Instant) -> bool:
@@ -576,7 +579,7 @@ class SelfElectingMember:
         present = len(self.voters) - len(self.absent_voters(now))
         return not self.voters or present >= majority(self.voters)
 
-    def _negotiate(self, peers: Mapping[NodeName, Report], now: Instant) -> None:
+    def _negotiate(self, peers: Mapping[NodeName, BootstrapReport], now: Instant) -> None:
         """Propose to bootstrap, or consent to the founder's proposal, but never both (M3)."""
         founder, proposal, consent = self.choice.founder, "", ""
         if founder == self.report.node:
@@ -591,29 +594,33 @@ class SelfElectingMember:
             self._bound_to, self._bound_until = "" if is_other else founder, now + CONSENT_TTL
         self.report = replace(self.report, proposal=proposal, consent=consent)
 
-    def _next_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+    def _next_step(
+        self, peers: Mapping[NodeName, BootstrapReport], now: Instant
+    ) -> BootstrapStep | None:
         phase = self.report.server.phase
-        if (self.wanted is False or self.operation) and phase is not Phase.STOPPED:
-            return Step(Action.STOP)
+        if (self.wanted is False or self.operation) and phase is not ServerPhase.STOPPED:
+            return BootstrapStep(Action.STOP)
         if self.operation:
-            return Step(self.operation)
+            return BootstrapStep(self.operation)
         step = self._repair_step(peers, now) if self.wanted else None
         if step is None or now < self._retries.get(step.action, (now, 0))[0]:
             return None
         return step
 
-    def _repair_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+    def _repair_step(
+        self, peers: Mapping[NodeName, BootstrapReport], now: Instant
+    ) -> BootstrapStep | None:
         phase = self.report.server.phase
         if self.report.server.is_disk_full:
-            return Step(Action.STOP) if self._is_replaceable(peers) else None
-        if phase in (Phase.STOPPED, Phase.FAILED, Phase.ISOLATED, *WORKING):
+            return BootstrapStep(Action.STOP) if self._is_replaceable(peers) else None
+        if phase in (ServerPhase.STOPPED, ServerPhase.FAILED, ServerPhase.ISOLATED, *WORKING):
             return self._process_step(peers, now)
         if self.report.proposal:
             # The record can have advanced since the data was compared with it, so `choose` may not
             # know yet that the founder is behind.
             has_data = self.keeper.is_current or self.report.forced
             absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
-            step = Step(Action.BOOTSTRAP, absent=absent, is_forced=self.report.forced)
+            step = BootstrapStep(Action.BOOTSTRAP, absent=absent, is_forced=self.report.forced)
             return step if has_data and self._has_consent(peers) else None
         return None if self._is_bound(peers, now) or self._awaits_turn(now) else self.choice.step
 
@@ -623,39 +630,51 @@ class SelfElectingMember:
         # Galera can split when two members connect at the same moment.
         return self.joins_in_turn and now - self._joinable_since <= len(earlier) * JOIN_STAGGER
 
-    def _process_step(self, peers: Mapping[NodeName, Report], now: Instant) -> Step | None:
+    def _process_step(
+        self, peers: Mapping[NodeName, BootstrapReport], now: Instant
+    ) -> BootstrapStep | None:
         """Return the step that starts or stops a server which should run."""
         own, has_turn = self.report, now - self._turn_since >= TURN_AFTER
         if own.is_disk_suspect or not own.may_restart:
             return None
-        if own.server.phase is Phase.STOPPED:
-            return Step(Action.START, is_isolated=not self._may_have_network(peers, now))
-        if own.server.phase is Phase.ISOLATED:
-            return Step(Action.ADMIT) if has_turn or self._may_have_network(peers, now) else None
-        if own.server.phase is Phase.FAILED:
-            return None if self.choice.problem else Step(Action.LEAVE)
-        return Step(Action.STOP) if has_turn else None
+        if own.server.phase is ServerPhase.STOPPED:
+            return BootstrapStep(Action.START, is_isolated=not self._may_have_network(peers, now))
+        if own.server.phase is ServerPhase.ISOLATED:
+            return (
+                BootstrapStep(Action.ADMIT)
+                if has_turn or self._may_have_network(peers, now)
+                else None
+            )
+        if own.server.phase is ServerPhase.FAILED:
+            return None if self.choice.problem else BootstrapStep(Action.LEAVE)
+        return BootstrapStep(Action.STOP) if has_turn else None
 
-    def _may_have_network(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+    def _may_have_network(self, peers: Mapping[NodeName, BootstrapReport], now: Instant) -> bool:
         """Return whether the server cannot be elected without the recorded position (M15)."""
         # Otherwise restored members that start together would elect one of themselves.
         if self._has_primary(now) or _intact(peers) >= majority(self.members):
             return True
         return self.keeper.is_current and (self.report.forced or self._knows_record(now))
 
-    def _is_vote_needed(self, peers: Mapping[NodeName, Report]) -> bool:
+    def _is_vote_needed(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether the member is among the minority that may vote while behind (M15)."""
         earlier = list(takewhile(lambda node: node != self.report.node, self.members))
         ahead = sum(
             peer.is_behind
-            and (node in earlier or bool(peer.action) or peer.server.phase is not Phase.ISOLATED)
+            and (
+                node in earlier
+                or bool(peer.action)
+                or peer.server.phase is not ServerPhase.ISOLATED
+            )
             for node, peer in peers.items()
         )
         # A majority of members that are behind could elect one of themselves.
         has_place = self.report.is_behind and ahead + 1 < majority(self.members)
-        return self.report.server.phase is Phase.ISOLATED and bool(_intact(peers)) and has_place
+        return (
+            self.report.server.phase is ServerPhase.ISOLATED and bool(_intact(peers)) and has_place
+        )
 
-    def _is_next_to_restart(self, peers: Mapping[NodeName, Report]) -> bool:
+    def _is_next_to_restart(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether all members work, and this one is the next to enter its unit (M14)."""
         reports = {**peers, self.report.node: self.report}
         ready = [
@@ -664,34 +683,34 @@ class SelfElectingMember:
             if (report := reports.get(node)) and _is_healthy(report) and report.may_restart
         ]
         waiting = [report for report in ready if report.server.is_outside_unit]
-        first = min(waiting, key=lambda r: r.server.phase is Phase.PRIMARY, default=None)
+        first = min(waiting, key=lambda r: r.server.phase is ServerPhase.PRIMARY, default=None)
         # A restart while another member is down or restarting could cost the group its majority.
         return len(ready) == len(self.members) and first is self.report
 
-    def _can_spare(self, peers: Mapping[NodeName, Report]) -> bool:
+    def _can_spare(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether a majority of the members works without this one."""
         # Otherwise a fault of shared storage would make every member kill its server.
         healthy = [peer.server for peer in peers.values() if _is_healthy(peer)]
         return len(healthy) + any(each.has_arbitrator for each in healthy) >= majority(self.members)
 
-    def _is_replaceable(self, peers: Mapping[NodeName, Report]) -> bool:
+    def _is_replaceable(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether the group is better off without this member and its full disk (M7)."""
         phase = self.report.server.phase
         others = sum(
             p.server.phase in WORKING and not p.server.is_disk_full for p in peers.values()
         )
-        if phase is Phase.PRIMARY:
+        if phase is ServerPhase.PRIMARY:
             return others > 0
-        return phase is Phase.REPLICA and self._can_spare(peers)
+        return phase is ServerPhase.REPLICA and self._can_spare(peers)
 
-    def _has_consent(self, peers: Mapping[NodeName, Report]) -> bool:
+    def _has_consent(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether all running members consent. `choose` has judged the others (M3)."""
         # Reports can be outdated. Without a consent to this proposal, a member that was reported as
         # idle may have formed or joined a group since.
-        running = (peer for peer in peers.values() if peer.server.phase is not Phase.STOPPED)
+        running = (peer for peer in peers.values() if peer.server.phase is not ServerPhase.STOPPED)
         return all(peer.consent == self.report.proposal for peer in running)
 
-    def _is_bound(self, peers: Mapping[NodeName, Report], now: Instant) -> bool:
+    def _is_bound(self, peers: Mapping[NodeName, BootstrapReport], now: Instant) -> bool:
         """Return whether a consent could still let another member bootstrap (M4)."""
         founder = peers.get(self._bound_to)
         has_formed = founder is not None and founder.server.phase in WORKING
@@ -699,7 +718,7 @@ class SelfElectingMember:
         # second one.
         return now < self._bound_until and not has_formed
 
-    def _foreign(self, peers: Mapping[NodeName, Report]) -> str | None:
+    def _foreign(self, peers: Mapping[NodeName, BootstrapReport]) -> str | None:
         """Return a problem if the server works in another group than most members do (M6)."""
         own = self.report.server
         groups = Counter(p.server.system for p in peers.values() if p.server.phase in WORKING)
@@ -713,40 +732,45 @@ class SelfElectingMember:
         return None
 
 
-def _is_healthy(report: Report) -> bool:
+def _is_healthy(report: BootstrapReport) -> bool:
     """Return whether a member works, can write, and is not being stopped."""
     can_write = not (report.is_disk_suspect or report.server.is_disk_full or report.is_blocked)
     return report.server.phase in WORKING and can_write and report.action is None
 
 
-def _intact(peers: Mapping[NodeName, Report]) -> int:
+def _intact(peers: Mapping[NodeName, BootstrapReport]) -> int:
     """Return the number of working peers that have the recorded position."""
     return sum(peer.is_verified and peer.server.phase in WORKING for peer in peers.values())
 
 
-def _awaits_bootstrap(peers: Mapping[NodeName, Report]) -> bool:
+def _awaits_bootstrap(peers: Mapping[NodeName, BootstrapReport]) -> bool:
     """Return whether the peers have left the group, so that a join can only time out (M9)."""
-    in_group = any(peer.server.phase in (*WORKING, Phase.RECOVERING) for peer in peers.values())
+    in_group = any(
+        peer.server.phase in (*WORKING, ServerPhase.RECOVERING) for peer in peers.values()
+    )
     return not in_group and any(peer.is_idle_outside for peer in peers.values())
 
 
-def display_state(report: Report) -> State:
+def display_state(report: BootstrapReport) -> State:
     """Return a member's state as shown to operators."""
     if report.action is Action.COPY or report.server.is_copying:
         return State.COPYING
     return {
-        Phase.STOPPED: State.STARTING
+        ServerPhase.STOPPED: State.STARTING
         if report.action in (Action.START, Action.ADMIT)
         else State.STOPPED,
-        Phase.UNKNOWN: State.STARTING,
-        Phase.REPLICA: State.STREAMING,
-        Phase.PRIMARY: State.PRIMARY,
+        ServerPhase.UNKNOWN: State.STARTING,
+        ServerPhase.REPLICA: State.STREAMING,
+        ServerPhase.PRIMARY: State.PRIMARY,
     }.get(report.server.phase, State.WAITING)
 
 
-def _has_no_lag(report: Report, details: Details) -> bool:
+def _has_no_lag(report: BootstrapReport, details: Details) -> bool:
     """Return whether a replica is current. These databases do not measure their lag in bytes."""
-    return report.server.phase is Phase.REPLICA and 0 in (details.lag_s, details.lag_transactions)
+    return report.server.phase is ServerPhase.REPLICA and 0 in (
+        details.lag_s,
+        details.lag_transactions,
+    )
 
 
 def _lags_far(details: Details) -> bool:

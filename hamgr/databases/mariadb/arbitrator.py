@@ -17,7 +17,7 @@ from pathlib import Path
 from hamgr.databases.bootstrap.membership import (
     JOIN_STAGGER,
     WORKING,
-    Observation,
+    BootstrapObservation,
     SelfElectingMember,
 )
 from hamgr.databases.mariadb import checks, options
@@ -60,7 +60,7 @@ class Arbitrator:
                 joinable_since = time.monotonic_ns()
             await asyncio.sleep(_POLL_S)
 
-    def _working(self) -> list[Observation]:
+    def _working(self) -> list[BootstrapObservation]:
         peers = self._member.peers(time.monotonic_ns()).values()
         return [peer.server for peer in peers if peer.server.phase in WORKING]
 

@@ -15,7 +15,7 @@ _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
 
 
-class Position(NamedTuple):
+class GaleraPosition(NamedTuple):
     """Galera's global transaction ID."""
 
     history: str = _NO_HISTORY
@@ -132,11 +132,11 @@ class DataDirectory:
     def newest_component(self, history: str) -> int:
         """Return the highest number that `record_component` has got for a history, or -1."""
         with suppress(FileNotFoundError):
-            start = Position.find("{}:{}", self._component.read_text(errors="replace"))
+            start = GaleraPosition.find("{}:{}", self._component.read_text(errors="replace"))
             return start.number if start and start.history == history else -1
         return -1
 
-    def record_component(self, start: Position) -> None:
+    def record_component(self, start: GaleraPosition) -> None:
         """Remember where a primary component began, to recognize an older one from a dump."""
         if start.number > self.newest_component(start.history):
             write_file(self._component, str(start).encode())
@@ -153,14 +153,14 @@ class DataDirectory:
         self._standalone.unlink(missing_ok=True)
         sync_directory(self._path)
 
-    def saved_position(self) -> Position:
+    def saved_position(self) -> GaleraPosition:
         """Return the position at the last clean shutdown. Its number is -1 after a crash."""
         with suppress(FileNotFoundError):
             text = self._saved.read_text(errors="replace")
-            return Position.find(r"uuid:\s*{}\s*seqno:\s*{}", text) or Position()
-        return Position()
+            return GaleraPosition.find(r"uuid:\s*{}\s*seqno:\s*{}", text) or GaleraPosition()
+        return GaleraPosition()
 
-    def permit_bootstrap(self, position: Position) -> None:
+    def permit_bootstrap(self, position: GaleraPosition) -> None:
         """Mark the data as safe to bootstrap, so that Galera may found a cluster at `position`.
 
         An empty position begins a new history.

@@ -20,14 +20,20 @@ from pymysql.constants import CR, ER
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap import transactions
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
-from hamgr.databases.bootstrap.membership import WORKING, Observation, Phase, Report, Step
+from hamgr.databases.bootstrap.membership import (
+    WORKING,
+    BootstrapObservation,
+    BootstrapReport,
+    BootstrapStep,
+    ServerPhase,
+)
 from hamgr.databases.mariadb import adoption, checks, options, state
-from hamgr.databases.mariadb.directory import DataDirectory, Position, Usage
+from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
-from hamgr.databases.mariadb.session import Session, StatementError
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
-from hamgr.databases.mariadb.state import State
-from hamgr.databases.mariadb.suspicion import Suspicion
+from hamgr.databases.mariadb.state import GaleraState
+from hamgr.databases.mariadb.suspicion import SuspectTimeout
 from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
 from hamgr.databases.mariadb.writer import WriterRole
 from hamgr.databases.mysql.settings import arguments
@@ -37,7 +43,7 @@ from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError, last_lines, run
 from hamgr.databases.runtime.unit_client import UnitClient
 from hamgr.databases.self_electing.evidence import CommitBlockedError
-from hamgr.databases.self_electing.server import Server
+from hamgr.databases.self_electing.server import SelfElectingServer
 from hamgr.files import write_file
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WARNING
 
@@ -74,7 +80,7 @@ WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connection
 _HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
 
 
-class MariadbServer(Server):
+class MariadbServer(SelfElectingServer):
     """A member of a Galera cluster."""
 
     settings: MariadbSettings
@@ -86,8 +92,8 @@ class MariadbServer(Server):
         super().__init__(configure, unit)
         self.guard = RejoinGuard(self.settings.run_directory)
         self.role = WriterRole(self.settings, configure.node, self.guard)
-        self.suspicion = Suspicion(self.settings)
-        self.state = State()
+        self.suspicion = SuspectTimeout(self.settings)
+        self.state = GaleraState()
         """The last observation of a member."""
         self.is_stalled = False
         """The replica has stopped applying, and has not caught up since."""
@@ -96,12 +102,15 @@ class MariadbServer(Server):
         self._identity = Identity(self.settings.run_directory / "tls")
         self._cache_marker = self.settings.run_directory / "cache-intact"
         """Exists if the last member has worked, and the machine has not been restarted since."""
-        self._observer, self._maintainer = Session(self.settings), Session(self.settings)
-        self._committer = Session(self.settings, None, is_local=False)
-        self._seen = Observation()
-        self._position = self._durable = Position()
+        self._observer, self._maintainer = (
+            MariadbSession(self.settings),
+            MariadbSession(self.settings),
+        )
+        self._committer = MariadbSession(self.settings, None, is_local=False)
+        self._seen = BootstrapObservation()
+        self._position = self._durable = GaleraPosition()
         """The end of the data, and a position that this member has flushed as the writer."""
-        self._refused_at = Position()
+        self._refused_at = GaleraPosition()
         """The end of the data when a test commit last failed."""
         self._ancestors: defaultdict[str, str] = defaultdict(str)
         self._certificate = ""
@@ -140,23 +149,23 @@ class MariadbServer(Server):
 
     async def inspect(self) -> Inspection:
         """Describe a server that hamgr did not start."""
-        with closing(Session(self.settings, adoption.QUERY_S)) as session:
+        with closing(MariadbSession(self.settings, adoption.QUERY_S)) as session:
             return adoption.inspect(self.settings, session.query)
 
-    def observe(self) -> Observation:
+    def observe(self) -> BootstrapObservation:
         """Return the state of the running server."""
-        seen, member = Observation(), State()
+        seen, member = BootstrapObservation(), GaleraState()
         try:
             if self.outside_pid():
                 seen = self._observe_standalone()
             elif self.has_argument(options.RECOVER):
-                seen = Observation(problem="recovering the data")
+                seen = BootstrapObservation(problem="recovering the data")
             elif self.has_argument(options.READ_ONLY_DATA):
                 seen = self._observe_outside()
             elif self.has_argument("--wsrep_on=ON"):
                 member = state.read(self._observer)
                 seen = replace(self._observe_member(member), is_writable=member.is_writable)
-        except StatementError as error:
+        except MariadbStatementError as error:
             if error.number != CR.CR_CONN_HOST_ERROR:
                 raise
             if self.has_argument("--wsrep_on=ON"):
@@ -165,18 +174,20 @@ class MariadbServer(Server):
             self._seen, self.state = seen, member
         return replace(seen, unreplicated=self._unreplicated.marks)
 
-    def _observe_standalone(self) -> Observation:
+    def _observe_standalone(self) -> BootstrapObservation:
         if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
-            with suppress(StatementError):
+            with suppress(MariadbStatementError):
                 if not self._observer.query(_HAS_DATA, self.settings.user):
-                    return Observation(phase=Phase.FAILED)
+                    return BootstrapObservation(phase=ServerPhase.FAILED)
                 self._pid_with_data = pid
-        return Observation(phase=Phase.FAILED, transactions=f"{_STANDALONE}{self.config.node}:1")
+        return BootstrapObservation(
+            phase=ServerPhase.FAILED, transactions=f"{_STANDALONE}{self.config.node}:1"
+        )
 
-    def _observe_outside(self) -> Observation:
+    def _observe_outside(self) -> BootstrapObservation:
         session = self._observer
         [(text, token)] = session.query("SELECT @@wsrep_node_name, @@wsrep_cluster_name")
-        self._position = Position.find("{}:{}", text) or Position()
+        self._position = GaleraPosition.find("{}:{}", text) or GaleraPosition()
         known = self._transactions()
         self._unreplicated.load()
         if known:
@@ -186,7 +197,7 @@ class MariadbServer(Server):
         if is_standalone:
             known = transactions.union((known, f"{_STANDALONE}{token}:1"))
         names = () if is_standalone else self._last_component()
-        return Observation(phase=Phase.OUTSIDE, transactions=known, component=names)
+        return BootstrapObservation(phase=ServerPhase.OUTSIDE, transactions=known, component=names)
 
     def _last_component(self) -> tuple[str, ...]:
         """Return the members for rule M17, or none if a dump has replaced Galera's tables."""
@@ -196,11 +207,13 @@ class MariadbServer(Server):
             return ()
         return tuple(sorted(names - {ARBITRATOR_NAME}))
 
-    def _observe_member(self, member: State) -> Observation:
+    def _observe_member(self, member: GaleraState) -> BootstrapObservation:
         if not (member.has_quorum or member.is_joining):
             is_over = self._unchanged_s("no quorum", member.committed) > NO_QUORUM_S
-            phase = Phase.FAILED if is_over else Phase.RECOVERING
-            return Observation(phase=phase, problem="the member is not in a primary component")
+            phase = ServerPhase.FAILED if is_over else ServerPhase.RECOVERING
+            return BootstrapObservation(
+                phase=phase, problem="the member is not in a primary component"
+            )
         if not member.is_ready:
             return self._observe_transfer(member.committed, *self._observer.query(_APPLYING))
         if self._seen.phase not in WORKING:
@@ -208,14 +221,14 @@ class MariadbServer(Server):
             self._cache_marker.touch()
             self._unreplicated.load()
             self._space_error, self._needs_copy = "", False
-        self._position = Position(member.history, member.committed)
+        self._position = GaleraPosition(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
         has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
         is_catching_up = self.is_stalled and member.queued > _CAUGHT_UP
         self.is_stalled = not member.is_writable and (has_stopped or is_catching_up)
         is_writer = member.is_writable and not member.is_other(member.claim.member)
-        seen = Observation(
-            phase=Phase.PRIMARY if is_writer else Phase.REPLICA,
+        seen = BootstrapObservation(
+            phase=ServerPhase.PRIMARY if is_writer else ServerPhase.REPLICA,
             transactions=self._transactions(),
             system=member.cluster,
             term=max(member.claim.term, 1),
@@ -226,21 +239,23 @@ class MariadbServer(Server):
         )
         if self.is_stalled or (self.role.is_blocked and not is_writer):
             problem = "applying has stalled; check the node's disk, table locks and schema changes"
-            return replace(seen, phase=Phase.RECOVERING, problem=problem)
+            return replace(seen, phase=ServerPhase.RECOVERING, problem=problem)
         return seen
 
-    def _observe_transfer(self, *progress: Hashable) -> Observation:
+    def _observe_transfer(self, *progress: Hashable) -> BootstrapObservation:
         usage = self._scan(every_s=2)
         if self._unchanged_s(usage, *progress) > TRANSFER_STALL_S:
             first, last = self.settings.ports[1], self.settings.ports[-1]
             problem = f"the state transfer makes no progress; check the TCP ports {first} to {last}"
-            return Observation(phase=Phase.FAILED, problem=problem)
+            return BootstrapObservation(phase=ServerPhase.FAILED, problem=problem)
         if progress or not self._directory.is_incomplete():
-            return Observation(problem="catching up with the cluster" if progress else "")
+            return BootstrapObservation(problem="catching up with the cluster" if progress else "")
         if self._space_error:
-            return Observation(phase=Phase.FAILED, problem=self._space_error)
+            return BootstrapObservation(phase=ServerPhase.FAILED, problem=self._space_error)
         total = f" of about {self._source_mb}" if self._source_mb else ""
-        return Observation(is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB")
+        return BootstrapObservation(
+            is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB"
+        )
 
     def _unchanged_s(self, *values: Hashable) -> float:
         """Return for how long all observations of this process have passed the same values."""
@@ -259,15 +274,17 @@ class MariadbServer(Server):
             self._ancestors[history] = stored
         return transactions.union((self._position.transactions, self._ancestors[history]))
 
-    def compare(self, seen: Observation, record: DataRecord) -> Comparison:
+    def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison:
         """Compare the sets of transactions, whose histories also identify the database."""
         own, known = self._position, seen.transactions
         missing = transactions.subtract(record.position.text, known)
         if seen.phase in WORKING:  # A primary component delivers its history to all members.
-            missing = transactions.subtract(missing, Position(own.history, 2**63).transactions)
+            missing = transactions.subtract(
+                missing, GaleraPosition(own.history, 2**63).transactions
+            )
         position = DataPosition((transactions.count(known),), known)
-        if seen.phase is Phase.PRIMARY:
-            durable = self._durable if self._durable.history == own.history else Position()
+        if seen.phase is ServerPhase.PRIMARY:
+            durable = self._durable if self._durable.history == own.history else GaleraPosition()
             count = transactions.count(self._ancestors[own.history]) + durable.number
             position = DataPosition((count,), durable.transactions)
         return Comparison(record, not missing, position)
@@ -277,7 +294,7 @@ class MariadbServer(Server):
         before = self._position
         try:
             state.write(self._committer, _HEARTBEAT)
-        except StatementError as error:
+        except MariadbStatementError as error:
             # Clients can still commit if only hamgr's table is locked.
             is_unchanged, self._refused_at = before == self._refused_at, before
             if is_unchanged and error.number == ER.LOCK_WAIT_TIMEOUT:
@@ -321,7 +338,7 @@ class MariadbServer(Server):
             )
         await run_blocking(directory.finish)
 
-    async def _recover(self) -> Position:
+    async def _recover(self) -> GaleraPosition:
         """Run the crash recovery, and return the position of the data."""
         log = self.settings.run_directory / "recovery.log"
         log.unlink(missing_ok=True)
@@ -330,7 +347,7 @@ class MariadbServer(Server):
         while await run_blocking(self.pid):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         text = log.read_text(errors="replace") if log.exists() else await self._unit.journal()
-        if (position := Position.find("Recovered position: {}:{}", text)) is None:
+        if (position := GaleraPosition.find("Recovered position: {}:{}", text)) is None:
             errors = [error for line in text.splitlines() if (error := self.error_in(line))]
             cause = last_lines("\n".join(errors[:3]) or text)
             raise ServerError(f"the server cannot open its data: {cause} (see {log})")
@@ -341,14 +358,14 @@ class MariadbServer(Server):
             await run_blocking(self._directory.discard_cache)
         return position
 
-    async def enter(self, step: Step) -> None:
+    async def enter(self, step: BootstrapStep) -> None:
         """Restart the server as a member, and wait until it works."""
         if step.source is None:
             await self._bootstrap(step)
         else:
             await self._join(step.source)
 
-    async def _bootstrap(self, step: Step) -> None:
+    async def _bootstrap(self, step: BootstrapStep) -> None:
         known, position = self._seen.transactions, self._position
         await run_blocking(lambda: self._check_absent(step))
         # Galera would take other data with the same transaction numbers for the same (rule M18).
@@ -357,7 +374,7 @@ class MariadbServer(Server):
         )
         await self.stop()
         if is_new:
-            position = Position()
+            position = GaleraPosition()
             await run_blocking(self._directory.discard_cache)
         await run_blocking(lambda: self._directory.permit_bootstrap(position))
         # With a new name, no leftover of the former cluster can connect, such as its arbitrator.
@@ -367,7 +384,7 @@ class MariadbServer(Server):
             await run_blocking(self._save_ancestors)
         await run_blocking(self._directory.forget_standalone)
 
-    def _check_absent(self, step: Step) -> None:
+    def _check_absent(self, step: BootstrapStep) -> None:
         for node in step.absent:
             address = self.config.addresses[node][0], self.settings.group_port
             with suppress(OSError), socket.create_connection(address, timeout=1):
@@ -378,11 +395,11 @@ class MariadbServer(Server):
 
     def _save_ancestors(self) -> None:
         history = self._position.history
-        with closing(Session(self.settings, None, is_local=False)) as session:
+        with closing(MariadbSession(self.settings, None, is_local=False)) as session:
             statement = "REPLACE hamgr.history VALUES (%s, %s)"
             state.write(session, statement, history, self._ancestors[history])
 
-    async def _join(self, source: Report) -> None:
+    async def _join(self, source: BootstrapReport) -> None:
         position, self._source_mb = self._position, source.server.size_mb
         has_data = bool(self._seen.transactions)
         # Only the donor knows whether a member with data needs a full copy, and thus any space.
@@ -422,7 +439,7 @@ class MariadbServer(Server):
         )
 
     async def _run_member(
-        self, cluster: str, position: Position, extra: Sequence[str], *, votes: bool = True
+        self, cluster: str, position: GaleraPosition, extra: Sequence[str], *, votes: bool = True
     ) -> None:
         settings, files = self.settings, (self._identity.ca_file, self._identity.pem_file)
         self._certificate = self._identity.renew(self.config, authority_secrets(self.config))
@@ -441,7 +458,7 @@ class MariadbServer(Server):
                 *extra,
             ]
         )
-        while self._seen.phase not in (*WORKING, Phase.FAILED):
+        while self._seen.phase not in (*WORKING, ServerPhase.FAILED):
             if not await run_blocking(self.pid):
                 raise ServerError(await self.exit_error())
             await asyncio.sleep(_POLL_S)
@@ -451,7 +468,7 @@ class MariadbServer(Server):
         await run_blocking(lambda: self._scan(every_s=0))
 
     def _take_vote(self) -> None:
-        with closing(Session(self.settings)) as session:
+        with closing(MariadbSession(self.settings)) as session:
             if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
                 state.set_provider_option(session, "pc.weight=1")
 
@@ -471,7 +488,7 @@ class MariadbServer(Server):
                 session.query(f"SET GLOBAL {name} = %s", value)
         if self.state.votes < len(self.state.component):
             self._take_vote()
-        has_ancestors = self._seen.phase is Phase.PRIMARY and self._ancestors[history]
+        has_ancestors = self._seen.phase is ServerPhase.PRIMARY and self._ancestors[history]
         if has_ancestors and not state.ancestors(session, history):
             self._save_ancestors()
 

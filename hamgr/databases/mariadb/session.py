@@ -21,7 +21,7 @@ _DENIED = (ER.ACCESS_DENIED_ERROR, 1698)
 _DISCONNECTED = (CR.CR_SERVER_GONE_ERROR, CR.CR_SERVER_LOST, 1927)
 
 
-class StatementError(ServerError):
+class MariadbStatementError(ServerError):
     """The server refused a connection or a statement, or did not answer."""
 
     def __init__(self, number: int, message: str) -> None:
@@ -34,7 +34,7 @@ def create_user_remedy(user: str) -> str:
     return f"run GRANT ALL ON *.* TO {user}@localhost IDENTIFIED VIA unix_socket"
 
 
-class Session:
+class MariadbSession:
     """A connection for one thread at a time. It stays open, so clients cannot use it up."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Session:
         if number in _DENIED:
             user = self._settings.user
             message = f"the server refuses the system user {user}; {create_user_remedy(user)}"
-        raise StatementError(number, message)
+        raise MariadbStatementError(number, message)
 
     def close(self) -> None:
         """Close the connection. The next query opens another."""

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from pymysql.constants import ER
 
-from hamgr.databases.mariadb.directory import Position
-from hamgr.databases.mariadb.session import Rows, Session, StatementError
+from hamgr.databases.mariadb.directory import GaleraPosition
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError, Rows
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
 UNLISTED = "the server does not know the cluster's members; run `hamgr database restart`"
@@ -36,7 +36,7 @@ class Claim(NamedTuple):
     """The member that has asked for the role."""
 
 
-class State(NamedTuple):
+class GaleraState(NamedTuple):
     """A server that was started as a member."""
 
     cluster: str = ""
@@ -72,7 +72,7 @@ class State(NamedTuple):
         return member != self.member and member in self.component
 
 
-def read(session: Session) -> State:
+def read(session: MariadbSession) -> GaleraState:
     """Return the state of a member."""
     [(cluster, replicates, is_writable)] = session.query(
         "SELECT @@wsrep_cluster_name, @@global.wsrep_on, CONCAT(@@read_only) IN ('0', 'OFF')"
@@ -83,7 +83,7 @@ def read(session: Session) -> State:
     # The claim is read first, so that its members are not newer than the component.
     claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
     has_quorum = bool(replicates) and status.get("wsrep_cluster_status") == "Primary"
-    return State(
+    return GaleraState(
         cluster=cluster,
         member=status.get("wsrep_gcomm_uuid", ""),
         history=status.get("wsrep_cluster_state_uuid", ""),
@@ -101,7 +101,7 @@ def read(session: Session) -> State:
     )
 
 
-def _component(session: Session) -> dict[str, str]:
+def _component(session: MariadbSession) -> dict[str, str]:
     """Read the members from the server's memory, because a dump can replace Galera's tables."""
     while True:
         view, members = session.query(_VIEW), session.query(_MEMBERS)
@@ -109,27 +109,27 @@ def _component(session: Session) -> dict[str, str]:
             return dict(members) if view[0][0].lower() == "primary" else {}
 
 
-def stored_component(session: Session) -> tuple[Position, set[str]]:
+def stored_component(session: MariadbSession) -> tuple[GaleraPosition, set[str]]:
     """Return where the last primary component in Galera's tables began, and its members' names."""
     rows = _optional(
         session,
         "SELECT c.cluster_uuid, view_seqno, node_name "
         "FROM mysql.wsrep_cluster c, mysql.wsrep_cluster_members",
     )
-    return Position(*rows[0][:2]) if rows else Position(), {row[2] for row in rows}
+    return GaleraPosition(*rows[0][:2]) if rows else GaleraPosition(), {row[2] for row in rows}
 
 
-def ancestors(session: Session, history: str) -> str:
+def ancestors(session: MariadbSession, history: str) -> str:
     """Return the transactions that the data had when a history began (rule M18)."""
     rows = _optional(session, "SELECT ancestors FROM hamgr.history WHERE id = %s", history)
     return str(rows[0][0]) if rows else ""
 
 
-def write(session: Session, statement: str, *values: object) -> None:
+def write(session: MariadbSession, statement: str, *values: object) -> None:
     """Change one of hamgr's tables, and create them if they are missing."""
     try:
         session.query(statement, *values)
-    except StatementError as error:
+    except MariadbStatementError as error:
         if error.number not in MISSING:
             raise
         session.query("CREATE DATABASE IF NOT EXISTS hamgr")
@@ -138,17 +138,17 @@ def write(session: Session, statement: str, *values: object) -> None:
         session.query(statement, *values)
 
 
-def set_provider_option(session: Session, option: str) -> None:
+def set_provider_option(session: MariadbSession, option: str) -> None:
     """Change an option of Galera. All share one variable, so the changes do not overlap."""
     with _PROVIDER_LOCK:
         session.query("SET GLOBAL wsrep_provider_options = %s", option)
 
 
-def _optional(session: Session, statement: str, *values: object) -> Rows:
+def _optional(session: MariadbSession, statement: str, *values: object) -> Rows:
     """Return no rows if the table is missing or locked, as it is while a dump is loaded."""
     try:
         return session.query(statement, *values)
-    except StatementError as error:
+    except MariadbStatementError as error:
         if error.number not in (*MISSING, ER.LOCK_WAIT_TIMEOUT, ER.TABLE_DEF_CHANGED):
             raise
     return []

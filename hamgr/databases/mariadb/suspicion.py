@@ -7,20 +7,20 @@ workers' reports use UDP, so they continue meanwhile.
 import time
 
 from hamgr.databases.mariadb import options, state
-from hamgr.databases.mariadb.session import Session
+from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.mariadb.settings import MariadbSettings
-from hamgr.databases.mariadb.state import State
+from hamgr.databases.mariadb.state import GaleraState
 from hamgr.model.types import NodeName
 
 _REPORTED_WITHIN_S = 1.1
 """This permits the loss of one report."""
 
 
-class Suspicion:
+class SuspectTimeout:
     """Chooses `evs.suspect_timeout` for one member."""
 
     def __init__(self, settings: MariadbSettings) -> None:
-        self._session = Session(settings)
+        self._session = MariadbSession(settings)
         self._within_s = min(_REPORTED_WITHIN_S, settings.suspect_timeout_s(has_arbitrator=False))
         self._worked_at: dict[NodeName, float] = {}
         self._applied = "", False
@@ -30,11 +30,11 @@ class Suspicion:
         """Take note of a peer's report."""
         self._worked_at[node] = time.monotonic() if is_working else 0.0
 
-    def is_due(self, seen: State) -> bool:
+    def is_due(self, seen: GaleraState) -> bool:
         """Return whether `adjust` has anything to do."""
         return seen.is_ready and self._applied != (seen.member, self._others_work(seen))
 
-    def adjust(self, seen: State) -> None:
+    def adjust(self, seen: GaleraState) -> None:
         """Set the timeout. This blocks, and raises StatementError."""
         is_extended, self._applied = self._others_work(seen), ("", False)
         [(running,)] = self._session.query("SELECT @@wsrep_provider_options")
@@ -42,7 +42,7 @@ class Suspicion:
             state.set_provider_option(self._session, option)
         self._applied = seen.member, is_extended
 
-    def _others_work(self, seen: State) -> bool:
+    def _others_work(self, seen: GaleraState) -> bool:
         """An arbitrator never counts as working, because its own timeout cannot be changed."""
         since = time.monotonic() - self._within_s
         others = [name for member, name in seen.component.items() if member != seen.member]

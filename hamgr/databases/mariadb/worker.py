@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, cast
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.databases.bootstrap.membership import WORKING, Phase, Report
+from hamgr.databases.bootstrap.membership import WORKING, BootstrapReport, ServerPhase
 from hamgr.databases.mariadb.arbitrator import Arbitrator
 from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node, parse
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.runtime.system import ServerError
-from hamgr.databases.self_electing.server import Server
-from hamgr.databases.self_electing.worker import POLL_S, Runtime, SelfElectingHandler
+from hamgr.databases.self_electing.server import SelfElectingServer
+from hamgr.databases.self_electing.worker import POLL_S, SelfElectingHandler, SelfElectingRuntime
 from hamgr.model.database.summary import ERROR, WARNING
 from hamgr.model.types import NodeName
 
@@ -29,24 +29,24 @@ class MariadbHandler(SelfElectingHandler):
 
     preload = ("hamgr.databases.mariadb.server",)
 
-    def load(self, configure: Configure) -> tuple[MariadbSettings, type[Server]]:
+    def load(self, configure: Configure) -> tuple[MariadbSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""
         from hamgr.databases.mariadb.server import MariadbServer
 
         return parse(configure.settings), MariadbServer
 
-    def open_runtime(self, configure: Configure) -> Runtime:
+    def open_runtime(self, configure: Configure) -> SelfElectingRuntime:
         """Return the runtime of the member or the witness."""
         return GaleraRuntime(configure, self)
 
 
-class GaleraRuntime(Runtime):
+class GaleraRuntime(SelfElectingRuntime):
     """Runs one member, or the arbitrator."""
 
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
         super().__init__(configure, handler)
         self._member.joins_in_turn = True
-        self._reporting: Mapping[NodeName, Report] = {}
+        self._reporting: Mapping[NodeName, BootstrapReport] = {}
         """A copy of the peers' reports for other threads."""
         self._arbitrator = Arbitrator(lambda: self._config, self._member)
         self._spawn(self._arbitrator.supervise())
@@ -57,7 +57,7 @@ class GaleraRuntime(Runtime):
         if server := cast("MariadbServer | None", self._server):
             server.guard.set_paused(configure.paused)
 
-    def _open_server(self) -> Server | None:
+    def _open_server(self) -> SelfElectingServer | None:
         if (server := cast("MariadbServer | None", super()._open_server())) is None:
             return None
 
@@ -73,7 +73,9 @@ class GaleraRuntime(Runtime):
         self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
         return server
 
-    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+    def _on_report(
+        self, report: BootstrapReport, before: BootstrapReport | None, key: bytes
+    ) -> None:
         if server := cast("MariadbServer | None", self._server):
             server.suspicion.reported(report.node, is_working=report.server.phase in WORKING)
             server.role.reported(report.node, report.server)
@@ -84,7 +86,7 @@ class GaleraRuntime(Runtime):
         member, logged = self._member, ""
 
         def may_correct() -> bool:
-            return not member.paused and member.report.server.phase is not Phase.STOPPED
+            return not member.paused and member.report.server.phase is not ServerPhase.STOPPED
 
         while True:
             await self._until(lambda: (may_correct() and is_due()) or None)
@@ -114,7 +116,7 @@ class GaleraRuntime(Runtime):
         node = arbitrator_node(policy.members, policy.voters)
         if node == self._config.node:
             details[ERROR] = self._arbitrator.error
-        elif node and own.phase is Phase.PRIMARY and not own.has_arbitrator:
+        elif node and own.phase is ServerPhase.PRIMARY and not own.has_arbitrator:
             cause = self._envelopes[node].details.get(ERROR) if node in self._envelopes else ""
             details[WARNING] = (
                 f"the arbitrator on {node} is not in the cluster, so the failure of a member can "

@@ -12,12 +12,12 @@ from contextlib import suppress
 
 from pymysql.constants import CR, ER
 
-from hamgr.databases.bootstrap.membership import Observation, Phase
+from hamgr.databases.bootstrap.membership import BootstrapObservation, ServerPhase
 from hamgr.databases.mariadb import state
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
-from hamgr.databases.mariadb.session import Session, StatementError
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings
-from hamgr.databases.mariadb.state import State
+from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.runtime.system import ServerError
 from hamgr.databases.self_electing.server import SWITCHOVER_S
 from hamgr.model.types import NodeName
@@ -41,8 +41,8 @@ class WriterRole:
 
     def __init__(self, settings: MariadbSettings, node: NodeName, guard: RejoinGuard) -> None:
         self._node, self._user, self._guard = node, settings.user, guard
-        self._local = Session(settings)
-        self._replicated = Session(settings, SWITCHOVER_S, is_local=False)
+        self._local = MariadbSession(settings)
+        self._replicated = MariadbSession(settings, SWITCHOVER_S, is_local=False)
         self.is_reporting: Callable[[NodeName], bool] = lambda node: True
         """Whether the worker on another node sends reports."""
         self._was_writable = {ARBITRATOR_NAME: False}
@@ -58,9 +58,9 @@ class WriterRole:
         """Whether a claim has just timed out, so that another member should get the group."""
         return time.monotonic() < self._blocked_until
 
-    def reported(self, node: NodeName, server: Observation) -> None:
+    def reported(self, node: NodeName, server: BootstrapObservation) -> None:
         """Take note of a peer's report."""
-        if server.phase is not Phase.UNKNOWN or node not in self._was_writable:
+        if server.phase is not ServerPhase.UNKNOWN or node not in self._was_writable:
             self._was_writable[node] = server.is_writable
 
     def take(self) -> None:
@@ -76,7 +76,7 @@ class WriterRole:
                     elif time.monotonic() - asked_at > _EVICT_AFTER_S:
                         asked_at = time.monotonic()
                         self._evict(silent)
-                except StatementError as error:
+                except MariadbStatementError as error:
                     if error.number in (ER.LOCK_WAIT_TIMEOUT, CR.CR_SERVER_LOST):
                         self._blocked_until = time.monotonic() + _BLOCKED_S
                     if error.number != ER.LOCK_DEADLOCK:  # A conflict, or a change of the members
@@ -84,7 +84,7 @@ class WriterRole:
             time.sleep(_POLL_S)
         raise ServerError("the writer has not given up its role; see `hamgr database status`")
 
-    def is_due(self, seen: State) -> bool:
+    def is_due(self, seen: GaleraState) -> bool:
         """Return whether `correct` has anything to do."""
         is_named = seen.is_ready and seen.claim.member == seen.member
         return (
@@ -122,7 +122,7 @@ class WriterRole:
                 log.warning("ending the replica's sessions, because a lock holds back the writer")
                 self._disconnect(only_remote=False)
 
-    def _try_to_take(self, seen: State) -> bool:
+    def _try_to_take(self, seen: GaleraState) -> bool:
         if not seen.is_ready:
             raise ServerError("the member is not in a primary component")
         if seen.is_unlisted:  # The writer would seem to have left, and would ignore the claim.
@@ -139,12 +139,12 @@ class WriterRole:
         self._local.query("SET GLOBAL read_only = OFF")
         return True
 
-    def _reported_writers(self, seen: State) -> list[str]:
+    def _reported_writers(self, seen: GaleraState) -> list[str]:
         """Return the other members of the component that are not known to be read-only."""
         others = filter(seen.is_other, seen.component)
         return [each for each in others if self._was_writable.get(seen.component[each], True)]
 
-    def _evictable(self, seen: State) -> str:
+    def _evictable(self, seen: GaleraState) -> str:
         """Return a writer for which no worker can answer, if a majority would stay, or ""."""
         writers = self._reported_writers(seen)
         if seen.is_other(seen.claim.member):
@@ -156,13 +156,13 @@ class WriterRole:
         log.warning("evicting the writer from the cluster, because hamgr does not answer there")
         state.set_provider_option(self._local, f"evs.evict={member}")
 
-    def _claim(self, seen: State) -> bool:
+    def _claim(self, seen: GaleraState) -> bool:
         if not seen.claim.term:
             state.write(self._replicated, "INSERT IGNORE hamgr.writer VALUES (1, 0, '', '', '')")
         changes = "term = term + 1, node = %s, member = %s, successor = ''"
         return self._update(seen, changes, self._node, seen.member)
 
-    def _update(self, seen: State, changes: str, *values: object) -> bool:
+    def _update(self, seen: GaleraState, changes: str, *values: object) -> bool:
         """Change the row, unless another member has claimed the role since `seen`."""
         statement = f"UPDATE hamgr.writer SET {changes} WHERE id = 1 AND term = %s"
         self._replicated.query(statement, *values, seen.claim.term)
@@ -172,7 +172,7 @@ class WriterRole:
         self._has_clients = True
         try:
             self._local.query("SET GLOBAL read_only = ON")
-        except StatementError:  # It waits a second for running statements and table locks.
+        except MariadbStatementError:  # It waits a second for running statements and table locks.
             self._disconnect(only_remote=False)
             self._local.query("SET GLOBAL read_only = ON")
         self._guard.set_writable(False)
@@ -180,5 +180,5 @@ class WriterRole:
     def _disconnect(self, *, only_remote: bool) -> None:
         for number, host in self._local.query(_CLIENTS, (*_SERVER_THREADS, self._user)):
             if ":" in host or not only_remote:
-                with suppress(StatementError):  # The session has ended, or is committing.
+                with suppress(MariadbStatementError):  # The session has ended, or is committing.
                     self._local.query("KILL CONNECTION %s", number)

@@ -28,7 +28,7 @@ from pymongo.uri_parser import parse_host
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
-from hamgr.databases.bootstrap.membership import Observation, Phase, Report
+from hamgr.databases.bootstrap.membership import BootstrapObservation, BootstrapReport, ServerPhase
 from hamgr.databases.mongodb import adoption, config_file, oplog, parameters
 from hamgr.databases.mongodb.settings import MongodbSettings
 from hamgr.databases.mongodb.tls import ACCEPTING, VERIFYING, MemberTls
@@ -231,45 +231,50 @@ class MongodbServer(OnlineJoinServer):
 
     # Observation
 
-    def observe(self) -> Observation:
+    def observe(self) -> BootstrapObservation:
         """Return the state of the running server, even if authentication fails."""
         if self.has_argument(self._examine_argument):
             return self._examine()
         if self.has_argument(self._isolate_argument):
             command(self._local(host=self._isolated_socket), "hello")
-            return Observation(phase=Phase.ISOLATED, transactions=SET_DATA)
+            return BootstrapObservation(phase=ServerPhase.ISOLATED, transactions=SET_DATA)
         hello = self._hello = command(self._local(), "hello")
         is_managed = self.has_argument(self._key_argument)
         is_working = hello["isWritablePrimary"] or hello.get("secondary")
         if is_managed and not is_working and (self._private / "key").read_text() != self._key():
-            return Observation(phase=Phase.FAILED)  # The server reads its key only at its start.
+            return BootstrapObservation(
+                phase=ServerPhase.FAILED
+            )  # The server reads its key only at its start.
         if "setName" not in hello:
             is_too_strict = self._tls.mode == ACCEPTING and self.has_argument(
                 f"--tlsMode={VERIFYING}"
             )
             if not is_managed or is_too_strict:
                 known = "" if is_managed else self._standalone_data
-                return Observation(phase=Phase.FAILED, transactions=known)
+                return BootstrapObservation(phase=ServerPhase.FAILED, transactions=known)
             # A member that was removed from its set answers like one that has never been in it.
             if origin := self._origin:
                 self._record_origin(origin)  # A new directory has its inode now.
             known = {_EMPTY: "", _MEMBER: SET_DATA}.get(origin, self._standalone_data)
-            return Observation(phase=Phase.OUTSIDE, transactions=known)
+            return BootstrapObservation(phase=ServerPhase.OUTSIDE, transactions=known)
         if hello["setName"] != self.settings.replica_set:
             raise ServerError(self._other_set(hello["setName"]))
         if is_managed:
             self._record_origin(_MEMBER)
-        phase, problem = Phase.RECOVERING, "catching up with the replica set"
+        phase, problem = ServerPhase.RECOVERING, "catching up with the replica set"
         if hello["isWritablePrimary"]:
-            phase, problem = Phase.PRIMARY, ""
+            phase, problem = ServerPhase.PRIMARY, ""
         elif hello["secondary"]:
-            phase, problem = Phase.REPLICA, "" if "primary" in hello else "there is no primary"
+            phase, problem = (
+                ServerPhase.REPLICA,
+                "" if "primary" in hello else "there is no primary",
+            )
             if not problem and hello.get("passive") and self._awaits_vote(hello["me"]):
-                phase = Phase.RECOVERING
+                phase = ServerPhase.RECOVERING
                 problem = "the new member has no vote yet; wait before you stop another member"
         # An election ID ends with the term.
         term = int.from_bytes(hello["electionId"].binary[4:]) if "electionId" in hello else 0
-        return Observation(
+        return BootstrapObservation(
             phase=phase,
             transactions=SET_DATA,
             system=self._system,
@@ -286,12 +291,12 @@ class MongodbServer(OnlineJoinServer):
             return self._privileged().local["system.replset"].find_one(query) is not None
         return False  # `compare` uses the same client, and reports its error.
 
-    def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
+    def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison | None:
         """Look for the recorded entry in the oplog."""
         wanted = record.position
-        if seen.phase is Phase.OUTSIDE:
+        if seen.phase is ServerPhase.OUTSIDE:
             return None if seen.transactions == SET_DATA else Comparison(record, not wanted.text)
-        if seen.phase is Phase.ISOLATED:
+        if seen.phase is ServerPhase.ISOLATED:
             return self._compare_isolated(record)
         client, pid = self._privileged(), self.pid()
         if self._contained[0] != pid or not self._system:
@@ -378,9 +383,11 @@ class MongodbServer(OnlineJoinServer):
             "data_directory, or run `hamgr database reinit`"
         )
 
-    def _examine(self) -> Observation:
+    def _examine(self) -> BootstrapObservation:
         if self._origin:
-            return Observation(phase=Phase.FAILED)  # The server must restart as a member.
+            return BootstrapObservation(
+                phase=ServerPhase.FAILED
+            )  # The server must restart as a member.
         client = self._local(host=str(self._private / "examine.sock"))
         with _translated("examining the data"):
             stored = client.local["system.replset"].find_one()
@@ -389,9 +396,11 @@ class MongodbServer(OnlineJoinServer):
         if stored is not None and stored["_id"] != self.settings.replica_set:
             raise ServerError(self._other_set(stored["_id"]))
         if stored is None and has_data:
-            return Observation(phase=Phase.OUTSIDE, transactions=self._standalone_data)
+            return BootstrapObservation(
+                phase=ServerPhase.OUTSIDE, transactions=self._standalone_data
+            )
         self._record_origin(_EMPTY if stored is None else _MEMBER)
-        return Observation(phase=Phase.FAILED)
+        return BootstrapObservation(phase=ServerPhase.FAILED)
 
     # The process
 
@@ -558,11 +567,11 @@ class MongodbServer(OnlineJoinServer):
         with self._as_member() as client:
             command(client, "replSetInitiate", configuration)
 
-    def copy(self, source: Report) -> None:
+    def copy(self, source: BootstrapReport) -> None:
         """Join the replica set, which then copies the data by an initial sync."""
         self.join(source)
 
-    def join(self, source: Report) -> None:
+    def join(self, source: BootstrapReport) -> None:
         """Have the primary add this member, and wait until the server knows that."""
         is_set_verifying = source.server.credential == VERIFYING
         if self.settings.tls is None and self._tls.mode == VERIFYING and not is_set_verifying:

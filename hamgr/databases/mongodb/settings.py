@@ -32,7 +32,7 @@ MANAGED_OPTIONS = frozenset(
 """The server options that `parameters` may not set."""
 
 
-class Tls(Struct, frozen=True, kw_only=True):
+class MongodbTls(Struct, frozen=True, kw_only=True):
     """A service's `tls` table. The server's user must be able to read its files."""
 
     ca_file: Annotated[str, Meta(examples=['"/etc/mongodb/ca.pem"']), ABSOLUTE_PATH]
@@ -62,7 +62,7 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""
-    tls: Tls | None = None
+    tls: MongodbTls | None = None
     """Your own certificates, with which clients must use TLS too. By default, hamgr issues
     certificates for the members."""
     port: Annotated[int, UNPRIVILEGED_PORT] = 27017
@@ -79,6 +79,6 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     @property
     def files(self) -> dict[str, str]:
         """The files that the server must be able to read, by key."""
-        names = Tls.__struct_fields__ if self.tls else ()
+        names = MongodbTls.__struct_fields__ if self.tls else ()
         files = {f"tls.{name}": getattr(self.tls, name) for name in names}
         return files | ({"config_file": self.config_file} if self.config_file else {})

@@ -2,7 +2,7 @@
 
 from hamgr.databases.mongodb.settings import MongodbSettings
 from hamgr.databases.runtime.messages import Configure
-from hamgr.databases.self_electing.server import Server
+from hamgr.databases.self_electing.server import SelfElectingServer
 from hamgr.databases.self_electing.worker import SelfElectingHandler
 
 
@@ -11,7 +11,7 @@ class MongodbHandler(SelfElectingHandler):
 
     preload = ("hamgr.databases.mongodb.server",)
 
-    def load(self, configure: Configure) -> tuple[MongodbSettings, type[Server]]:
+    def load(self, configure: Configure) -> tuple[MongodbSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""
         from hamgr.databases.mongodb.server import MongodbServer, read_settings
 

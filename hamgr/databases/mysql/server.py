@@ -21,7 +21,13 @@ from pymysql.converters import escape_string
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap import transactions
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
-from hamgr.databases.bootstrap.membership import Action, Observation, Phase, Report, Step
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    BootstrapObservation,
+    BootstrapReport,
+    BootstrapStep,
+    ServerPhase,
+)
 from hamgr.databases.mysql import adoption, options
 from hamgr.databases.mysql.settings import MysqlSettings
 from hamgr.databases.mysql.tls import GroupTls
@@ -152,7 +158,7 @@ class GroupMember(NamedTuple):
     port: int
 
 
-class StatementError(ServerError):
+class MysqlStatementError(ServerError):
     """The server refused a connection or a statement."""
 
     def __init__(self, number: int, message: str) -> None:
@@ -160,7 +166,7 @@ class StatementError(ServerError):
         self.number = number
 
 
-class Session:
+class MysqlSession:
     """A connection of hamgr's account. Methods raise StatementError."""
 
     def __init__(self, path: str, password: str, timeout_s: float | None) -> None:
@@ -207,7 +213,7 @@ def _translated() -> Iterator[None]:
                 f"the server refuses the account {DATABASE_USER}@localhost; correct the secret "
                 "`password`, or create the account as docs/reference/drivers/mysql.md describes"
             )
-        raise StatementError(number, message) from None
+        raise MysqlStatementError(number, message) from None
 
 
 class MysqlServer(OnlineJoinServer):
@@ -216,7 +222,7 @@ class MysqlServer(OnlineJoinServer):
     settings: MysqlSettings
     lock_file = "ibdata1"
     log_name = "mysqld.log"
-    _observer: Session | None = None
+    _observer: MysqlSession | None = None
     _log_directories: tuple[Path, ...] = ()
     _donor_problem = ""
     _client_settings: tuple[Any, ...] = ()
@@ -250,22 +256,22 @@ class MysqlServer(OnlineJoinServer):
                 return pid
         return 0
 
-    def observe(self) -> Observation:
+    def observe(self) -> BootstrapObservation:
         """Return the state of the running server."""
         if self._observer is not None:
             began = time.monotonic()
             try:
                 return self._observe(self._observer)
-            except StatementError:
+            except MysqlStatementError:
                 self._observer.close()
                 self._observer = None
                 # A connection that fails at once may only have been killed.
                 if time.monotonic() - began >= QUERY_S:
                     raise
-        self._observer = Session(self.settings.socket_path, self.password, QUERY_S)
+        self._observer = MysqlSession(self.settings.socket_path, self.password, QUERY_S)
         return self._observe(self._observer)
 
-    def _observe(self, session: Session) -> Observation:
+    def _observe(self, session: MysqlSession) -> BootstrapObservation:
         # A join that ends between the queries must not make the member look idle.
         is_changing = session.value(_IS_CHANGING)
         members = session.members()
@@ -276,20 +282,20 @@ class MysqlServer(OnlineJoinServer):
         if own is None or own.state in ("OFFLINE", "ERROR"):
             self._follows_keys, self._loaded = False, ""
             if is_changing:
-                return Observation()
+                return BootstrapObservation()
             if not known and session.value(_HAS_DATA):
                 known = f"unlogged-{uuid}:1"  # The data was written without GTIDs.
             is_ready = (own is None or own.state == "OFFLINE") and is_read_only
             is_ready = is_ready and self.has_argument(options.MARKER)
-            return Observation(
-                phase=Phase.OUTSIDE if is_ready else Phase.FAILED,
+            return BootstrapObservation(
+                phase=ServerPhase.OUTSIDE if is_ready else ServerPhase.FAILED,
                 transactions=known,
                 server_id=uuid,
             )
         phase, problem = _phase_in_group(own, members, bool(is_read_only))
         credential, stack = self._tls(session).credential(), session.value(_STACK)
         self._follows_keys = bool(credential) and stack == _MYSQL
-        return Observation(
+        return BootstrapObservation(
             phase=phase,
             transactions=known,
             system=group or "",
@@ -303,7 +309,7 @@ class MysqlServer(OnlineJoinServer):
             client_settings={name: int(value) for name, value in self._client_settings},
         )
 
-    def compare(self, seen: Observation, record: DataRecord) -> Comparison:
+    def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison:
         """Compare the GTID sets, whose sources also identify the database."""
         recorded, executed = record.position.text, self._executed
         # A group delivers its transactions to all members, and its name is never used again.
@@ -312,10 +318,10 @@ class MysqlServer(OnlineJoinServer):
         position = DataPosition((transactions.count(executed),), executed)
         return Comparison(record, is_contained, position)
 
-    def _tls(self, session: Session) -> GroupTls:
+    def _tls(self, session: MysqlSession) -> GroupTls:
         return GroupTls(self.data, self.config, session.query)
 
-    def _prepare_tls(self, session: Session, source: Report) -> bool:
+    def _prepare_tls(self, session: MysqlSession, source: BootstrapReport) -> bool:
         follows_keys = source.server.transport == _MYSQL
         return self._tls(session).prepare_join(source.server.credential, follows_keys=follows_keys)
 
@@ -339,7 +345,7 @@ class MysqlServer(OnlineJoinServer):
             arguments.append(options.WITHOUT_TIME_ZONE)
         return arguments
 
-    async def enter(self, step: Step) -> None:
+    async def enter(self, step: BootstrapStep) -> None:
         """Perform the step, or stop a server that needs its configured time zone first."""
         if step.action is not Action.COPY:
             await run_blocking(lambda: (self.data / _UNUSED).unlink(missing_ok=True))
@@ -366,7 +372,7 @@ class MysqlServer(OnlineJoinServer):
         with self._session(None) as session:
             try:
                 session.query(_HEARTBEAT, self.config.node)
-            except StatementError as error:
+            except MysqlStatementError as error:
                 if error.number == ER.LOCK_WAIT_TIMEOUT:
                     raise CommitBlockedError(str(error)) from None
                 if error.number not in (ER.BAD_DB_ERROR, ER.NO_SUCH_TABLE):
@@ -445,8 +451,8 @@ class MysqlServer(OnlineJoinServer):
                     raise ServerError(f"{file} sets {name} to {unsafe}; remove that entry")
 
     @contextmanager
-    def _session(self, timeout_s: float | None) -> Iterator[Session]:
-        session = Session(self.settings.socket_path, self.password, timeout_s)
+    def _session(self, timeout_s: float | None) -> Iterator[MysqlSession]:
+        session = MysqlSession(self.settings.socket_path, self.password, timeout_s)
         try:
             yield session
         finally:
@@ -475,7 +481,7 @@ class MysqlServer(OnlineJoinServer):
             finally:
                 session.query("SET GLOBAL group_replication_bootstrap_group = OFF")
 
-    def join(self, source: Report) -> None:
+    def join(self, source: BootstrapReport) -> None:
         """Join the group of `source`."""
         with self._session(JOIN_S) as session:
             _discard_relay_log(session)  # The group has its transactions (M5).
@@ -485,7 +491,7 @@ class MysqlServer(OnlineJoinServer):
             )
 
     def _start_replication(
-        self, session: Session, group: str, stack: str, *, bootstrap: bool
+        self, session: MysqlSession, group: str, stack: str, *, bootstrap: bool
     ) -> None:
         address = self.endpoint(self.config.node, self._group_port(stack))
         session.query("SET GLOBAL group_replication_communication_stack = %s", stack)
@@ -497,12 +503,12 @@ class MysqlServer(OnlineJoinServer):
             "START GROUP_REPLICATION USER = %s, PASSWORD = %s", DATABASE_USER, self.password
         )
 
-    def _set_peer_options(self, session: Session) -> None:
+    def _set_peer_options(self, session: MysqlSession) -> None:
         for name, value in self._peer_options(session.value(_STACK)).items():
             if session.value(f"SELECT @@{name}") != value:
                 session.query(f"SET GLOBAL {name} = %s", value)
 
-    def copy(self, source: Report) -> None:
+    def copy(self, source: BootstrapReport) -> None:
         """Copy the data of `source`. The server then exits, and is started again."""
         host, port = self.config.addresses[source.node][0], self.settings.port
         with self._session(None) as session:
@@ -514,7 +520,7 @@ class MysqlServer(OnlineJoinServer):
                 statement = "CLONE INSTANCE FROM %s@%s:%s IDENTIFIED BY %s"
                 statement += " REQUIRE SSL" if needs_tls or self.settings.tls else ""
                 session.query(statement, DATABASE_USER, host, port, self.password)
-            except StatementError as error:
+            except MysqlStatementError as error:
                 if error.number not in (ER_CLONE_RESTART, CR_SERVER_LOST):
                     session.query("SET GLOBAL super_read_only = ON")
                     raise
@@ -532,7 +538,7 @@ class MysqlServer(OnlineJoinServer):
                 session.query("SET GLOBAL super_read_only = ON")
 
         if self.has_argument(options.MARKER):
-            with suppress(StatementError):
+            with suppress(MysqlStatementError):
                 await run_blocking(stop_replication)
                 return
         await self.stop()
@@ -574,22 +580,25 @@ class MysqlServer(OnlineJoinServer):
         return details
 
 
-def _discard_relay_log(session: Session) -> None:
+def _discard_relay_log(session: MysqlSession) -> None:
     """Delete the group's relay log, which a power failure or a full disk may have damaged."""
-    with suppress(StatementError):  # The channel does not exist before the first join.
+    with suppress(MysqlStatementError):  # The channel does not exist before the first join.
         session.query("RESET REPLICA FOR CHANNEL 'group_replication_applier'")
 
 
 def _phase_in_group(
     own: GroupMember, members: list[GroupMember], is_read_only: bool
-) -> tuple[Phase, str]:
+) -> tuple[ServerPhase, str]:
     unreachable = [member.host for member in members if member.state == "UNREACHABLE"]
     if 2 * len(unreachable) >= len(members):
-        return Phase.RECOVERING, f"no majority without {', '.join(unreachable)}"
+        return ServerPhase.RECOVERING, f"no majority without {', '.join(unreachable)}"
     if own.state != "ONLINE":
-        return Phase.RECOVERING, "catching up with the group"
+        return ServerPhase.RECOVERING, "catching up with the group"
     # A new primary stays read-only until it has applied its backlog.
-    return Phase.PRIMARY if own.role == "PRIMARY" and not is_read_only else Phase.REPLICA, ""
+    return (
+        ServerPhase.PRIMARY if own.role == "PRIMARY" and not is_read_only else ServerPhase.REPLICA,
+        "",
+    )
 
 
 def _accepts(host: str, port: int) -> bool:

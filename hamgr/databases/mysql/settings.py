@@ -61,7 +61,7 @@ DEFAULT_OPTIONS: dict[str, Scalar] = {
 """Server options that `parameters` may override. The manual explains each."""
 
 
-class Tls(Struct, frozen=True, kw_only=True):
+class MysqlTls(Struct, frozen=True, kw_only=True):
     """A service's `tls` table. The server's user must be able to read its files."""
 
     ca_file: Annotated[str, Meta(examples=['"/etc/mysql/ca.pem"']), ABSOLUTE_PATH]
@@ -88,7 +88,7 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""
-    tls: Tls | None = None
+    tls: MysqlTls | None = None
     """Your own certificates, for clients and members. By default, hamgr issues certificates."""
     port: Annotated[int, UNPRIVILEGED_PORT] = 3306
     """TCP port of the server. hamgr uses the UDP port with the same number."""
@@ -113,7 +113,7 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     @property
     def files(self) -> dict[str, str]:
         """The files that the server must be able to read, by key."""
-        names = Tls.__struct_fields__ if self.tls else ()
+        names = MysqlTls.__struct_fields__ if self.tls else ()
         files = {f"tls.{name}": getattr(self.tls, name) for name in names}
         return files | ({"config_file": self.config_file} if self.config_file else {})
 
@@ -123,7 +123,7 @@ def server_id(node: str) -> int:
     return zlib.crc32(node.encode()) or 1
 
 
-def tls_options(tls: Tls | None) -> dict[str, Scalar]:
+def tls_options(tls: MysqlTls | None) -> dict[str, Scalar]:
     """Return the options that encrypt and verify all connections between members."""
     if tls is None:
         return {}

@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from hamgr.databases.mysql.settings import Tls, tls_options
+from hamgr.databases.mysql.settings import MysqlTls, tls_options
 from hamgr.databases.runtime.identity import Identity, authority_secrets
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError
@@ -123,7 +123,7 @@ class GroupTls:
         identity.renew(self._config, secrets)
         write_file(self._secret_file, secrets[0])
         pem = str(identity.pem_file)
-        files = Tls(ca_file=str(identity.ca_file), cert_file=pem, key_file=pem)
+        files = MysqlTls(ca_file=str(identity.ca_file), cert_file=pem, key_file=pem)
         for name, value in tls_options(files).items():
             self._query(f"SET GLOBAL {name.removeprefix('loose_')} = %s", value)
         self._query("ALTER INSTANCE RELOAD TLS")

@@ -2,7 +2,7 @@
 
 from hamgr.databases.mysql.settings import MysqlSettings
 from hamgr.databases.runtime.messages import Configure
-from hamgr.databases.self_electing.server import Server
+from hamgr.databases.self_electing.server import SelfElectingServer
 from hamgr.databases.self_electing.worker import SelfElectingHandler
 
 
@@ -11,7 +11,7 @@ class MysqlHandler(SelfElectingHandler):
 
     preload = ("hamgr.databases.mysql.server",)
 
-    def load(self, configure: Configure) -> tuple[MysqlSettings, type[Server]]:
+    def load(self, configure: Configure) -> tuple[MysqlSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""
         from hamgr.databases.mysql.server import MysqlServer, read_settings
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import convert
 
-from hamgr.databases.pgbouncer.messages import Setup
+from hamgr.databases.pgbouncer.messages import PoolerSetup
 from hamgr.databases.pgbouncer.settings import ADMIN, PgbouncerSettings
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.files import write_file
@@ -97,10 +97,10 @@ def _section(values: Mapping[str, object]) -> str:
     return "[pgbouncer]\n" + "".join(f"{name} = {value}\n" for name, value in values.items())
 
 
-class Configuration:
-    """The files for one `Setup`. Methods block, and raise OSError."""
+class PoolerFiles:
+    """The files for one `PoolerSetup`. Methods block, and raise OSError."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: PoolerSetup) -> None:
         self.setup, self.directory = setup, Path(setup.directory)
         self.settings = convert(
             setup.settings, PgbouncerSettings, dec_hook=lambda kind, value: kind(value)

@@ -19,12 +19,12 @@ from hamgr.databases.pgbouncer.configuration import find_program, rejected_param
 from hamgr.databases.pgbouncer.messages import (
     Action,
     Pause,
-    Ping,
-    Reply,
-    Request,
+    PingPooler,
+    PoolerReply,
+    PoolerRequest,
+    PoolerSetup,
     Resume,
-    Setup,
-    Start,
+    StartPooler,
 )
 from hamgr.databases.pgbouncer.settings import PgbouncerSettings, Service
 from hamgr.drivers.balancer.settings import parse_endpoint
@@ -48,8 +48,8 @@ OBSERVE_INTERVAL_S = 0.05
 REPEAT_INTERVAL_S = 1.0
 CALL_TIMEOUT_S = 60.0
 _ACTIONS: dict[ServiceAction, Action] = {
-    ServiceAction.START: Start(),
-    ServiceAction.MONITOR: Ping(),
+    ServiceAction.START: StartPooler(),
+    ServiceAction.MONITOR: PingPooler(),
 }
 
 
@@ -231,7 +231,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
             await asyncio.sleep(OBSERVE_INTERVAL_S)
 
     def _epoch(self, service: Service) -> Epoch | None:
-        """Return `Request.epoch`. Missing heartbeats alone do not show that a primary is down."""
+        """Return `PoolerRequest.epoch`. Lost heartbeats do not prove that a primary is down."""
         topology, name = self.context.topology(), service.settings.database_group
         instances = topology.instances(name)
         if up := [(each.epoch, each.node) for each in instances or () if each.up]:
@@ -247,7 +247,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         context, ports = self.context, keys.server_ports(service)
         if not ports or not service.quiesced_groups[0].vips:
             raise WorkerError("the pooler's database has been removed from the configuration")
-        setup = Setup(
+        setup = PoolerSetup(
             settings=to_builtins(service.settings, enc_hook=int),
             server=(service.quiesced_groups[0].vips[0], ports[0]),
             passwords=context.secrets.values(service),
@@ -256,6 +256,6 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
             unit=self._unit(service),
             in_maintenance=service.group in context.topology().maintenance,
         )
-        request = Request(setup, self._epoch(service), action)
+        request = PoolerRequest(setup, self._epoch(service), action)
         worker = self._workers.ensure(service.key)
-        return (await worker.call(request, Reply, timeout_s, fail_fast=True)).obstacle
+        return (await worker.call(request, PoolerReply, timeout_s, fail_fast=True)).obstacle

@@ -8,7 +8,7 @@ from hamgr.drivers.units.definition import Unit
 from hamgr.model.types import Epoch
 
 
-class Setup(Struct, frozen=True, kw_only=True):
+class PoolerSetup(Struct, frozen=True, kw_only=True):
     """The configuration of one pooler."""
 
     settings: dict[str, Any]
@@ -23,11 +23,11 @@ class Setup(Struct, frozen=True, kw_only=True):
     in_maintenance: bool = False
 
 
-class Start(Struct, frozen=True, tag=True):
+class StartPooler(Struct, frozen=True, tag="Start"):
     """Start the pooler, and end any pause."""
 
 
-class Ping(Struct, frozen=True, tag=True):
+class PingPooler(Struct, frozen=True, tag="Ping"):
     """Test that the pooler answers."""
 
 
@@ -41,19 +41,19 @@ class Resume(Struct, frozen=True, tag=True):
     """End a pause."""
 
 
-Action = Start | Ping | Pause | Resume
+Action = StartPooler | PingPooler | Pause | Resume
 
 
-class Request(Struct, frozen=True):
-    """The current state, and perhaps an action. The result is a `Reply`."""
+class PoolerRequest(Struct, frozen=True):
+    """The current state, and perhaps an action. The result is a `PoolerReply`."""
 
-    setup: Setup
+    setup: PoolerSetup
     epoch: Epoch | None
     """The epoch under which the database is up, 0 if it is down, or None if that is unknown."""
     action: Action | None = None
 
 
-class Reply(Struct, frozen=True):
+class PoolerReply(Struct, frozen=True):
     """The result of a request that has not failed."""
 
     obstacle: str | None = None

@@ -16,7 +16,7 @@ from psycopg.rows import dict_row
 from hamgr.adapters.net.port_owner import tcp_listeners
 from hamgr.adapters.process.worker_server import abandonable, run_blocking
 from hamgr.databases.pgbouncer.configuration import (
-    Configuration,
+    PoolerFiles,
     find_program,
     installed_version,
     parse_version,
@@ -36,10 +36,10 @@ Row = dict[str, Any]
 T = TypeVar("T")
 
 
-class Server:
+class PoolerServer:
     """One pooler. Methods raise OSError."""
 
-    def __init__(self, configuration: Configuration) -> None:
+    def __init__(self, configuration: PoolerFiles) -> None:
         self.configuration = configuration
         self._console: psycopg.Connection[Row] | None = None
 

@@ -9,9 +9,16 @@ from contextlib import suppress
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler
-from hamgr.databases.pgbouncer.configuration import Configuration
-from hamgr.databases.pgbouncer.messages import Pause, Ping, Reply, Request, Resume, Start
-from hamgr.databases.pgbouncer.server import Server
+from hamgr.databases.pgbouncer.configuration import PoolerFiles
+from hamgr.databases.pgbouncer.messages import (
+    Pause,
+    PingPooler,
+    PoolerReply,
+    PoolerRequest,
+    Resume,
+    StartPooler,
+)
+from hamgr.databases.pgbouncer.server import PoolerServer
 from hamgr.model.types import SECOND, Epoch
 from hamgr.ports import DetailValue, ServiceDetails
 
@@ -27,8 +34,8 @@ _UNCHECKED = "no login through the pooler has been tested yet"
 class PgbouncerHandler(Handler):
     """Pauses a pooler on request and while the database is down, and reports its state."""
 
-    request_type = Request
-    _server: Server
+    request_type = PoolerRequest
+    _server: PoolerServer
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
@@ -40,34 +47,34 @@ class PgbouncerHandler(Handler):
         """Exists while the pooler is paused."""
         self._login_problem, self._login_due = _UNCHECKED, 0.0
 
-    async def handle(self, request: Request) -> Reply:
+    async def handle(self, request: PoolerRequest) -> PoolerReply:
         """Follow the database, and perform the action. Raises OSError."""
         if self._reporter is None:
-            self._server = Server(Configuration(request.setup))
+            self._server = PoolerServer(PoolerFiles(request.setup))
             self._server.resume()  # The previous worker may have left a pause.
             self._reporter = asyncio.create_task(self._keep_reporting())
         elif request.setup != self._server.configuration.setup:
-            self._server.configuration, self._login_due = Configuration(request.setup), 0.0
+            self._server.configuration, self._login_due = PoolerFiles(request.setup), 0.0
         async with self._pause_lock:
             await self._follow(request.epoch)
             if isinstance(request.action, Pause):
                 await self._pause(is_planned=True)
-            elif isinstance(request.action, Resume | Start):
+            elif isinstance(request.action, Resume | StartPooler):
                 self._resume()
-        if isinstance(request.action, Start):
+        if isinstance(request.action, StartPooler):
             async with self._files_lock, self._pause_lock:
                 self._login_problem, self._login_due = _UNCHECKED, 0.0
                 self.push(ServiceDetails(warning=_UNCHECKED))
                 await self._server.start()
-        elif isinstance(request.action, Ping):
+        elif isinstance(request.action, PingPooler):
             await self._server.command("SHOW VERSION")
         elif isinstance(request.action, Pause) and (
             count := await self._server.wait_drained(request.action.within_s)
         ):
-            return Reply(
+            return PoolerReply(
                 f"{count} of its transactions have not ended; end them, or raise drain_timeout"
             )
-        return Reply()
+        return PoolerReply()
 
     async def _follow(self, epoch: Epoch | None) -> None:
         if epoch is None or epoch == self._epoch:

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED
 
 # The setting of a role overrides that of a database, which overrides the server's. One read-only
@@ -43,7 +43,7 @@ class Refusals(NamedTuple):
     connections: str = ""
 
 
-async def find_refusals(session: Session) -> Refusals:
+async def find_refusals(session: PostgresqlSession) -> Refusals:
     """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
     [(is_read_only, is_full)] = await session.query(_QUERY)
     return Refusals(_READ_ONLY if is_read_only else "", CONNECTIONS_EXHAUSTED if is_full else "")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from psycopg.conninfo import make_conninfo
 
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import (
     MINIMAL_WAL,
     is_adopted,
@@ -16,7 +16,7 @@ from hamgr.databases.postgresql.layout import (
     parameter_value,
     unlogged_problem,
 )
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS
 from hamgr.databases.runtime.adoption import output
 from hamgr.databases.runtime.inspection import Essential, Inspection, Obstacle
@@ -45,7 +45,7 @@ SELECT line_number FROM pg_hba_file_rules WHERE type <> 'local' AND database <> 
 _BAD_RULES = "SELECT line_number FROM pg_hba_file_rules WHERE error IS NOT NULL"
 
 
-async def inspect(files: Configuration) -> Inspection:
+async def inspect(files: ServerFiles) -> Inspection:
     """Compare the server's parameters with those of hamgr's files. Raises ServerError, OSError."""
     layout, essential = files.layout, dict(_ESSENTIAL)
     with closing(await _connect(files)) as session:
@@ -84,11 +84,11 @@ async def inspect(files: Configuration) -> Inspection:
     )
 
 
-async def _connect(files: Configuration) -> Session:
+async def _connect(files: ServerFiles) -> PostgresqlSession:
     data, user = files.layout.data, files.settings.user
     port, directory = [*(data / "postmaster.pid").read_text().split("\n"), *[""] * 5][3:5]
     options = {"user": user, "dbname": "postgres", "options": "-c search_path=pg_catalog"}
-    session = Session(make_conninfo(host=str(data / directory), port=port, **options))
+    session = PostgresqlSession(make_conninfo(host=str(data / directory), port=port, **options))
     try:
         await session.reconnect()
     except ServerError as error:
@@ -99,7 +99,7 @@ async def _connect(files: Configuration) -> Session:
 
 
 async def _intended(
-    files: Configuration, running: Mapping[str, str], names: set[str]
+    files: ServerFiles, running: Mapping[str, str], names: set[str]
 ) -> dict[str, str]:
     """Return the future values of `names`, and of all parameters that hamgr sets."""
     own_directory, values = str(files.directory), {}
@@ -124,7 +124,7 @@ def _sockets(parameters: Mapping[str, str]) -> set[Path]:
     return {Path(name).resolve() for name in names if name.startswith(("/", "@"))}
 
 
-def _obstacles(files: Configuration, running: Mapping[str, str]) -> Iterator[Obstacle]:
+def _obstacles(files: ServerFiles, running: Mapping[str, str]) -> Iterator[Obstacle]:
     layout, major = files.layout, int(running["server_version_num"]) // 10000
     if f"(PostgreSQL) {major}" not in output(str(layout.bin / "postgres"), "--version"):
         message = f"the server has version {major}, but the programs in {layout.bin} have another"

@@ -27,7 +27,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive_state import ArchiveState
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import Layout
 from hamgr.databases.postgresql.pgbackrest.repository import (
     OTHER_CONTENT,
@@ -35,7 +35,7 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     ProgramError,
 )
 from hamgr.databases.postgresql.programs import WAL_FILE, wal_file_offset
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.settings import parse_size
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.postgresql.volumes import MB
@@ -187,7 +187,7 @@ def _script(command: str, data: Path, file: Path) -> str:
 class Archiver:
     """Runs `archive_command` for the spool, and watches the archiver of a primary."""
 
-    def __init__(self, configuration: Configuration) -> None:
+    def __init__(self, configuration: ServerFiles) -> None:
         self.spool = Spool(configuration.layout)
         self.state = ArchiveState(configuration.layout, configuration.service.name)
         self.lock = asyncio.Lock()
@@ -407,7 +407,7 @@ class Archiver:
             if is_complete := is_complete and file.name in self._copied:
                 self.state.merge({f"{keys.ARCHIVED}:{timeline}": offset + span.step})
 
-    async def check_primary(self, session: Session) -> bool:
+    async def check_primary(self, session: PostgresqlSession) -> bool:
         """Watch the primary's archiver. Return whether WAL was dropped to keep the budget.
 
         Raises ServerError or OSError.

@@ -23,7 +23,7 @@ from hamgr.databases.postgresql.layout import (
 from hamgr.databases.postgresql.pgbackrest.repository import DECOMPRESSORS
 from hamgr.databases.postgresql.pgbackrest.settings import PROGRAM, BackupSettings
 from hamgr.databases.postgresql.settings import SAFE_COMMIT_LEVELS, PostgresqlSettings
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.databases.runtime.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.units.definition import missing_systemd
@@ -124,7 +124,7 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         message = "hamgr cannot read the archive of your archive_command, so it can miss a gap"
         remedy = "use a `backup` table, or test your restores regularly"
         yield Diagnosis(key, "parameters", message, remedy, is_error=False)
-    if is_adopted(layout) and service.settings.replication != Mode.ASYNCHRONOUS:
+    if is_adopted(layout) and service.settings.replication != CommitMode.ASYNCHRONOUS:
         yield from _diagnose_overrides(service, layout)
     if not is_adopted(layout):
         if problem := unlogged_problem(layout):

@@ -36,7 +36,7 @@ from hamgr.databases.postgresql.settings import (
     replica_name,
 )
 from hamgr.databases.postgresql.volumes import MB, RETENTION_MAX
-from hamgr.databases.promotion.model import Mode, SyncReplicas
+from hamgr.databases.promotion.model import CommitMode, SyncReplicas
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.databases.runtime.unit_client import log_command
@@ -67,7 +67,7 @@ _SERVICE_FILE = "service.json"
 _RECOVERY_TARGETS = ("", "_lsn", "_name", "_time", "_xid")
 
 
-class Role(Struct, frozen=True):
+class RoleSettings(Struct, frozen=True):
     """The part of the configuration that changes with the server's role."""
 
     source: NodeName = ""
@@ -89,7 +89,7 @@ def sync_replica_names(sync_replicas: SyncReplicas | None) -> str:
     return "ANY 1 (" + ", ".join(f'"{name}"' for name in names or [NOBODY]) + ")"
 
 
-class Configuration:
+class ServerFiles:
     """The configuration files of one server."""
 
     def __init__(self, layout: Layout, configure: Configure) -> None:
@@ -119,12 +119,14 @@ class Configuration:
         self.primary_key = configure.keys[0]
         """The key from which the last known primary derived the replication password."""
         try:
-            self.role = json.decode((self.directory / "role").read_bytes(), type=Role)
+            self.role = json.decode((self.directory / "role").read_bytes(), type=RoleSettings)
         except (OSError, DecodeError):
-            self.role = Role(sync_replicas=SyncReplicas(()))  # A running server may be a primary.
+            self.role = RoleSettings(
+                sync_replicas=SyncReplicas(())
+            )  # A running server may be a primary.
 
     @classmethod
-    def load(cls, directory: Path) -> "Configuration":
+    def load(cls, directory: Path) -> "ServerFiles":
         """Return a worker's configuration for a job to read. Raises OSError, LayoutError."""
         configure = json.decode((directory / _SERVICE_FILE).read_bytes(), type=Configure)
         loaded = cls(find_layout(_settings(configure)), configure)
@@ -339,7 +341,7 @@ class Configuration:
 
     def _is_override(self, line: str) -> bool:
         name = parameter_name(line)
-        if name == "synchronous_commit" and self.service.policy.mode is not Mode.ASYNCHRONOUS:
+        if name == "synchronous_commit" and self.service.policy.mode is not CommitMode.ASYNCHRONOUS:
             return parameter_value(line).lower() not in SAFE_COMMIT_LEVELS
         if name in ("ssl", "update_process_title"):
             return not default_tls.is_true(parameter_value(line))

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from hamgr.databases.postgresql.configuration import REPLICATION_USER
-from hamgr.databases.postgresql.session import Session
-from hamgr.databases.promotion.model import Observation
+from hamgr.databases.postgresql.session import PostgresqlSession
+from hamgr.databases.promotion.model import PromotionObservation
 
 # The port of a Unix socket is -1. The server's own user and monitoring roles are no applications.
 _QUERY = (
@@ -16,7 +16,9 @@ _QUERY = (
 )
 
 
-async def observe_connections(session: Session, seen: Observation) -> Observation:
+async def observe_connections(
+    session: PostgresqlSession, seen: PromotionObservation
+) -> PromotionObservation:
     """Return `seen` with `replica_connections` and `has_local_clients`. Raises ServerError."""
     rows = await session.query(_QUERY)
     return replace(

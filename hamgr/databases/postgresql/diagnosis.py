@@ -11,9 +11,9 @@ from hamgr.databases.postgresql.programs import (
     format_lsn,
     wal_file_offset,
 )
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage
-from hamgr.databases.promotion.model import Observation
+from hamgr.databases.promotion.model import PromotionObservation
 from hamgr.databases.runtime.system import ServerError
 
 
@@ -31,7 +31,7 @@ class SourceLog(NamedTuple):
         return timeline == self.timeline or offset <= self.ends.get(timeline, -1)
 
 
-async def read_log(source: Session, segment_bytes: int) -> SourceLog | None:
+async def read_log(source: PostgresqlSession, segment_bytes: int) -> SourceLog | None:
     """Return the WAL of a source, or None if it is not a primary. Raises ServerError."""
     rows = await source.query(
         "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8), "
@@ -52,7 +52,9 @@ async def read_log(source: Session, segment_bytes: int) -> SourceLog | None:
     return SourceLog(min(offsets, default=0), int(timeline, 16), ends)
 
 
-async def why_unable_to_follow(layout: Layout, source: Session, seen: Observation) -> str:
+async def why_unable_to_follow(
+    layout: Layout, source: PostgresqlSession, seen: PromotionObservation
+) -> str:
     """Return why only a copy can make the replica stream, or "". Raises ServerError or OSError."""
     control = await ControlData.read(layout.bin, layout.data)
     size = control.segment_bytes

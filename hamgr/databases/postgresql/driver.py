@@ -14,7 +14,7 @@ from hamgr.databases.postgresql import settings as keys
 from hamgr.databases.postgresql.backup import scheduling
 from hamgr.databases.postgresql.checks import Service
 from hamgr.databases.postgresql.settings import PostgresqlSettings
-from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.databases.runtime.driver import ReplicatedDriver
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.drivers.base import DriverContext
@@ -109,7 +109,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     @classmethod
     def stop_time(cls, settings: PostgresqlSettings) -> Duration:
         """Return 0 unless a former primary can still commit after its replicas are detached."""
-        return ASYNCHRONOUS_STOP_TIME if settings.replication == Mode.ASYNCHRONOUS else 0
+        return ASYNCHRONOUS_STOP_TIME if settings.replication == CommitMode.ASYNCHRONOUS else 0
 
     @classmethod
     def deferred_settings(cls, settings: PostgresqlSettings) -> dict[str, object]:

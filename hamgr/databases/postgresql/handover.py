@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.settings import replica_name
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.types import NodeName
@@ -21,7 +21,7 @@ class Handover:
 
     def __init__(self, conninfo: str, target: NodeName, others: Sequence[NodeName] | None) -> None:
         """Unless `others` is None, the target can commit only when one of them has caught up."""
-        self._session, self._target, self._others = Session(conninfo), target, others
+        self._session, self._target, self._others = PostgresqlSession(conninfo), target, others
         self._obstacle = "the primary does not answer"
 
     async def prepare(self, checkpoint: Callable[[], Awaitable[None]], within_s: float) -> None:

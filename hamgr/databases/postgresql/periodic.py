@@ -11,11 +11,11 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import diagnosis, volumes
 from hamgr.databases.postgresql.admission import Refusals, find_refusals
 from hamgr.databases.postgresql.archive import Archiver
-from hamgr.databases.postgresql.configuration import REPLICATION_USER, Configuration, password
+from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles, password
 from hamgr.databases.postgresql.programs import LIMITS, format_lsn
-from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, Row, Session
+from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, PostgresqlSession, Row
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
-from hamgr.databases.promotion.model import Mode, Observation
+from hamgr.databases.promotion.model import CommitMode, PromotionObservation
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, expiry_dates
@@ -43,7 +43,7 @@ _REWIND_FUNCTIONS = (
 class PeriodicWork:
     """Maintains the replication user and the slots, and collects status details."""
 
-    def __init__(self, configuration: Configuration, local_conninfo: str) -> None:
+    def __init__(self, configuration: ServerFiles, local_conninfo: str) -> None:
         self.serves_copies = False
         """The primary has the replication user, and a checkpoint on its timeline."""
         self.archiver = Archiver(configuration)
@@ -71,7 +71,7 @@ class PeriodicWork:
         """The offset that each other member has reported."""
         self._configuration, self._conninfo = configuration, local_conninfo
         # This session must see the default that clients get.
-        self._session = Session(local_conninfo.replace(READ_WRITE, ""))
+        self._session = PostgresqlSession(local_conninfo.replace(READ_WRITE, ""))
         self._password_key = b""
         self._verifier = ""
         self._load_time: list[Row] = []
@@ -94,7 +94,7 @@ class PeriodicWork:
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
         self._session.close()
 
-    async def run(self, seen: Observation) -> None:
+    async def run(self, seen: PromotionObservation) -> None:
         """Do one round of work. Raises ServerError or OSError."""
         [(is_replica, self.transactions)] = await self._session.query(
             "SELECT pg_is_in_recovery(), "
@@ -147,7 +147,7 @@ class PeriodicWork:
 
     async def checkpoint(self, *, switch_wal: bool = False) -> None:
         """Run CHECKPOINT, in a new WAL file if `switch_wal` is true. Raises ServerError."""
-        session = Session(self._conninfo)
+        session = PostgresqlSession(self._conninfo)
         try:
             if switch_wal:
                 await session.query("SELECT pg_switch_wal() WHERE NOT pg_is_in_recovery()")
@@ -257,7 +257,7 @@ class PeriodicWork:
         self._password_key = self._configuration.primary_key = key
         self._verifier = verifier
 
-    async def maintain_slots(self, seen: Observation, *, is_replica: bool) -> None:
+    async def maintain_slots(self, seen: PromotionObservation, *, is_replica: bool) -> None:
         """Keep a slot for each member, on replicas too, because slots do not fail over.
 
         The member's own slot retains what its rewind would need: the WAL from the last checkpoint
@@ -352,7 +352,7 @@ class PeriodicWork:
 
     async def _unsafe_settings(self) -> list[Row]:
         """Return a message for each setting that defeats synchronous replication."""
-        if self._configuration.service.policy.mode is Mode.ASYNCHRONOUS:
+        if self._configuration.service.policy.mode is CommitMode.ASYNCHRONOUS:
             return []
         return await self._session.query(
             "SELECT 'a failover can lose commits, because ' || item || ' is set for ' || "
@@ -385,7 +385,7 @@ class PeriodicWork:
         """Discard the results of `check_source`, including those of a call in progress."""
         self.copy_reason, self.source_error, self._stall = "", "", (None, 0.0)
 
-    async def check_source(self, seen: Observation) -> None:
+    async def check_source(self, seen: PromotionObservation) -> None:
         """Find out why a replica does not stream. Raises OSError."""
         configuration, now = self._configuration, time.monotonic()
         source = configuration.role.source
@@ -395,7 +395,7 @@ class PeriodicWork:
         if self._stall[0] != seen.offset:
             self._stall, self._diagnosis_at = (seen.offset, now), now + DIAGNOSIS_S
             self.copy_reason = ""
-        stall, session = self._stall, Session(configuration.conninfo(source, "hamgr"))
+        stall, session = self._stall, PostgresqlSession(configuration.conninfo(source, "hamgr"))
         try:
             await session.reconnect()
             if now >= self._diagnosis_at:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.databases.postgresql.configuration import REPLICATION_USER, Configuration
+from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles
 from hamgr.databases.postgresql.programs import WAL_FILE
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.databases.runtime.unit_client import UnitClient
@@ -38,7 +38,7 @@ _APPEND_OUTPUT = 'exec "$@" >>"$0" 2>&1'
 """systemd would open the log as root, and follow a link that the database's user has made."""
 
 
-class Process(NamedTuple):
+class PostmasterProcess(NamedTuple):
     """A running postmaster."""
 
     pid: int
@@ -51,7 +51,7 @@ class Process(NamedTuple):
 class Postmaster:
     """The processes of one data directory."""
 
-    def __init__(self, files: Configuration, unit: UnitClient) -> None:
+    def __init__(self, files: ServerFiles, unit: UnitClient) -> None:
         self._layout, self._log, self._unit = files.layout, files.log, unit
         self._cgroup = files.service.cgroup
         self._socket = files.layout.sockets / f".s.PGSQL.{files.settings.port}"
@@ -59,7 +59,7 @@ class Postmaster:
         self._is_in_unit = False
         """Whether the last postmaster that was found belonged to the unit."""
 
-    def find(self) -> Process | None:
+    def find(self) -> PostmasterProcess | None:
         """Return the postmaster that postmaster.pid names, even if it runs outside the unit."""
         with suppress(OSError, ValueError, IndexError):
             lines = (self._layout.data / "postmaster.pid").read_text().split("\n")
@@ -68,7 +68,9 @@ class Postmaster:
             if member or _is_server(pid, self._layout.data):
                 self._is_in_unit = bool(member)
                 status = lines[7].strip() if len(lines) > 7 else ""
-                return Process(pid, status, bool(member) or self._option in _arguments(pid))
+                return PostmasterProcess(
+                    pid, status, bool(member) or self._option in _arguments(pid)
+                )
         return None
 
     def processes(self) -> list[int]:

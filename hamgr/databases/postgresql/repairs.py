@@ -8,7 +8,7 @@ from typing import assert_never
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import rebuild, volumes
 from hamgr.databases.postgresql.archive import Archiver
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.rewind import RewindImpossibleError, clear_marker, rewind
 from hamgr.databases.promotion.model import Create, Fetch, Install, Rewind
 from hamgr.databases.runtime.system import ServerError
@@ -18,7 +18,7 @@ from hamgr.model.types import NodeName
 class Repairs:
     """All coroutines raise ServerError or OSError."""
 
-    def __init__(self, files: Configuration, archiver: Archiver) -> None:
+    def __init__(self, files: ServerFiles, archiver: Archiver) -> None:
         self.progress: dict[str, str] = {}
         """The status detail with the work that a rewind or copy has left."""
         self.copy_reason = ""

@@ -3,16 +3,16 @@
 import logging
 import signal
 
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.postmaster import Postmaster
 from hamgr.databases.postgresql.programs import LIMITS, ControlData
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.drivers.units.processes import send_signal
 
 log = logging.getLogger(__name__)
 
 
-async def free_connection(files: Configuration, postmaster: Postmaster) -> None:
+async def free_connection(files: ServerFiles, postmaster: Postmaster) -> None:
     """End one client's session if even a superuser cannot connect. Raises ServerError, OSError."""
     clients = postmaster.clients()
     if files.service.paused or not clients:
@@ -26,7 +26,7 @@ async def free_connection(files: Configuration, postmaster: Postmaster) -> None:
         send_signal(clients[:1], signal.SIGTERM)
 
 
-async def admit_members(session: Session, postmaster: Postmaster, count: int) -> None:
+async def admit_members(session: PostgresqlSession, postmaster: Postmaster, count: int) -> None:
     """End the sessions that would keep `count` members from streaming. Raises ServerError, OSError.
 
     Each member needs a WAL sender, and its login needs room in the lock table. Nothing here reads a

@@ -11,10 +11,10 @@ from pathlib import Path
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import diagnosis, programs, rebuild, segments, volumes
 from hamgr.databases.postgresql.archive import Archiver
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import Layout
 from hamgr.databases.postgresql.programs import ControlData
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.transfer import transfer
 from hamgr.databases.postgresql.volumes import WAL, Inventory
 from hamgr.databases.promotion.model import Rewind
@@ -36,7 +36,7 @@ class RewindImpossibleError(ServerError):
 
 
 async def rewind(
-    files: Configuration, archiver: Archiver, action: Rewind, on_progress: Callable[[str], None]
+    files: ServerFiles, archiver: Archiver, action: Rewind, on_progress: Callable[[str], None]
 ) -> None:
     """Run pg_rewind on the stopped server. Raises ServerError or OSError.
 
@@ -92,7 +92,7 @@ async def _needs_checkpoint(control: ControlData, conninfo: str) -> bool:
     """
     if control.is_shut_down and control.timeline == control.checkpoint_timeline:
         return False
-    with closing(Session(conninfo)) as session:
+    with closing(PostgresqlSession(conninfo)) as session:
         source = await diagnosis.read_log(session, control.segment_bytes)
     if source is None:
         raise ServerError("the source of the rewind is no longer the primary")
@@ -104,7 +104,7 @@ async def _needs_checkpoint(control: ControlData, conninfo: str) -> bool:
     raise RewindImpossibleError("the data has no checkpoint on its last timeline")
 
 
-async def _write_checkpoint(files: Configuration) -> None:
+async def _write_checkpoint(files: ServerFiles) -> None:
     """Recover in single-user mode, as pg_rewind would, but without removing any WAL."""
     layout = files.layout
     await run_blocking(lambda: (layout.data / "standby.signal").unlink(missing_ok=True))

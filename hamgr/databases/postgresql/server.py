@@ -24,7 +24,7 @@ from hamgr.databases.postgresql.backup import scratch
 from hamgr.databases.postgresql.backup.access import AccessCheck
 from hamgr.databases.postgresql.backup.monitor import BackupMonitor
 from hamgr.databases.postgresql.backup.tasks import PostgresBackups
-from hamgr.databases.postgresql.configuration import Configuration, Role
+from hamgr.databases.postgresql.configuration import RoleSettings, ServerFiles
 from hamgr.databases.postgresql.connections import observe_connections
 from hamgr.databases.postgresql.handover import Handover
 from hamgr.databases.postgresql.layout import (
@@ -36,13 +36,19 @@ from hamgr.databases.postgresql.layout import (
     unlogged_problem,
 )
 from hamgr.databases.postgresql.periodic import PeriodicWork
-from hamgr.databases.postgresql.postmaster import Postmaster, Process
+from hamgr.databases.postgresql.postmaster import Postmaster, PostmasterProcess
 from hamgr.databases.postgresql.programs import FIRST_USER_OID, LIMITS, ControlData
 from hamgr.databases.postgresql.repairs import Repairs
-from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, Session
+from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, PostgresqlSession
 from hamgr.databases.postgresql.settings import replica_name
 from hamgr.databases.promotion import model
-from hamgr.databases.promotion.model import Action, Mode, Observation, Report, SyncReplicas
+from hamgr.databases.promotion.model import (
+    Action,
+    CommitMode,
+    PromotionObservation,
+    PromotionReport,
+    SyncReplicas,
+)
 from hamgr.databases.runtime.disk_check import DiskCheck
 from hamgr.databases.runtime.inspection import Inspection
 from hamgr.databases.runtime.messages import Configure
@@ -106,11 +112,11 @@ class PostgresServer:
 
     def __init__(self, layout: Layout, configure: Configure, unit: UnitClient) -> None:
         self._layout = layout
-        self._files = files = Configuration(layout, configure)
+        self._files = files = ServerFiles(layout, configure)
         self._postmaster = Postmaster(files, unit)
         self.disk_check = DiskCheck(partial(volumes.check_files, layout.data))
         self._conninfo = conninfo = files.local_conninfo
-        self._session = Session(conninfo)
+        self._session = PostgresqlSession(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
         self._repairs = Repairs(files, self._periodic.archiver)
         self._archive_state = self._periodic.archiver.state
@@ -124,7 +130,7 @@ class PostgresServer:
         self._exit_task: asyncio.Task[None] | None = None
         self._control: tuple[str, ControlData] | None = None
         """The system identifier, and the control data as of the last start or stop."""
-        self._seen = Observation()
+        self._seen = PromotionObservation()
         self._unused: bool | None = None
         self._receiver_age, self._recovery_age = _Age(), _Age()
         self._wal_end: tuple[object, int | None] = None, None
@@ -140,7 +146,7 @@ class PostgresServer:
         """Use a new configuration. The next round of periodic work reloads the server."""
         self._files.update(configure)
 
-    def receive(self, report: Report, key: bytes) -> None:
+    def receive(self, report: PromotionReport, key: bytes) -> None:
         """Note how far a member has come, and from which key a primary derives the password."""
         self._peer_states[report.node] = report.state
         self._archive_state.receive(report.node, report.archive)
@@ -189,10 +195,10 @@ class PostgresServer:
         """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
         service = self._files.service
         policy, others = service.policy, None
-        if leaving and policy.mode is Mode.STRICT:
+        if leaving and policy.mode is CommitMode.STRICT:
             others = sorted({*policy.members} - {service.node, target, *policy.never_promote})
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
-        is_synchronous = policy.mode is not Mode.ASYNCHRONOUS
+        is_synchronous = policy.mode is not CommitMode.ASYNCHRONOUS
         checkpoint = partial(self._periodic.checkpoint, switch_wal=is_synchronous)
         await Handover(self._conninfo, target, others).prepare(checkpoint, within_s)
 
@@ -207,11 +213,11 @@ class PostgresServer:
 
     async def inspect(self) -> Inspection:
         """Compare the running server with the one that hamgr would start."""
-        return await adoption.inspect(Configuration(self._layout, self._files.service))
+        return await adoption.inspect(ServerFiles(self._layout, self._files.service))
 
     # Observation
 
-    async def observe(self) -> Observation:
+    async def observe(self) -> PromotionObservation:
         """Return the server's state. Errors make it count as not ready."""
         if self._archive_task is None:  # The constructor runs in another event loop.
             await run_blocking(self._archive_state.load)
@@ -222,7 +228,7 @@ class PostgresServer:
         is_running = process is not None or bool(self._postmaster.processes())
         # Orphaned backends and servers that someone else started must be stopped, like a primary.
         is_managed = process is not None and process.is_managed
-        seen = Observation(
+        seen = PromotionObservation(
             running=is_running,
             archive=self._archive_state.report(),
             primary=is_running and (not is_managed or self._files.role.sync_replicas is not None),
@@ -240,7 +246,7 @@ class PostgresServer:
                     seen = await self._observe_server(seen)
                 else:
                     seen = await self._observe_recovery(seen, process)
-                if self._files.role == Role() and not seen.settled:
+                if self._files.role == RoleSettings() and not seen.settled:
                     seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
@@ -263,7 +269,9 @@ class PostgresServer:
     async def _explain_exit(self) -> None:
         self._periodic_error = f"the server's last error: {await self._postmaster.last_error()}"
 
-    async def _observe_files(self, seen: Observation, process: Process | None) -> Observation:
+    async def _observe_files(
+        self, seen: PromotionObservation, process: PostmasterProcess | None
+    ) -> PromotionObservation:
         data = self._layout.data
         system = programs.system_identifier(data)
         if not system:
@@ -300,14 +308,14 @@ class PostgresServer:
         problem = await run_blocking(lambda: unlogged_problem(layout))
         return "; ".join(problem) if problem else ""
 
-    def _find_problem(self, process: Process | None) -> str:
+    def _find_problem(self, process: PostmasterProcess | None) -> str:
         service = self._files.service
         for directory in (self._layout.data, self._layout.data / "pg_wal"):
             space = os.statvfs(directory)
             if space.f_bavail * space.f_frsize < FREE_BYTES_MIN:
                 return f"the disk of {directory} is full; free some space"
         if (
-            service.policy.mode is Mode.ASYNCHRONOUS
+            service.policy.mode is CommitMode.ASYNCHRONOUS
             and process is not None
             and process.is_managed
             and process.pid not in self._postmaster.processes()
@@ -319,7 +327,9 @@ class PostgresServer:
             )
         return ""
 
-    async def _observe_recovery(self, seen: Observation, process: Process) -> Observation:
+    async def _observe_recovery(
+        self, seen: PromotionObservation, process: PostmasterProcess
+    ) -> PromotionObservation:
         """Find the position of a replica that has replayed its WAL, but does not open.
 
         It cannot open if a transaction with more than 64 subtransactions was open at the last
@@ -328,7 +338,7 @@ class PostgresServer:
         file = self._postmaster.recovering_file(process.pid)
         key = process.pid, file, self._files.role
         is_stalled = self._recovery_age.seconds(key) > STALLED_RECOVERY_S
-        is_detached = self._files.role == Role()
+        is_detached = self._files.role == RoleSettings()
         is_long = self._start_age.seconds(process.pid) > STALLED_RECOVERY_S
         size = self._control[1].segment_bytes if self._control else 0
         if is_detached and is_long and seen.offset:
@@ -352,7 +362,7 @@ class PostgresServer:
                 await asyncio.sleep(10 * _POLL_S)
                 await self._session.reconnect()
 
-    async def _observe_server(self, seen: Observation) -> Observation:
+    async def _observe_server(self, seen: PromotionObservation) -> PromotionObservation:
         if self._periodic.connection_error:
             raise ServerError(self._periodic.connection_error)
         await self._connect()
@@ -408,7 +418,7 @@ class PostgresServer:
             or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
         )
 
-    async def _observe_primary(self, seen: Observation) -> Observation:
+    async def _observe_primary(self, seen: PromotionObservation) -> PromotionObservation:
         rows = await self._session.query(
             "SELECT pg_current_wal_flush_lsn() - '0/0', application_name, flush_lsn - '0/0' "
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
@@ -568,11 +578,11 @@ class PostgresServer:
             case model.Stop():
                 await self._stop(action.clean)
             case model.Detach():
-                await self._set_role(Role())
+                await self._set_role(RoleSettings())
                 await self._admit_members()
             case model.Follow():
                 self._repairs.forget()
-                self._write_role(Role(action.source))
+                self._write_role(RoleSettings(action.source))
             case model.Promote():
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
@@ -592,7 +602,7 @@ class PostgresServer:
         await run_blocking(partial(tls_files.restore, layout))
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
-        files.role, self._control = Role(sync_replicas=sync_replicas), None
+        files.role, self._control = RoleSettings(sync_replicas=sync_replicas), None
         if sync_replicas is None:
             self._monitor.forbid_archiving()
             await self._repairs.prepare_replica()
@@ -649,13 +659,13 @@ class PostgresServer:
         else:
             await self._postmaster.stop_immediately()
         await self._forget_server()
-        self._seen, self._control = Observation(system=self._seen.system), None
+        self._seen, self._control = PromotionObservation(system=self._seen.system), None
         with suppress(OSError):  # A start fails instead if the file cannot be created.
             self._mark_as_replica()
         if is_foreign:
             await asyncio.sleep(FOREIGN_STOP_PAUSE_S)
 
-    def _write_role(self, role: Role) -> None:
+    def _write_role(self, role: RoleSettings) -> None:
         self._files.role = role
         self._end_finder.reset()
         self._periodic.forget_source()
@@ -670,7 +680,7 @@ class PostgresServer:
         except (ServerError, OSError) as error:
             log.warning("cannot check that the other members can connect: %s", error)
 
-    async def _set_role(self, role: Role) -> None:
+    async def _set_role(self, role: RoleSettings) -> None:
         """Change the configuration, and wait until every server process has been signalled."""
         self._write_role(role)
         wanted = self._files.role_parameters()
@@ -699,7 +709,7 @@ class PostgresServer:
             await asyncio.sleep(_POLL_S)
 
     async def _promote(self, sync_replicas: SyncReplicas) -> None:
-        role = Role(sync_replicas=sync_replicas)
+        role = RoleSettings(sync_replicas=sync_replicas)
         self._is_waiting_enabled = sync_replicas.required
         self._repairs.forget()
         self._note_opening()
@@ -723,7 +733,7 @@ class PostgresServer:
 
     async def _set_sync_replicas(self, sync_replicas: SyncReplicas) -> None:
         self._is_waiting_enabled &= sync_replicas.required
-        await self._set_role(Role(sync_replicas=sync_replicas))
+        await self._set_role(RoleSettings(sync_replicas=sync_replicas))
         # A WAL sender releases commits until it has reloaded, which shows in its priority.
         listed = [replica_name(node) for node in sync_replicas.names]
         for attempt in range(1000):

@@ -22,7 +22,7 @@ SUPERUSER_OPTIONS = (
 CONNECT_TIMEOUT_S = 5
 
 
-class Session:
+class PostgresqlSession:
     """Connects on demand. After an error that breaks the connection, the next call reconnects."""
 
     def __init__(self, conninfo: str) -> None:

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from hamgr.databases.postgresql.pgbackrest import settings as backup_keys
 from hamgr.databases.postgresql.pgbackrest.settings import ARCHIVE_PARAMETERS, BackupSettings
-from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND, NodeName
@@ -52,7 +52,7 @@ SAFE_COMMIT_LEVELS = ("on", "true", "yes", "1", "remote_apply")
 _UNITS = {"B": 1, "kB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30}
 
 
-class Tls(Struct, frozen=True, kw_only=True):
+class PostgresqlTls(Struct, frozen=True, kw_only=True):
     """A service's `tls` table. The server's user must be able to read its files."""
 
     ca_file: Annotated[str, Meta(examples=['"/etc/postgresql/ca.pem"'])]
@@ -68,7 +68,7 @@ class Tls(Struct, frozen=True, kw_only=True):
 class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     """The keys of a service with `driver = "postgresql"`."""
 
-    replication: Annotated[str, OneOf(*Mode)] = Mode.SYNCHRONOUS.value
+    replication: Annotated[str, OneOf(*CommitMode)] = CommitMode.SYNCHRONOUS.value
     """`"synchronous"` acknowledges a commit once a replica has it, and commits alone while no
     replica works. `"strict"` makes commits wait instead. `"asynchronous"` never waits, so a
     failover can lose commits."""
@@ -91,7 +91,7 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""
-    tls: Tls | None = None
+    tls: PostgresqlTls | None = None
     """Your own certificates, for clients and replication. Members verify each other without
     them too."""
     backup: BackupSettings | None = None
@@ -138,7 +138,7 @@ def policy(service: ServiceConfig[PostgresqlSettings]) -> Policy:
     return Policy(
         members=service.nodes,
         voters=service.voters,
-        mode=Mode(settings.replication),
+        mode=CommitMode(settings.replication),
         never_promote=settings.never_promote,
         maximum_lag=parse_size(settings.maximum_lag) or 0,
         replica_timeout=int(settings.replica_timeout),
@@ -190,7 +190,7 @@ def _validate_topology(service: ServiceConfig[PostgresqlSettings], issues: Issue
     if unknown := [node for node in settings.never_promote if node not in service.nodes]:
         issues.error((*path, "never_promote"), f"{unknown[0]} is not a node of this group")
     elif len(set(service.nodes) - set(settings.never_promote)) < (
-        needed := 2 if settings.replication == Mode.STRICT else 1
+        needed := 2 if settings.replication == CommitMode.STRICT else 1
     ):
         issues.error(
             (*path, "never_promote" if settings.never_promote else "replication"),
@@ -248,7 +248,7 @@ def _validate_parameters(service: ServiceConfig[PostgresqlSettings], issues: Iss
         elif (
             name.lower() == "synchronous_commit"
             and str(value).lower() not in SAFE_COMMIT_LEVELS
-            and settings.replication != Mode.ASYNCHRONOUS
+            and settings.replication != CommitMode.ASYNCHRONOUS
         ):
             issues.error(
                 path,

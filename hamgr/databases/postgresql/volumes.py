@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.databases.postgresql import segments
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.runtime.system import ServerError
 
 WAL = "pg_wal"
@@ -59,7 +59,7 @@ async def read_inventory(conninfo: str, *, open_files: bool = False) -> Inventor
 
     Raises ServerError; with `open_files` also if the source cannot read one of its files.
     """
-    session = Session(f"{conninfo} options='-c statement_timeout=0 -c jit=off'")
+    session = PostgresqlSession(f"{conninfo} options='-c statement_timeout=0 -c jit=off'")
     try:
         [(version,)] = await session.query("SHOW server_version_num")
         sizes = await session.query(_SIZES, timeout_s=_LISTING_TIMEOUT_S)

@@ -13,11 +13,11 @@ from typing import NamedTuple
 from hamgr.databases.promotion.history import Relation, relation
 from hamgr.databases.promotion.model import (
     NO_POSITION,
-    Loss,
-    Mode,
+    CommitLoss,
+    CommitMode,
     Policy,
     Position,
-    Report,
+    PromotionReport,
     SyncSet,
 )
 from hamgr.model.database.state import Ballot, State
@@ -31,18 +31,18 @@ class Evaluation(NamedTuple):
 
     obstacle: str | None = None
     """Why the node cannot be promoted, or None if it can."""
-    source: Report | None = None
+    source: PromotionReport | None = None
     """The member from which the node must first receive the rest of the log."""
-    loss: Loss = Loss.NONE
+    loss: CommitLoss = CommitLoss.NONE
 
 
-def newest_sync_set(reports: Iterable[Report]) -> SyncSet | None:
+def newest_sync_set(reports: Iterable[PromotionReport]) -> SyncSet | None:
     """Return the newest sync set in the reports, or None if the database has not been set up."""
     records = [report.sync_set for report in reports if report.sync_set is not None]
     return max(records, key=lambda record: record.order, default=None)
 
 
-def is_superseded(report: Report, promised: Ballot) -> bool:
+def is_superseded(report: PromotionReport, promised: Ballot) -> bool:
     """Return whether the report is that of a primary which a later ballot has ended (rule R1)."""
     # Replicas that rated themselves against such a primary would block the failover.
     return report.state is State.PRIMARY and report.promised < promised
@@ -55,7 +55,7 @@ def is_replaced(origin: Ballot | None, record: SyncSet | None) -> bool:
     return record is not None and origin not in (None, record.origin)
 
 
-def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
+def has_majority(record: SyncSet, reports: Iterable[PromotionReport]) -> bool:
     """Return whether the reports are certain to include the last committed sync set (rule R4)."""
     # A voter without a record does not count. If n1 and n3 committed a record and n3 then lost its
     # disk, n2 and n3 would take n2's older record for the newest.
@@ -64,7 +64,7 @@ def has_majority(record: SyncSet, reports: Iterable[Report]) -> bool:
     return informed >= majority(record.voters)
 
 
-def _majority_obstacle(record: SyncSet, reports: Iterable[Report]) -> str:
+def _majority_obstacle(record: SyncSet, reports: Iterable[PromotionReport]) -> str:
     obstacle = f"fewer than {majority(record.voters)} of {', '.join(record.voters)} answer"
     empty = sorted(r.node for r in reports if r.node in record.voters and r.sync_set is None)
     if empty:
@@ -86,27 +86,29 @@ def has_every_commit(record: SyncSet, nodes: Collection[NodeName]) -> bool:
     return record.primary in nodes or present >= max(1, len(record.members) - 1)
 
 
-def has_successor(policy: Policy, record: SyncSet, peers: Iterable[Report]) -> bool:
+def has_successor(policy: Policy, record: SyncSet, peers: Iterable[PromotionReport]) -> bool:
     """Return whether the peers without a local fault could replace the primary (rule R12)."""
     nodes = {peer.node for peer in peers if peer.position and not peer.is_impaired}
     nodes -= {record.primary, *policy.never_promote}
-    return bool(nodes) and (policy.mode is Mode.ASYNCHRONOUS or has_every_commit(record, nodes))
+    return bool(nodes) and (
+        policy.mode is CommitMode.ASYNCHRONOUS or has_every_commit(record, nodes)
+    )
 
 
-def rank(report: Report) -> Position:
+def rank(report: PromotionReport) -> Position:
     """Return a key that is greater for the member with the newer data."""
     # The ballot is compared before the offset. Otherwise the longer log of a former primary would
     # win, although it lacks the commits of the later one.
     return report.position or NO_POSITION
 
 
-def proven_position(authored: Collection[Ballot], reports: Iterable[Report]) -> Position:
+def proven_position(authored: Collection[Ballot], reports: Iterable[PromotionReport]) -> Position:
     """Return the highest position that members have received from the author of these ballots."""
     positions = (rank(report) for report in reports)
     return max((each for each in positions if each.ballot in authored), default=NO_POSITION)
 
 
-def relies_on_restarted_member(record: SyncSet, reports: Sequence[Report]) -> bool:
+def relies_on_restarted_member(record: SyncSet, reports: Sequence[PromotionReport]) -> bool:
     """Return whether the positions suffice only with a member that may have been restored."""
     known = [report for report in reports if report.position]
     running = [report.node for report in known if not report.was_stopped]
@@ -114,7 +116,7 @@ def relies_on_restarted_member(record: SyncSet, reports: Sequence[Report]) -> bo
     return is_enough and not has_every_commit(record, running)
 
 
-def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
+def awaited_members(own: PromotionReport, peers: Sequence[PromotionReport]) -> list[NodeName]:
     """Return the starting members whose positions may show that another has lost data (R5)."""
     record = newest_sync_set((own, *peers))
     # A member that was stopped may have been restored from a snapshot. If it were promoted while
@@ -134,7 +136,7 @@ def awaited_members(own: Report, peers: Sequence[Report]) -> list[NodeName]:
     return sorted(peer.node for peer in reports if peer.is_recovering)
 
 
-def _has_lost_data(report: Report, reports: Sequence[Report]) -> bool:
+def _has_lost_data(report: PromotionReport, reports: Sequence[PromotionReport]) -> bool:
     """Return whether a member has lost data, even if it has yet to find that out (rule R10)."""
     if report.final and report.position:
         reached = max(each.reached.get(report.node, NO_POSITION) for each in reports)
@@ -144,8 +146,8 @@ def _has_lost_data(report: Report, reports: Sequence[Report]) -> bool:
 
 def evaluate(
     policy: Policy,
-    own: Report,
-    peers: Sequence[Report],
+    own: PromotionReport,
+    peers: Sequence[PromotionReport],
     *,
     final: bool,
     forced: bool = False,
@@ -159,7 +161,9 @@ def evaluate(
     reports = [own, *peers]
     record = newest_sync_set(reports)
     if record is None:
-        return Evaluation(loss=Loss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
+        return (
+            Evaluation(loss=CommitLoss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)
+        )
     # Promoting this data would undo the restore, so not even an accepted loss allows it.
     if is_replaced(own.origin, record):
         return Evaluation(REPLACED)
@@ -188,23 +192,27 @@ def evaluate(
         return Evaluation(source=source)
     elif has_every_commit(record, [own.node, *(peer.node for peer in known)]):
         obstacle = f"{max(known, key=rank).node} has newer data that this node cannot receive"
-    elif policy.mode is Mode.ASYNCHRONOUS and _is_lag_acceptable(policy, record, best, reports):
-        return Evaluation(source=source, loss=Loss.POSSIBLE)
+    elif policy.mode is CommitMode.ASYNCHRONOUS and _is_lag_acceptable(
+        policy, record, best, reports
+    ):
+        return Evaluation(source=source, loss=CommitLoss.POSSIBLE)
     else:
         present = (own.node, *lost, *(peer.node for peer in known))
         missing = " or ".join(member for member in record.members if member not in present)
         obstacle = f"commits may exist only on {missing}" if missing else "commits may be missing"
     if lost:
         obstacle += f"; {' and '.join(lost)} lost data, as after a restore from a snapshot"
-    return Evaluation(source=source, loss=Loss.ACCEPTED) if forced else Evaluation(obstacle)
+    return Evaluation(source=source, loss=CommitLoss.ACCEPTED) if forced else Evaluation(obstacle)
 
 
-def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> NodeName | None:
+def quicker_member(
+    policy: Policy, own: PromotionReport, peers: Sequence[PromotionReport]
+) -> NodeName | None:
     """Return a member that could serve sooner than the lagging sender of `own`, or None."""
     if not own.is_lagging or own.sync_set is None:
         return None
     others = [peer for peer in peers if not is_superseded(peer, own.promised)]
-    listed = policy.members if policy.mode is Mode.ASYNCHRONOUS else own.sync_set.members
+    listed = policy.members if policy.mode is CommitMode.ASYNCHRONOUS else own.sync_set.members
     for peer in others:
         rest = [own, *(other for other in others if other is not peer)]
         if (
@@ -218,12 +226,12 @@ def quicker_member(policy: Policy, own: Report, peers: Sequence[Report]) -> Node
     return None
 
 
-def _can_follow(own: Report, peer: Report) -> bool:
+def _can_follow(own: PromotionReport, peer: PromotionReport) -> bool:
     return peer.ready and relation(own.history, own.position, peer.history) is Relation.PREFIX
 
 
 def _is_lag_acceptable(
-    policy: Policy, record: SyncSet, best: Report, reports: Iterable[Report]
+    policy: Policy, record: SyncSet, best: PromotionReport, reports: Iterable[PromotionReport]
 ) -> bool:
     """Return whether `best` is within `maximum_lag` of the last primary's last known position."""
     lost = max(report.primary_position for report in reports)
@@ -233,7 +241,9 @@ def _is_lag_acceptable(
     )
 
 
-def _evaluate_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Evaluation:
+def _evaluate_setup(
+    policy: Policy, own: PromotionReport, peers: Sequence[PromotionReport]
+) -> Evaluation:
     """Decide whether the node's data, or an empty database, may become the cluster's (rule R6)."""
     members = {report.node: report for report in (own, *peers) if report.node in policy.members}
     missing = [
@@ -254,4 +264,4 @@ def _evaluate_setup(policy: Policy, own: Report, peers: Sequence[Report]) -> Eva
     # An unused database or an older copy would become the primary of the newest data.
     if used and (own not in used or (own.timeline, own.offset) < (newest.timeline, newest.offset)):
         return Evaluation(f"{newest.node} has the newest existing data")
-    return Evaluation(loss=Loss.POSSIBLE)
+    return Evaluation(loss=CommitLoss.POSSIBLE)

@@ -9,14 +9,14 @@ from hamgr.databases.promotion.history import Relation
 from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
     Action,
+    CommitLoss,
     Data,
     Fetch,
     History,
     Install,
-    Loss,
-    Observation,
     Position,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     Rewind,
     Stop,
 )
@@ -49,7 +49,7 @@ class Follower:
         self._failed_starts: int | None = None
         """The failed starts since a rewind. None unless the last repair was a rewind."""
         self._local = local
-        self._rebuild_from: Report | None = None
+        self._rebuild_from: PromotionReport | None = None
         """The primary that is the source of the rewind or copy in progress."""
         self._pending: Rewind | Install | None = None
         """The action to perform once the server has stopped."""
@@ -115,7 +115,7 @@ class Follower:
         """Copy the primary at once, at an operator's request."""
         self.reinitialize, self._failures, self._retry_at = True, 0, 0
 
-    def observe(self, seen: Observation) -> None:
+    def observe(self, seen: PromotionObservation) -> None:
         """Withdraw the decisions that an observation or a new ballot has made obsolete."""
         local = self._local
         # None is no evidence. An interrupted rewind may have changed some files, and the member
@@ -158,7 +158,7 @@ class Follower:
         self._rebuild_from = primary
         return Fetch(primary.node, reason, self._may_be_only_copy(primary.system, primary.history))
 
-    def _find_copy_reason(self, primary: Report, now: Instant) -> str | None:
+    def _find_copy_reason(self, primary: PromotionReport, now: Instant) -> str | None:
         local = self._local
         if self.reinitialize:
             return "an operator has requested it"
@@ -199,7 +199,7 @@ class Follower:
             return None if self._copy_reason else local.follow(primary)
         return self._join(primary, now) if local.final else None
 
-    def _join(self, primary: Report, now: Instant) -> Action | None:
+    def _join(self, primary: PromotionReport, now: Instant) -> Action | None:
         local = self._local
         end = history.position(local.stored.history, local.seen.timeline, local.seen.offset)
         relation = history.relation(local.history, end, primary.history)
@@ -208,14 +208,14 @@ class Follower:
         offset, loss = history.divergence(local.history, primary.history)
         # The primary was restored from a snapshot. A rewind would discard what may be the only copy
         # of the commits since then.
-        if loss is not Loss.ACCEPTED and self._has_lost_commits(end, primary, now):
+        if loss is not CommitLoss.ACCEPTED and self._has_lost_commits(end, primary, now):
             local.store(is_protected=True)
             return None
         if local.seen.problem or now < self._retry_at:
             return None  # A local fault can falsify the observation, and would fail the repair.
         if relation is Relation.AMBIGUOUS:
             self._copy_reason = _AMBIGUOUS
-        elif loss is Loss.ACCEPTED:
+        elif loss is CommitLoss.ACCEPTED:
             self._copy_reason = "an operator has accepted a loss"
         elif not local.is_described or local.has_lost_data:
             # Copies of one image share a system identifier and a timeline, but not their logs.
@@ -227,7 +227,9 @@ class Follower:
             self._pending = Rewind(primary.node, offset if loss else None)
         return self.rebuild(now)
 
-    def _has_lost_commits(self, end: Position | None, primary: Report, now: Instant) -> bool:
+    def _has_lost_commits(
+        self, end: Position | None, primary: PromotionReport, now: Instant
+    ) -> bool:
         """Return whether the logs differ because a primary has lost data (rule R10)."""
         return self._local.stored.is_protected or any(
             end is not None and history.is_lost_by_author(end, primary.history, peer.authored)
@@ -269,7 +271,7 @@ class Follower:
                 before_rewind=None,
                 origin=source.origin or NO_BALLOT,
             )
-            self._local.seen = Observation(system=source.system)
+            self._local.seen = PromotionObservation(system=source.system)
 
     def _may_be_only_copy(self, system: str, primary_history: History) -> bool:
         """Return whether the local data may contain something that the primary lacks.
@@ -280,4 +282,4 @@ class Follower:
         if local.seen.system != system or not local.stored.history:
             return not local.seen.unused
         loss = history.divergence(local.stored.history, primary_history)[1]
-        return loss is not Loss.NONE or not local.is_described or local.stored.is_protected
+        return loss is not CommitLoss.NONE or not local.is_described or local.stored.is_protected

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from itertools import pairwise
 
-from hamgr.databases.promotion.model import Branch, History, Loss, Position
+from hamgr.databases.promotion.model import Branch, CommitLoss, History, Position
 from hamgr.model.database.state import Ballot
 
 BRANCHES_MAX = 16
@@ -81,13 +81,13 @@ def is_lost_by_author(end: Position, other: History, authored: Collection[Ballot
     return False
 
 
-def divergence(own: History, other: History) -> tuple[int, Loss]:
+def divergence(own: History, other: History) -> tuple[int, CommitLoss]:
     """Return the offset up to which two logs agree, and what discarding the rest could lose."""
     shared = [branch.ballot for branch in own if branch in other]
     if not shared:
-        return 0, max(Loss.POSSIBLE, *(branch.loss for branch in (*own, *other)))
+        return 0, max(CommitLoss.POSSIBLE, *(branch.loss for branch in (*own, *other)))
     later = [branch for branch in (*own, *other) if branch.ballot > shared[-1]]
     return (
         min((branch.start for branch in later), default=0),
-        max((branch.loss for branch in later), default=Loss.NONE),
+        max((branch.loss for branch in later), default=CommitLoss.NONE),
     )

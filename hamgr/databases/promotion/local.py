@@ -16,10 +16,10 @@ from hamgr.databases.promotion.model import (
     Detach,
     Follow,
     History,
-    Observation,
     Policy,
     Position,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     Stored,
     SyncSet,
 )
@@ -33,7 +33,7 @@ REPORT_LIFETIME: Duration = 2 * SECOND
 """How long a report counts as current. Safety does not depend on this time."""
 
 
-def without_offsets(report: Report) -> Report:
+def without_offsets(report: PromotionReport) -> PromotionReport:
     """Return a report without its growing offsets. A change of the rest is sent at once."""
     position = report.position and Position(report.position.ballot, 0)
     return replace(
@@ -52,7 +52,7 @@ class LocalState:
 
     def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
         self.node, self.policy, self.stored = node, policy, stored
-        self.seen = Observation()
+        self.seen = PromotionObservation()
         self.examined = False
         """Whether `seen` is an actual observation."""
         self.source: tuple[NodeName, Ballot] | None = None
@@ -64,11 +64,11 @@ class LocalState:
         self.replay = ReplayMeter()
         self.primary_position = NO_POSITION
         self.reached: dict[NodeName, Position] = {}
-        """See `Report.reached`. Reports share the dictionary, so it is replaced, never modified."""
+        """See `PromotionReport.reached`. Reports share it, so it is replaced, never modified."""
         self.has_lost_data = False
         """Whether the log was found to end before `reached`, and has not caught up since."""
         self._was_stopped = False
-        self._reports: dict[NodeName, tuple[Report, Instant]] = {}
+        self._reports: dict[NodeName, tuple[PromotionReport, Instant]] = {}
 
     def store(self, **changes: object) -> None:
         """Change fields of the stored state."""
@@ -100,7 +100,7 @@ class LocalState:
                 self.final or self.is_replaying or self.has_lost_data
             )
 
-    def receive(self, report: Report, now: Instant) -> None:
+    def receive(self, report: PromotionReport, now: Instant) -> None:
         """Remember a peer's report, and adopt its ballot and sync set if they are newer (R1)."""
         self._reports[report.node] = report, now
         self.primary_position = max(self.primary_position, report.primary_position)
@@ -145,7 +145,7 @@ class LocalState:
         # has read the previous record from this node.
         return record.ballot >= self.stored.promised
 
-    def observe(self, seen: Observation) -> None:
+    def observe(self, seen: PromotionObservation) -> None:
         """Record an observation. A server that stops while it is detached keeps its position."""
         before, self.examined = self.seen, True
         if not seen.running or seen.streaming or seen.primary:
@@ -211,13 +211,15 @@ class LocalState:
     def observe_stopped(self) -> None:
         """Record that the server has been stopped."""
         seen = self.seen
-        self.observe(Observation(system=seen.system, timeline=seen.timeline, problem=seen.problem))
+        self.observe(
+            PromotionObservation(system=seen.system, timeline=seen.timeline, problem=seen.problem)
+        )
 
-    def peers(self, now: Instant) -> list[Report]:
+    def peers(self, now: Instant) -> list[PromotionReport]:
         """Return the current reports of the other nodes."""
         return [report for report, at in self._reports.values() if now - at < REPORT_LIFETIME]
 
-    def primary(self, now: Instant) -> Report | None:
+    def primary(self, now: Instant) -> PromotionReport | None:
         """Return the report of the primary of the promised ballot, if there is one."""
         for report in self.peers(now):
             # Following a superseded primary would acknowledge commits that its successor lacks.
@@ -225,7 +227,7 @@ class LocalState:
                 return report
         return None
 
-    def upstream(self, now: Instant) -> Report | None:
+    def upstream(self, now: Instant) -> PromotionReport | None:
         """Return the report of the primary that this node may follow or copy, if there is one.
 
         A node without a record may have forgotten that it promised a higher ballot (rule R4). It
@@ -260,7 +262,7 @@ class LocalState:
 
     @property
     def origin(self) -> Ballot | None:
-        """See `Report.origin`."""
+        """See `PromotionReport.origin`."""
         return None if self.stored.data is Data.NEW else self.stored.origin
 
     @property
@@ -314,7 +316,7 @@ class LocalState:
         """Return the action that detaches the server, or None if that has been done."""
         return None if self.detached else Detach()
 
-    def follow(self, source: Report) -> Follow:
+    def follow(self, source: PromotionReport) -> Follow:
         """Store the history of `source`, and return the action that follows it."""
         self.store(history=source.history, is_protected=False)
         if self.has_lost_data:  # The member may have acknowledged more than it remembers.
@@ -325,10 +327,10 @@ class LocalState:
 
     def report(
         self, state: State, problem: str | None = None, *, is_recovering: bool = False
-    ) -> Report:
+    ) -> PromotionReport:
         """Return this node's report."""
         seen, stored = self.seen, self.stored
-        return Report(
+        return PromotionReport(
             node=self.node,
             state=state,
             promised=stored.promised,

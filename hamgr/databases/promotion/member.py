@@ -18,17 +18,17 @@ from hamgr.databases.promotion.follower import START_FAILURES_MAX, Follower
 from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
     Action,
+    CommitMode,
     Data,
     Detach,
     Fetch,
     Follow,
     Install,
-    Mode,
-    Observation,
     Policy,
     Position,
     Promote,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     Rewind,
     SetSyncReplicas,
     Start,
@@ -40,7 +40,7 @@ from hamgr.databases.promotion.promotion import Promotion
 from hamgr.databases.promotion.recovery import RecoveryMonitor
 from hamgr.databases.promotion.restore import Restore
 from hamgr.databases.promotion.stages import GOALS, STAGE_TRANSITIONS, Goal, Stage, StageEvent
-from hamgr.databases.promotion.supervision import Shutdown, Supervisor
+from hamgr.databases.promotion.supervision import ServerSupervisor, Shutdown
 from hamgr.databases.promotion.suspension import SUSPENDED, Suspension
 from hamgr.databases.promotion.sync_set import SyncSetManager
 from hamgr.model.database.state import Ballot, State
@@ -80,7 +80,7 @@ class Member:
         self.action: Action | None = None
         """The action in progress."""
         self.flush = FlushMonitor()
-        self.supervisor = Supervisor(self.local, self.flush)
+        self.supervisor = ServerSupervisor(self.local, self.flush)
         self.recovery = RecoveryMonitor(self.local)
         self.is_killed = False
         """The server runs no more code, although its processes may still wait for a disk."""
@@ -233,7 +233,7 @@ class Member:
             return State.STREAMING
         return State.STREAMING if self.follower.is_streaming else State.WAITING
 
-    def report(self, now: Instant) -> Report:
+    def report(self, now: Instant) -> PromotionReport:
         """Return the report to send to the other nodes."""
         problem = self.problem(now)
         is_recovering = (
@@ -437,7 +437,7 @@ class Member:
         """Record that no process of the server can run again (rule R13)."""
         self.is_killed = True
 
-    def receive(self, report: Report, now: Instant) -> None:
+    def receive(self, report: PromotionReport, now: Instant) -> None:
         """Handle a peer's report."""
         self.recovery.receive(report, now, is_candidate=self._promotion is not None)
         self.local.receive(report, now)
@@ -451,12 +451,14 @@ class Member:
             self._forced_until = self._restore_until = 0
             self.unusable = set()
 
-    def decide(self, seen: Observation, now: Instant) -> Action | None:
+    def decide(self, seen: PromotionObservation, now: Instant) -> Action | None:
         """Handle an observation, and return the action to perform, if any."""
         was_running, self._installing = self.local.seen.running, None
         if seen.adoption_problem and self.stored.data is Data.NEW and not self.is_reinitializing:
             # The server remains the operator's. It counts as stopped, so that no action fails.
-            self.local.observe(Observation(system=seen.system, problem=seen.adoption_problem))
+            self.local.observe(
+                PromotionObservation(system=seen.system, problem=seen.adoption_problem)
+            )
             if self.goal is Goal.PRIMARY:
                 self._fail(seen.adoption_problem)
             return None
@@ -516,7 +518,7 @@ class Member:
                 self._manager.sync_replicas = action.sync_replicas
             case Install() if self._installing is not None:
                 self._installing.is_installed = True
-                local.seen, self._failures, self.error = Observation(), 0, None
+                local.seen, self._failures, self.error = PromotionObservation(), 0, None
             case Fetch() | Rewind() | Install():
                 self.follower.completed(action, now)
                 if not isinstance(action, Fetch):  # The copy's installation may fail again.
@@ -640,16 +642,20 @@ class Member:
         local.primary_position = Position(self._ballot, seen.offset)
         reports = {report.node: report for report in (*local.peers(now), self.report(now))}
         policy = local.policy
-        if self.flush.is_suspect and policy.mode is Mode.SYNCHRONOUS and len(record.members) > 1:
+        if (
+            self.flush.is_suspect
+            and policy.mode is CommitMode.SYNCHRONOUS
+            and len(record.members) > 1
+        ):
             # Alone in the sync set, this primary could neither commit nor be replaced (rule R12).
-            policy = replace(policy, mode=Mode.STRICT)
+            policy = replace(policy, mode=CommitMode.STRICT)
         step = manager.decide(policy, record, seen, reports, now)
         if isinstance(step, SyncSet):
             local.store(sync_set=step)
             return None
         return step if now >= self._retry_at else None
 
-    def _watch_replay(self, seen: Observation, now: Instant) -> None:
+    def _watch_replay(self, seen: PromotionObservation, now: Instant) -> None:
         primary = self.local.primary(now)
         self.local.replay.observe(seen, primary.offset if primary else 0, now)
         if self._failures < START_FAILURES_MAX:  # A server that keeps exiting repeats its work.

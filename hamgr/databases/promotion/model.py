@@ -9,7 +9,7 @@ from hamgr.model.database.state import NO_BALLOT, Ballot, State
 from hamgr.model.types import SECOND, Duration, NodeName
 
 
-class Mode(StrEnum):
+class CommitMode(StrEnum):
     """When a primary acknowledges a commit."""
 
     SYNCHRONOUS = "synchronous"
@@ -27,7 +27,7 @@ class Policy(Struct, frozen=True, kw_only=True):
     """The nodes that have a copy of the data."""
     voters: tuple[NodeName, ...]
     """The nodes that store the sync set. They need not be members."""
-    mode: Mode = Mode.SYNCHRONOUS
+    mode: CommitMode = CommitMode.SYNCHRONOUS
     never_promote: tuple[NodeName, ...] = ()
     maximum_lag: int = 16 << 20
     """In asynchronous mode, the number of log bytes that a failover may lose."""
@@ -49,7 +49,7 @@ class Position(NamedTuple):
 NO_POSITION = Position(NO_BALLOT, 0)
 
 
-class Loss(IntEnum):
+class CommitLoss(IntEnum):
     """Whether a promotion may have discarded acknowledged commits."""
 
     NONE = 0
@@ -67,7 +67,7 @@ class Branch(NamedTuple):
     """The offset at which the primary was promoted."""
     timeline: int
     """The database's own number for the branch. Two ballots can choose the same number."""
-    loss: Loss = Loss.NONE
+    loss: CommitLoss = CommitLoss.NONE
 
 
 History = tuple[Branch, ...]
@@ -127,7 +127,7 @@ class Stored(Struct, frozen=True, kw_only=True):
     """The ballot of the restore from which the data descends (R14)."""
 
 
-class Observation(Struct, frozen=True, kw_only=True):
+class PromotionObservation(Struct, frozen=True, kw_only=True):
     """The state of the local database server, determined after the last action ended."""
 
     system: str = ""
@@ -187,7 +187,7 @@ class Observation(Struct, frozen=True, kw_only=True):
     """What the driver tells the other members about the log's archive. No rule reads it."""
 
 
-class Report(Struct, frozen=True, kw_only=True, array_like=True):
+class PromotionReport(Struct, frozen=True, kw_only=True, array_like=True):
     """The state that each node sends to all others. Reports may be lost, repeated or delayed."""
 
     node: NodeName
@@ -261,7 +261,7 @@ class Stop(Struct, frozen=True):
 
 
 class Detach(Struct, frozen=True):
-    """Remove the replica's source. `Observation.settled` reports when that has taken effect."""
+    """Remove the replica's source. `PromotionObservation.settled` reports the completion."""
 
 
 class Follow(Struct, frozen=True):

@@ -11,12 +11,12 @@ from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
     Action,
     Branch,
+    CommitLoss,
+    CommitMode,
     Create,
     Data,
-    Loss,
-    Mode,
     Promote,
-    Report,
+    PromotionReport,
     SyncSet,
 )
 from hamgr.databases.promotion.sync_set import is_committed, sync_replicas_for
@@ -44,12 +44,12 @@ class Promotion:
         """Whether the action that promotes the server has been issued."""
         self._local = local
         self._began = self._possible_at = now
-        self._goal: Report | None = None
+        self._goal: PromotionReport | None = None
         """The member from which the server is catching up."""
         self._progress = 0, now
         self._elected_at: Instant | None = None
         """When the positions first sufficed."""
-        self._loss = Loss.NONE
+        self._loss = CommitLoss.NONE
 
     def decide(self, now: Instant, forced: bool) -> Action | None:
         """Return the next action. A detached server has finished its recovery."""
@@ -78,7 +78,7 @@ class Promotion:
         self.is_complete = True
         return Promote(sync_replicas_for(local.policy, local.node, record.members))
 
-    def _is_catching_up(self, goal: Report, now: Instant) -> bool:
+    def _is_catching_up(self, goal: PromotionReport, now: Instant) -> bool:
         offset = self._local.seen.offset
         # A source that has restarted sends only what it has replayed.
         work = offset + sum(p.offset for p in self._local.peers(now) if p.node == goal.node)
@@ -134,12 +134,14 @@ class Promotion:
         local.store(sync_set=record, data=Data.VALID, origin=record.origin)
         return self.decide(now, forced)
 
-    def _next_sync_set(self, own: Report, promised: list[Report], peers: list[Report]) -> SyncSet:
+    def _next_sync_set(
+        self, own: PromotionReport, promised: list[PromotionReport], peers: list[PromotionReport]
+    ) -> SyncSet:
         policy, alone = self._local.policy, (own.node,)
         previous = election.newest_sync_set((own, *promised))
         origin = previous.origin if previous else NO_BALLOT
         record = SyncSet(self.ballot, 0, own.node, own.system, alone, alone, origin)
-        if previous is None or self._loss is Loss.ACCEPTED:
+        if previous is None or self._loss is CommitLoss.ACCEPTED:
             # A voter without a record could not commit this one (rule R4). It joins by rule R7.
             present = (own.node, *(peer.node for peer in promised if peer.sync_set is not None))
             voters = tuple(node for node in policy.voters if node in present)
@@ -149,7 +151,7 @@ class Promotion:
         alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]
         able = [peer for peer in alive if not (peer.is_replaying or peer.is_lagging)]
         has_replica = any(peer.node in previous.members and peer.position for peer in able)
-        if self._loss or not (has_replica or policy.mode is Mode.STRICT):
+        if self._loss or not (has_replica or policy.mode is CommitMode.STRICT):
             return replace(record, voters=previous.voters)
         members = tuple(sorted({*previous.members, own.node}))
         return replace(record, members=members, voters=previous.voters)

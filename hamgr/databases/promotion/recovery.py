@@ -4,7 +4,7 @@ A candidate waits for such a member (rule R5), and the engine waits for such a c
 """
 
 from hamgr.databases.promotion.local import LocalState
-from hamgr.databases.promotion.model import Data, Observation, Report
+from hamgr.databases.promotion.model import Data, PromotionObservation, PromotionReport
 from hamgr.model.types import SECOND, Duration, Instant
 
 RECOVERY_WAIT: Duration = 30 * SECOND
@@ -31,7 +31,7 @@ class RecoveryMonitor:
             and (self._highest is None or now - self._highest[1] < RECOVERY_WAIT)
         )
 
-    def receive(self, report: Report, now: Instant, *, is_candidate: bool) -> None:
+    def receive(self, report: PromotionReport, now: Instant, *, is_candidate: bool) -> None:
         """Take note of a peer's report, before `LocalState` does."""
         local = self._local
         is_waiting = is_candidate and (local.final or local.source)
@@ -41,7 +41,9 @@ class RecoveryMonitor:
                 self.progress += 1
         self._highest = self._highest or (0, now)  # The first observation may hang.
 
-    def note_activity(self, seen: Observation, now: Instant, *, is_candidate: bool) -> None:
+    def note_activity(
+        self, seen: PromotionObservation, now: Instant, *, is_candidate: bool
+    ) -> None:
         """Compare an observation with the previous one, before `LocalState` records it."""
         before = self._local.seen
         is_active = 0 != before.activity != seen.activity != 0
@@ -50,7 +52,7 @@ class RecoveryMonitor:
         if is_candidate and (is_active or 0 < before.offset < seen.offset):
             self.progress += 1
 
-    def note_offset(self, seen: Observation, now: Instant) -> None:
+    def note_offset(self, seen: PromotionObservation, now: Instant) -> None:
         """Take note of an observation, after `LocalState` has recorded it."""
         if self._local.final or seen.streaming or seen.primary:
             self._has_recovered, self._highest = True, (0, now)

@@ -3,7 +3,7 @@
 from collections import deque
 from typing import NamedTuple
 
-from hamgr.databases.promotion.model import Observation
+from hamgr.databases.promotion.model import PromotionObservation
 from hamgr.model.types import SECOND, Duration, Instant
 
 WINDOW: Duration = SECOND
@@ -18,7 +18,7 @@ LAG_STEP = 64 << 20
 
 class _Sample(NamedTuple):
     at: Instant
-    seen: Observation
+    seen: PromotionObservation
 
 
 class ReplayMeter:
@@ -34,7 +34,7 @@ class ReplayMeter:
         self._lagging_until: Instant = 0
         self._penalty_until: Instant = 0
 
-    def observe(self, seen: Observation, primary_offset: int, now: Instant) -> None:
+    def observe(self, seen: PromotionObservation, primary_offset: int, now: Instant) -> None:
         """Take note of an observation. `primary_offset` is 0 if there is no primary."""
         samples = self._samples
         if seen.primary or seen.settled or not seen.ready:
@@ -54,7 +54,7 @@ class ReplayMeter:
             self.penalty, self._penalty_until = penalty, now + PENALTY_HOLD
 
 
-def _is_slow(before: Observation, seen: Observation, elapsed: Duration) -> bool:
+def _is_slow(before: PromotionObservation, seen: PromotionObservation, elapsed: Duration) -> bool:
     replayed = seen.offset - before.offset
     # A detached replica that does not settle is hung, even if it has nothing to replay.
     is_behind = replayed < before.backlog or (before.end is not None and seen.end is not None)

@@ -9,10 +9,10 @@ from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
     Action,
     Branch,
+    CommitLoss,
     Data,
     History,
     Install,
-    Loss,
     Stop,
     SyncSet,
 )
@@ -47,7 +47,7 @@ def newest_timeline(local: LocalState, now: Instant) -> int:
 def restored_history(ballot: Ballot, timeline: int) -> History:
     """Attribute the whole log to the restore, which puts it above every remembered position."""
     # With its earlier ballots, the restored log would count as lost data (rule R10).
-    return (Branch(ballot, 0, timeline, Loss.ACCEPTED),)
+    return (Branch(ballot, 0, timeline, CommitLoss.ACCEPTED),)
 
 
 class Restore:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from hamgr.databases.promotion import election
 from hamgr.databases.promotion.member import Member
-from hamgr.databases.promotion.model import Mode, Report
+from hamgr.databases.promotion.model import CommitMode, PromotionReport
 from hamgr.model.database.state import State
 from hamgr.model.types import Instant
 
@@ -64,13 +64,15 @@ def _score_of_present_data(member: Member, now: Instant) -> Score:
     return Score(-1, evaluation.obstacle) if evaluation.obstacle else Score(value)
 
 
-def _score_as_successor(member: Member, own: Report, primary: Report, now: Instant) -> Score:
+def _score_as_successor(
+    member: Member, own: PromotionReport, primary: PromotionReport, now: Instant
+) -> Score:
     policy, lag = member.local.policy, max(0, primary.offset - own.offset)
     if problem := member.follower.loss_problem(now):
         return Score(-1, problem)
     if own.position is None or primary.sync_set is None:
         return Score(-1, f"the database is {own.state}")
-    if policy.mode is not Mode.ASYNCHRONOUS:
+    if policy.mode is not CommitMode.ASYNCHRONOUS:
         if own.node not in primary.sync_set.members:
             return Score(-1, "not in the sync set")
     elif lag > policy.maximum_lag:

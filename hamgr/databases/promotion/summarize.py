@@ -3,26 +3,32 @@
 from collections.abc import Mapping
 
 from hamgr.databases.promotion import election, history
-from hamgr.databases.promotion.model import NO_POSITION, Mode, Policy, Position, Report
+from hamgr.databases.promotion.model import (
+    NO_POSITION,
+    CommitMode,
+    Policy,
+    Position,
+    PromotionReport,
+)
 from hamgr.model.database.state import NO_BALLOT, State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.types import NodeName
 
 
-def _end(report: Report) -> Position:
+def _end(report: PromotionReport) -> Position:
     """Return the end of a member's log. One that has lost data may still have the most."""
     if report.has_lost_data:
         return history.position(report.history, report.timeline, report.offset) or NO_POSITION
     return election.rank(report)
 
 
-def _replay_problem(policy: Policy, report: Report) -> str | None:
+def _replay_problem(policy: Policy, report: PromotionReport) -> str | None:
     left = f"{report.backlog / (1 << 20):.1f} MB of the log"
     if report.is_replaying and report.backlog:
         return f"{left} are left to replay; wait for the replay to finish"
     if report.is_lagging and report.node not in policy.never_promote:
         effect = "delay a failover"
-        if policy.mode is Mode.STRICT:
+        if policy.mode is CommitMode.STRICT:
             effect = "make all commits wait after a failover, until it has caught up"
         return (
             f"the replay lags ({left} left), which can {effect}; check the node's disk, "
@@ -33,7 +39,7 @@ def _replay_problem(policy: Policy, report: Report) -> str | None:
 
 def summarize(
     policy: Policy,
-    reports: Mapping[NodeName, Report],
+    reports: Mapping[NodeName, PromotionReport],
     details: Mapping[NodeName, dict[str, str]],
 ) -> Summary:
     """Summarize the current reports of all nodes, including the local one."""
@@ -52,7 +58,7 @@ def summarize(
             in_sync_set=record is not None and node in record.members,
             is_candidate=node not in policy.never_promote
             and not (report and report.is_lagging)
-            and (policy.mode is Mode.ASYNCHRONOUS or bool(record and node in record.members)),
+            and (policy.mode is CommitMode.ASYNCHRONOUS or bool(record and node in record.members)),
             backlog=report.backlog if report else 0,
             problem=(report.problem or _replay_problem(policy, report) or "") if report else "",
             details=details.get(node, {}) if report else {},
@@ -76,7 +82,7 @@ def summarize(
         for each in reports.values()
     )
     if primary is not None or is_early or not ready or not all(obstacles.values()):
-        return Summary(members=members, is_strict=policy.mode is Mode.STRICT)
+        return Summary(members=members, is_strict=policy.mode is CommitMode.STRICT)
     # A holder that has lost data is stopped after each refused promotion, but keeps its position.
     known = [r for r in reports.values() if r in ready or (r.has_lost_data and r.final)]
     newest = max(known, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))

@@ -22,7 +22,7 @@ class Shutdown(Enum):
     """The server may be a primary, and a failover waits for it."""
 
 
-class Supervisor:
+class ServerSupervisor:
     """Measures for how long one server has failed to flush, to answer or to stop."""
 
     def __init__(self, local: LocalState, flush: FlushMonitor) -> None:

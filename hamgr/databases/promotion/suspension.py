@@ -7,7 +7,7 @@ voters has known of no higher ballot since.
 from msgspec.structs import replace
 
 from hamgr.databases.promotion.local import LocalState
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.databases.promotion.sync_set import is_committed
 from hamgr.model.database.state import State
 from hamgr.model.types import SECOND, SUSPENSION_MAX, Instant
@@ -28,7 +28,7 @@ class Suspension:
 
     def obstacle(self, now: Instant) -> str | None:
         """Return why the server must stop instead of waiting, or None."""
-        if self._local.policy.mode is Mode.ASYNCHRONOUS:
+        if self._local.policy.mode is CommitMode.ASYNCHRONOUS:
             return "an asynchronous primary can commit after it has been replaced"
         # That client could read outdated rows after another member has been promoted.
         if self._local.seen.has_local_clients:

@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from hamgr.databases.promotion.model import (
-    Mode,
-    Observation,
+    CommitMode,
     Policy,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     SetSyncReplicas,
     SyncReplicas,
     SyncSet,
@@ -24,7 +24,7 @@ JOIN_LAG: Duration = 2 * SECOND
 """A replica joins the sync set when it has flushed what the primary had this long ago."""
 
 
-def is_committed(record: SyncSet, reports: Iterable[Report]) -> bool:
+def is_committed(record: SyncSet, reports: Iterable[PromotionReport]) -> bool:
     """Return whether a majority of the record's voters has stored it."""
     stored = sum(report.node in record.voters and report.sync_set == record for report in reports)
     return stored >= majority(record.voters)
@@ -35,7 +35,7 @@ def sync_replicas_for(
 ) -> SyncReplicas:
     """Return the primary's setting for a sync set with these members."""
     names = tuple(sorted(member for member in members if member != primary))
-    return SyncReplicas(names, required=bool(names) or policy.mode is Mode.STRICT)
+    return SyncReplicas(names, required=bool(names) or policy.mode is CommitMode.STRICT)
 
 
 def needs_barrier(current: Collection[NodeName], target: Collection[NodeName]) -> bool:
@@ -100,7 +100,7 @@ class SyncSetManager:
         replicas = [node for node in replicas if node != record.primary]
         remedy = (
             'set replication = "synchronous"'
-            if policy.mode is Mode.STRICT
+            if policy.mode is CommitMode.STRICT
             else f"if most voters are lost, run `hamgr database accept-loss` for {record.primary}"
         )
         if replaying := " or ".join(node for node in replicas if node in self._replaying):
@@ -114,8 +114,8 @@ class SyncSetManager:
         self,
         policy: Policy,
         record: SyncSet,
-        seen: Observation,
-        reports: Mapping[NodeName, Report],
+        seen: PromotionObservation,
+        reports: Mapping[NodeName, PromotionReport],
         now: Instant,
     ) -> SyncSet | SetSyncReplicas | None:
         """Return the next record to store or the next change of the setting, if one is due.
@@ -155,7 +155,7 @@ class SyncSetManager:
             return None
         return replace(record, version=record.version + 1, members=tuple(sorted(target)))
 
-    def _has_passed_barrier(self, sync_replicas: SyncReplicas, seen: Observation) -> bool:
+    def _has_passed_barrier(self, sync_replicas: SyncReplicas, seen: PromotionObservation) -> bool:
         """Return whether a replica has all that was committed before the setting took effect."""
         if self._barrier is None:
             self._barrier = seen.offset
@@ -165,12 +165,12 @@ class SyncSetManager:
         self,
         policy: Policy,
         record: SyncSet,
-        seen: Observation,
-        reports: Mapping[NodeName, Report],
+        seen: PromotionObservation,
+        reports: Mapping[NodeName, PromotionReport],
         now: Instant,
     ) -> set[NodeName]:
         """Return the members that the sync set should have."""
-        if policy.mode is Mode.ASYNCHRONOUS:
+        if policy.mode is CommitMode.ASYNCHRONOUS:
             return {record.primary}
         working = set()
         replicas = {*policy.members} - {record.primary, *policy.never_promote}
@@ -190,7 +190,7 @@ class SyncSetManager:
             ):
                 working.add(node)
         self._joining = working
-        if not working and policy.mode is Mode.STRICT:
+        if not working and policy.mode is CommitMode.STRICT:
             return set(record.members)
         # A failover needs the positions of the members, so it must not depend on an impaired one.
         impaired = {node for node, report in reports.items() if report.is_impaired}
@@ -198,7 +198,7 @@ class SyncSetManager:
 
 
 def _change_voters(
-    policy: Policy, record: SyncSet, reports: Mapping[NodeName, Report]
+    policy: Policy, record: SyncSet, reports: Mapping[NodeName, PromotionReport]
 ) -> SyncSet | None:
     """Return a record whose voters are one node closer to the configured ones, or None.
 

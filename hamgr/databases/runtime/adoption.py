@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.adapters.net.port_owner import tcp_listeners
-from hamgr.databases.runtime.inspection import Assessment, Inspection, Obstacle, assess
+from hamgr.databases.runtime.inspection import Inspection, NodeAssessment, Obstacle, assess
 from hamgr.databases.runtime.system import ServerError, last_lines
 
 PROGRAM_TIMEOUT_S = 30
@@ -26,7 +26,7 @@ class Adoptable(Protocol):
         """Describe that server without changing anything."""
 
 
-def examine(server: Adoptable, port: int) -> Assessment:
+def examine(server: Adoptable, port: int) -> NodeAssessment:
     """Return what an adoption would change, and what prevents it. Run as the server's user."""
     obstacles: list[Obstacle] = []
     try:
@@ -41,7 +41,7 @@ def examine(server: Adoptable, port: int) -> Assessment:
         cause, _, remedy = str(error).partition("; ")
         message = f"the running server cannot be adopted: {cause}"
         obstacles.append(Obstacle("driver", message, remedy or "correct that, and try again"))
-    return Assessment(tuple(obstacles))
+    return NodeAssessment(tuple(obstacles))
 
 
 def output(*argv: str, error: str = "") -> str:

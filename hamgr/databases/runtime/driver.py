@@ -28,7 +28,7 @@ from hamgr.drivers.units.definition import Unit
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members, survivors
 from hamgr.model.database.backups import Task, TaskState
-from hamgr.model.database.requests import Operation, RequestRefusedError
+from hamgr.model.database.requests import MemberOperation, RequestRefusedError
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import (
     ARCHIVE_ERROR,
@@ -246,7 +246,9 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         status = self._statuses.get(key)
         return status.summary if status is not None else None
 
-    async def begin_operation(self, key: ServiceKey, operation: Operation, node: NodeName) -> None:
+    async def begin_operation(
+        self, key: ServiceKey, operation: MemberOperation, node: NodeName
+    ) -> None:
         """Ask the member on `node` for an operation. Raises RequestRefusedError or CommandError."""
         with self._relaying_worker(key, node, operation) as worker:
             # The worker passes on a peer's answer, in which "" is the consent, as in version 0.3.

@@ -41,7 +41,7 @@ class Inspection(NamedTuple):
     """Further sentences for the preview."""
 
 
-class Assessment(NamedTuple):
+class NodeAssessment(NamedTuple):
     """The result of the check on one node."""
 
     obstacles: tuple[Obstacle, ...] = ()
@@ -49,7 +49,7 @@ class Assessment(NamedTuple):
     """The sentences of the preview."""
 
 
-def assess(inspection: Inspection) -> Assessment:
+def assess(inspection: Inspection) -> NodeAssessment:
     """Return each difference as an obstacle if its setting is essential, or else as a change."""
     obstacles, changes = list(inspection.obstacles), list(inspection.notes)
     for name, difference in _differences(inspection):
@@ -58,7 +58,7 @@ def assess(inspection: Inspection) -> Assessment:
             obstacles.append(Obstacle(rule.key, message, rule.remedy))
         else:
             changes.append(f"{name} changes{difference}")
-    return Assessment(tuple(obstacles), tuple(changes))
+    return NodeAssessment(tuple(obstacles), tuple(changes))
 
 
 def _differences(inspection: Inspection) -> Iterator[tuple[str, str]]:

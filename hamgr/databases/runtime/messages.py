@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 
 from hamgr.databases.promotion.model import Policy
 from hamgr.model.database.backups import Task
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, NodeName, ObservedState
@@ -54,7 +54,7 @@ class Act(Struct, frozen=True, tag=True):
 class Operate(Struct, frozen=True, tag=True):
     """Ask the member on `node` for an operation. The result is its refusal, or ""."""
 
-    operation: Operation
+    operation: MemberOperation
     node: NodeName
 
 

@@ -25,10 +25,10 @@ from hamgr.databases.runtime.messages import (
     UnitAnswer,
 )
 from hamgr.databases.runtime.system import ServerError
-from hamgr.databases.runtime.transport import Envelope, ReportT, Transport
+from hamgr.databases.runtime.transport import Envelope, ReportT, ReportTransport
 from hamgr.databases.runtime.unit_client import UnitClient
 from hamgr.model.database.backups import Task, TaskState
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import RESTART_ORDERED
 from hamgr.model.effects import RunService
 from hamgr.model.types import NodeName
@@ -50,7 +50,9 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._order_details: dict[str, str] = {}
         """The details that tell a new leader which orders the member has accepted."""
         self._status: Status | None = None
-        self._transport = Transport(configure, report_type, self._receive, self._send, self._serve)
+        self._transport = ReportTransport(
+            configure, report_type, self._receive, self._send, self._serve
+        )
         self._handle_task: Callable[[Task], TaskState] | None = None
         self._task_calls = self._transport.serve_tasks(self._serve_task)
         self._envelopes: dict[NodeName, Envelope[ReportT]] = {}
@@ -67,10 +69,10 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
     async def act(self, run: RunService) -> Result:
         """Perform a service action."""
 
-    async def operate(self, operation: Operation, node: NodeName) -> str:
+    async def operate(self, operation: MemberOperation, node: NodeName) -> str:
         """Have the member on `node` execute an operation. Return its refusal, or ""."""
         if node == self._config.node:
-            if operation is Operation.ACCEPT_LOSS and self._transport.traffic().hides_peers:
+            if operation is MemberOperation.ACCEPT_LOSS and self._transport.traffic().hides_peers:
                 return (
                     f"{node} cannot receive the other members' reports, so a primary may be "
                     "running; remove the cause that `hamgr status` names"
@@ -92,7 +94,7 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         return TaskState(error="the driver has no backups" if self._server else self._unavailable)
 
     @abstractmethod
-    async def _execute(self, operation: Operation) -> str:
+    async def _execute(self, operation: MemberOperation) -> str:
         """Execute an operation on the local member. Return its refusal, or ""."""
 
     @abstractmethod
@@ -128,13 +130,13 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._envelopes[report.node] = envelope
         self._on_report(report, before.report if before is not None else None, key)
 
-    async def _order(self, operation: Operation) -> str:
+    async def _order(self, operation: MemberOperation) -> str:
         refusal = await self._execute(operation)
-        if operation is Operation.RESTART and not refusal:
+        if operation is MemberOperation.RESTART and not refusal:
             self._order_details[RESTART_ORDERED] = str(time.time_ns())
         return refusal
 
-    async def _serve(self, operation: Operation) -> str:
+    async def _serve(self, operation: MemberOperation) -> str:
         execution = asyncio.create_task(self._order(operation))
         execution.add_done_callback(exit_if_failed)
         refusal = await execution

@@ -5,13 +5,13 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.datagram.endpoint import Addresses, Endpoint
 from hamgr.databases.runtime.messages import Configure
 from hamgr.model.codec import WORKER_MESSAGES, DatagramCodec, DropReason, fingerprint
 from hamgr.model.database.backups import Task, TaskState
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import Traffic
 from hamgr.model.types import NodeName
 
@@ -34,7 +34,7 @@ class Envelope(Struct, Generic[ReportT], frozen=True, array_like=True):
     details: dict[str, str]
 
 
-class Transport(Generic[ReportT]):
+class ReportTransport(Generic[ReportT]):
     """Connects a worker to its peers. Without a socket, it behaves like a failed network."""
 
     def __init__(
@@ -43,7 +43,7 @@ class Transport(Generic[ReportT]):
         report_type: type[ReportT],
         deliver: Callable[[Envelope[ReportT], bytes], None],
         resend: Callable[[], None],
-        execute: Callable[[Operation], Coroutine[Any, Any, str]],
+        execute: Callable[[MemberOperation], Coroutine[Any, Any, str]],
     ) -> None:
         """Create the transport. The first call of `configure` opens the sockets.
 
@@ -61,7 +61,10 @@ class Transport(Generic[ReportT]):
         envelope_type = Envelope[report_type]  # type: ignore[valid-type]
         self._channel.subscribe(Topic.REPORT, envelope_type, self._on_report, lambda _: resend())
         self.operations = Calls(
-            self._channel, Topic.OPERATION, Call[Operation, str], lambda _, each: execute(each)
+            self._channel,
+            Topic.OPERATION,
+            DatagramCall[MemberOperation, str],
+            lambda _, each: execute(each),
         )
 
     def serve_tasks(self, handle: Callable[[Task], TaskState]) -> Calls[Task, TaskState]:
@@ -70,7 +73,7 @@ class Transport(Generic[ReportT]):
         async def execute(_: NodeName, task: Task) -> TaskState:
             return handle(task)
 
-        return Calls(self._channel, Topic.BACKUP, Call[Task, TaskState], execute)
+        return Calls(self._channel, Topic.BACKUP, DatagramCall[Task, TaskState], execute)
 
     def configure(self, configure: Configure) -> None:
         """Set the peers and keys. A port that cannot be bound is no error, so a stop works."""

@@ -18,8 +18,8 @@ from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
     Action,
     Data,
-    Observation,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     Stop,
     Stored,
     describe,
@@ -32,7 +32,7 @@ from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_wo
 from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.store import PositionFile, StateFile
 from hamgr.databases.runtime.system import ServerError
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION
 from hamgr.model.effects import RunService
@@ -72,10 +72,10 @@ class Server(Protocol):
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
 
-    def receive(self, report: Report, key: bytes) -> None:
+    def receive(self, report: PromotionReport, key: bytes) -> None:
         """Take note of a peer's report, and of the key with which the peer signs."""
 
-    async def observe(self) -> Observation:
+    async def observe(self) -> PromotionObservation:
         """Return the current state within a few seconds, even if the server hangs."""
 
     async def perform(self, action: Action) -> None:
@@ -100,12 +100,12 @@ class ReplicatedHandler(RuntimeHandler[Server]):
     backups: Backups | None = None
     """Set by `open_server` if the driver supports backups."""
 
-    def open_runtime(self, configure: Configure) -> "Runtime":
+    def open_runtime(self, configure: Configure) -> "PromotionRuntime":
         """Return the runtime of the replication protocol."""
-        return Runtime(configure, self)
+        return PromotionRuntime(configure, self)
 
 
-class Runtime(BaseRuntime[Report, Server]):
+class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
     """Runs one member. Every change goes through `_publish`, which first writes it to disk."""
 
     def __init__(self, configure: Configure, handler: ReplicatedHandler) -> None:
@@ -119,7 +119,7 @@ class Runtime(BaseRuntime[Report, Server]):
         except OSError as error:  # A stop must work without the state disk.
             disk_error = f"cannot use {configure.state_file}: {error}"
             asyncio.get_running_loop().call_later(REOPEN_S, exit_worker, disk_error)
-        super().__init__(configure, Report, handler)
+        super().__init__(configure, PromotionReport, handler)
         self._member = Member(configure.node, configure.policy, stored)
         self._member.disk_error = disk_error or None
         self._last_published: object = None
@@ -199,18 +199,18 @@ class Runtime(BaseRuntime[Report, Server]):
     def _is_reachable(self, node: NodeName) -> bool:
         return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))
 
-    async def _execute(self, operation: Operation) -> str:
+    async def _execute(self, operation: MemberOperation) -> str:
         member, now, refusal = self._member, time.monotonic_ns(), ""
         if self._server is None:
             return self._unavailable
         if member.paused:
             return "the group is in maintenance"
         match operation:
-            case Operation.ACCEPT_LOSS:
+            case MemberOperation.ACCEPT_LOSS:
                 refusal = member.accept_loss(now) or ""
-            case Operation.REINITIALIZE:
+            case MemberOperation.REINITIALIZE:
                 refusal = await self._reinitialize(self._server)
-            case Operation.RESTART:
+            case MemberOperation.RESTART:
                 refusal = member.restart() or ""
         if not refusal:
             log.info("%s: an operator requested %s", self._config.name, operation)
@@ -317,7 +317,9 @@ class Runtime(BaseRuntime[Report, Server]):
                 has_failed = True
             await asyncio.sleep(SAVE_INTERVAL / SECOND)
 
-    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+    def _on_report(
+        self, report: PromotionReport, before: PromotionReport | None, key: bytes
+    ) -> None:
         self._member.receive(report, time.monotonic_ns())
         if self._server is not None and not is_superseded(report, self._member.stored.promised):
             self._server.receive(report, key)
@@ -380,7 +382,7 @@ class Runtime(BaseRuntime[Report, Server]):
             return  # A report must not promise what a restart would forget.
         self._send_report(self._member.report(time.monotonic_ns()), self._details())
 
-    def _log_changes(self, report: Report) -> None:
+    def _log_changes(self, report: PromotionReport) -> None:
         name, members = self._config.name, report.sync_set.members if report.sync_set else ()
         state, problem, logged_members = self._logged
         self._logged = report.state, report.problem, members

@@ -16,7 +16,12 @@ from typing import ClassVar
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
-from hamgr.databases.bootstrap.membership import Action, Observation, Report, Step
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    BootstrapObservation,
+    BootstrapReport,
+    BootstrapStep,
+)
 from hamgr.databases.runtime.inspection import Inspection
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError
@@ -40,7 +45,7 @@ _FLOCK = struct.Struct("hhqqi4x")
 """struct flock of Linux on 64-bit machines (fcntl(2))."""
 
 
-class Server(ABC):
+class SelfElectingServer(ABC):
     """A database server.
 
     Methods that are not coroutines may block, and run in threads. `observe` overlaps with the
@@ -69,11 +74,11 @@ class Server(ABC):
         self.config = configure
 
     @abstractmethod
-    def observe(self) -> Observation:
+    def observe(self) -> BootstrapObservation:
         """Return the state of the running server within a few seconds, even if it hangs."""
 
     @abstractmethod
-    def compare(self, seen: Observation, record: DataRecord) -> Comparison | None:
+    def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison | None:
         """Compare the data that `observe` has just seen with `record`; None if it is unknown."""
 
     async def abstain(self, must_abstain: bool) -> None:  # noqa: B027 - optional
@@ -110,7 +115,7 @@ class Server(ABC):
         return [self.data]
 
     @abstractmethod
-    async def enter(self, step: Step) -> None:
+    async def enter(self, step: BootstrapStep) -> None:
         """Perform a BOOTSTRAP, or a COPY or JOIN with its `source`."""
 
     @abstractmethod
@@ -273,10 +278,10 @@ class Server(ABC):
         sync_directory(self.data)
 
 
-class OnlineJoinServer(Server):
+class OnlineJoinServer(SelfElectingServer):
     """A server that enters its group through statements, without a restart."""
 
-    async def enter(self, step: Step) -> None:
+    async def enter(self, step: BootstrapStep) -> None:
         """Call the method for the step in a thread."""
         if step.source is None:
             await run_blocking(partial(self.bootstrap, step.absent))
@@ -289,9 +294,9 @@ class OnlineJoinServer(Server):
         """Form a group that consists of this member. The `absent` members have not consented."""
 
     @abstractmethod
-    def copy(self, source: Report) -> None:
+    def copy(self, source: BootstrapReport) -> None:
         """Give the empty server a copy of the data of `source`."""
 
     @abstractmethod
-    def join(self, source: Report) -> None:
+    def join(self, source: BootstrapReport) -> None:
         """Join the group of `source`. The server must refuse if that would discard its data."""

@@ -19,11 +19,11 @@ from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
 from hamgr.databases.bootstrap.membership import (
     WORKING,
     Action,
-    Observation,
-    Phase,
-    Report,
+    BootstrapObservation,
+    BootstrapReport,
+    BootstrapStep,
     SelfElectingMember,
-    Step,
+    ServerPhase,
     display_state,
     summarize,
 )
@@ -31,15 +31,15 @@ from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.member import SAVE_INTERVAL
 from hamgr.databases.runtime.adoption import examine
 from hamgr.databases.runtime.disk_check import DiskCheck
-from hamgr.databases.runtime.inspection import Assessment
+from hamgr.databases.runtime.inspection import NodeAssessment
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_if_failed
 from hamgr.databases.runtime.store import SlotFile
 from hamgr.databases.runtime.system import ServerError, change_user
 from hamgr.databases.self_electing.evidence import Evidence
-from hamgr.databases.self_electing.server import QUERY_S, Server
+from hamgr.databases.self_electing.server import QUERY_S, SelfElectingServer
 from hamgr.databases.self_electing.settings import ServerSettings, prerequisites
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import ERROR, OPERATION, WARNING
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
@@ -66,18 +66,18 @@ RECORD_BYTES = 32768
 """The space for the record. A report has two transaction sets, so a larger one cannot be sent."""
 
 
-class SelfElectingHandler(RuntimeHandler[Server]):
+class SelfElectingHandler(RuntimeHandler[SelfElectingServer]):
     """Runs as root until it opens the server, and as the database's user from then on."""
 
     @abstractmethod
-    def load(self, configure: Configure) -> tuple[ServerSettings, type[Server]]:
+    def load(self, configure: Configure) -> tuple[ServerSettings, type[SelfElectingServer]]:
         """Return the settings, and import the class of the server. Raises ImportError."""
 
-    def open_runtime(self, configure: Configure) -> "Runtime":
+    def open_runtime(self, configure: Configure) -> "SelfElectingRuntime":
         """Return the runtime of the member."""
-        return Runtime(configure, self)
+        return SelfElectingRuntime(configure, self)
 
-    def open_server(self, configure: Configure) -> Server:
+    def open_server(self, configure: Configure) -> SelfElectingServer:
         """Change to the database's user and return the server. Raises ServerError or OSError."""
         try:
             settings, server_type = self.load(configure)
@@ -91,7 +91,7 @@ class SelfElectingHandler(RuntimeHandler[Server]):
         return server_type(configure, self.unit)
 
 
-class Runtime(BaseRuntime[Report, Server]):
+class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
     """Runs one member."""
 
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
@@ -102,7 +102,7 @@ class Runtime(BaseRuntime[Report, Server]):
             raise
         except OSError as error:  # The other nodes also have the record.
             open_error = error
-        super().__init__(configure, Report, handler)
+        super().__init__(configure, BootstrapReport, handler)
         members = configure.policy.members
         self._member = SelfElectingMember(
             configure.node, members, secrets.token_hex(8), time.monotonic_ns()
@@ -115,9 +115,9 @@ class Runtime(BaseRuntime[Report, Server]):
         self._acting = asyncio.Lock()
         """Held by a step until its last blocking call has returned, even after an interruption."""
         self._measured: dict[str, str] = {}
-        """The latest result of `Server.measure`, and the error of the background work."""
+        """The latest result of the server's `measure`, and the error of the background work."""
         self._evidence = Evidence()
-        self._sent: Report | None = None
+        self._sent: BootstrapReport | None = None
         self._logged: tuple[object, str] = (None, "")
         self._save_error = self._adoption_error = ""
         self._spawn(self._report_periodically())
@@ -148,7 +148,7 @@ class Runtime(BaseRuntime[Report, Server]):
             self._spawn(self._check_adoption(server))
         else:
             self._is_observed, problem = True, self._unavailable if is_member else ""
-            self._member.observe(Observation(phase=Phase.STOPPED, problem=problem))
+            self._member.observe(BootstrapObservation(phase=ServerPhase.STOPPED, problem=problem))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action. The member repairs its server, so a monitor does not fail."""
@@ -179,7 +179,7 @@ class Runtime(BaseRuntime[Report, Server]):
     def _may_write(self) -> bool:
         return self._member.score(time.monotonic_ns())[0] > 0
 
-    async def _promote(self, server: Server, switchover: bool) -> Result:
+    async def _promote(self, server: SelfElectingServer, switchover: bool) -> Result:
         error = ""
         if switchover and not self._is_primary():
             error = await self._switch_over(server)
@@ -187,12 +187,12 @@ class Runtime(BaseRuntime[Report, Server]):
             return Result(True, ObservedState.PROMOTED)
         return Result(False, ObservedState.STARTED, error or "the member is not the primary")
 
-    async def _switch_over(self, server: Server) -> str:
+    async def _switch_over(self, server: SelfElectingServer) -> str:
         """Request the primary role. Return the error, or "", as soon as any member is elected."""
 
         def primaries() -> set[NodeName]:
             reports = (self._member.report, *self._member.peers(time.monotonic_ns()).values())
-            return {report.node for report in reports if report.server.phase is Phase.PRIMARY}
+            return {report.node for report in reports if report.server.phase is ServerPhase.PRIMARY}
 
         async def request() -> str:
             try:
@@ -211,10 +211,10 @@ class Runtime(BaseRuntime[Report, Server]):
         finally:
             task.cancel()
 
-    async def _stop(self, server: Server) -> Result:
+    async def _stop(self, server: SelfElectingServer) -> Result:
         member = self._member
         peers = member.peers(time.monotonic_ns()).values()
-        if any(peer.server.phase is Phase.REPLICA for peer in peers):
+        if any(peer.server.phase is ServerPhase.REPLICA for peer in peers):
             await self._wait(lambda: not self._is_primary(), HANDOVER_S)
         member.wanted = False
         self._publish()
@@ -228,15 +228,15 @@ class Runtime(BaseRuntime[Report, Server]):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._until(lambda: condition() or None), within_s)
 
-    async def _execute(self, operation: Operation) -> str:
+    async def _execute(self, operation: MemberOperation) -> str:
         member, now, refusal = self._member, time.monotonic_ns(), None
         if self._server is None:
             return self._unavailable
         if member.paused:
             return "the group is in maintenance"
-        if operation is Operation.ACCEPT_LOSS:
+        if operation is MemberOperation.ACCEPT_LOSS:
             refusal = member.accept_loss(now)
-        elif operation is Operation.REINITIALIZE:
+        elif operation is MemberOperation.REINITIALIZE:
             refusal = await _lack_of_space(self._server) or member.reinitialize(time.monotonic_ns())
         elif not member.report.may_restart:
             refusal = self._adoption_error or "the adoption check is running; try again"
@@ -247,25 +247,25 @@ class Runtime(BaseRuntime[Report, Server]):
         self._publish()
         return refusal or ""
 
-    async def _watch(self, server: Server) -> None:
+    async def _watch(self, server: SelfElectingServer) -> None:
         member = self._member
         while True:
             await self._observe(server)
             seen, must_abstain = member.report.server, None
-            if seen.phase in (*WORKING, Phase.RECOVERING):
+            if seen.phase in (*WORKING, ServerPhase.RECOVERING):
                 must_abstain = member.must_abstain(time.monotonic_ns())
-            elif seen.phase is Phase.OUTSIDE:
+            elif seen.phase is ServerPhase.OUTSIDE:
                 must_abstain = True
             with contextlib.suppress(ServerError, OSError):  # The next round tries again.
                 if must_abstain is not None:
                     await server.abstain(must_abstain)
                 elif seen.is_outside_unit or (
-                    seen.phase is Phase.STOPPED and not member.report.action
+                    seen.phase is ServerPhase.STOPPED and not member.report.action
                 ):
                     await server.unblock_peers()
             await asyncio.sleep(POLL_S)
 
-    async def _supervise(self, server: Server) -> None:
+    async def _supervise(self, server: SelfElectingServer) -> None:
         """Kill a hung server. This waits for no observation, action or disk.
 
         A commit does not prove the local disk, because the replicas alone can be its majority.
@@ -284,7 +284,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 self._publish()
             await asyncio.sleep(REPORT_S / 2)
 
-    async def _check_adoption(self, server: Server) -> None:
+    async def _check_adoption(self, server: SelfElectingServer) -> None:
         """Repeat the check of `config apply`, which may be outdated or may have been skipped."""
         member = self._member
 
@@ -296,7 +296,7 @@ class Runtime(BaseRuntime[Report, Server]):
                 member.is_adoptable, self._adoption_error = False, ""
                 await self._until(lambda: is_due() or None)
             # A vendor's unit that starts a member's data at boot must not keep it from its group.
-            assessment = Assessment()
+            assessment = NodeAssessment()
             member.is_adopted = await run_blocking(server.is_adopted)
             if not member.is_adopted:
                 assessment = await run_blocking(partial(examine, server, server.settings.port))
@@ -325,18 +325,18 @@ class Runtime(BaseRuntime[Report, Server]):
             log.warning("%s: %s", self._config.name, message)
         self._save_error = message
 
-    async def _observe(self, server: Server, completed: str | None = None) -> None:
+    async def _observe(self, server: SelfElectingServer, completed: str | None = None) -> None:
         """Observe the server. `completed` is the error of an action that has just ended, or ""."""
         async with self._observing:
             record = self._member.keeper.record
             observation, comparison = await run_blocking(partial(_compare, server, record))
-            if observation.phase is Phase.STOPPED and not observation.is_disk_full:
+            if observation.phase is ServerPhase.STOPPED and not observation.is_disk_full:
                 # A query that the exit has interrupted says nothing about its cause.
                 problem = await server.exit_error() or observation.problem
                 observation = replace(observation, problem=problem)
             self._evidence.observed(
                 is_working=observation.phase in WORKING,
-                has_exited=observation.phase is Phase.STOPPED and bool(observation.problem),
+                has_exited=observation.phase is ServerPhase.STOPPED and bool(observation.problem),
             )
             if completed is None:
                 self._member.observe(observation, comparison)
@@ -347,11 +347,11 @@ class Runtime(BaseRuntime[Report, Server]):
         self._is_observed = True
         self._publish()
 
-    async def _maintain(self, server: Server) -> None:
+    async def _maintain(self, server: SelfElectingServer) -> None:
         while True:
             await asyncio.sleep(MAINTAIN_S)
             details = {}
-            if (phase := self._member.report.server.phase) in (*WORKING, Phase.RECOVERING):
+            if (phase := self._member.report.server.phase) in (*WORKING, ServerPhase.RECOVERING):
                 try:
                     if phase in WORKING and not self._member.paused:
                         await run_blocking(server.maintain)
@@ -360,14 +360,14 @@ class Runtime(BaseRuntime[Report, Server]):
                 except (ServerError, OSError) as error:
                     details = {ERROR: str(error)}
             # The cluster key can also change in maintenance, and before the member has joined.
-            if phase in (*WORKING, Phase.RECOVERING, Phase.OUTSIDE):
+            if phase in (*WORKING, ServerPhase.RECOVERING, ServerPhase.OUTSIDE):
                 try:
                     await run_blocking(server.renew_certificates)
                 except (ServerError, OSError) as error:
                     details.setdefault(ERROR, f"cannot renew the certificate: {error}")
             self._measured = details
 
-    async def _run_step(self, server: Server, step: Step) -> None:
+    async def _run_step(self, server: SelfElectingServer, step: BootstrapStep) -> None:
         began = time.monotonic()
 
         async def perform() -> str:
@@ -393,7 +393,9 @@ class Runtime(BaseRuntime[Report, Server]):
     def _is_reachable(self, node: NodeName) -> bool:
         return node in self._member.peers(time.monotonic_ns())
 
-    def _on_report(self, report: Report, before: Report | None, key: bytes) -> None:
+    def _on_report(
+        self, report: BootstrapReport, before: BootstrapReport | None, key: bytes
+    ) -> None:
         self._member.receive(report, time.monotonic_ns())
         self._publish()
 
@@ -443,9 +445,9 @@ class Runtime(BaseRuntime[Report, Server]):
         if not self._is_observed:
             return ObservedState.UNKNOWN
         return {
-            Phase.STOPPED: ObservedState.STOPPED,
-            Phase.REPLICA: ObservedState.STARTED,
-            Phase.PRIMARY: ObservedState.PROMOTED,
+            ServerPhase.STOPPED: ObservedState.STOPPED,
+            ServerPhase.REPLICA: ObservedState.STARTED,
+            ServerPhase.PRIMARY: ObservedState.PROMOTED,
         }.get(self._member.report.server.phase, ObservedState.FAILED)
 
     def _details(self) -> dict[str, str]:
@@ -479,10 +481,12 @@ class Runtime(BaseRuntime[Report, Server]):
             log.warning("%s: %s", name, report.problem)
 
 
-def _compare(server: Server, record: DataRecord) -> tuple[Observation, Comparison | None]:
+def _compare(
+    server: SelfElectingServer, record: DataRecord
+) -> tuple[BootstrapObservation, Comparison | None]:
     """Observe the server, and compare its data with a record that is older than the observation."""
     seen = _observe(server)
-    if seen.phase not in (*WORKING, Phase.OUTSIDE, Phase.ISOLATED):
+    if seen.phase not in (*WORKING, ServerPhase.OUTSIDE, ServerPhase.ISOLATED):
         return seen, None
     try:
         return seen, server.compare(seen, record)
@@ -490,7 +494,7 @@ def _compare(server: Server, record: DataRecord) -> tuple[Observation, Compariso
         return replace(seen, problem=seen.problem or f"cannot verify the data: {error}"), None
 
 
-def _observe(server: Server) -> Observation:
+def _observe(server: SelfElectingServer) -> BootstrapObservation:
     began, is_outside = time.monotonic(), False
     try:
         is_outside = bool(server.outside_pid())
@@ -499,20 +503,22 @@ def _observe(server: Server) -> Observation:
             if observation.phase in WORKING:
                 server.worked_at = time.time()
         else:
-            observation = Observation(phase=Phase.STOPPED)
+            observation = BootstrapObservation(phase=ServerPhase.STOPPED)
         required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
         if shutil.disk_usage(server.data).free < required:
             problem = f"the disk of {server.data} is full; free some space"
             return replace(observation, is_disk_full=True, problem=problem)
     except (ServerError, OSError) as error:
         if not server.pid():
-            return Observation(phase=Phase.STOPPED, problem=str(error))
+            return BootstrapObservation(phase=ServerPhase.STOPPED, problem=str(error))
         is_silent = time.monotonic() - began >= SILENT_S
-        return Observation(problem=str(error), is_silent=is_silent, is_outside_unit=is_outside)
+        return BootstrapObservation(
+            problem=str(error), is_silent=is_silent, is_outside_unit=is_outside
+        )
     return observation
 
 
-async def _lack_of_space(server: Server) -> str:
+async def _lack_of_space(server: SelfElectingServer) -> str:
     try:
         await asyncio.wait_for(abandonable(run_blocking(server.check_space_for_copy)), QUERY_S)
     except (ServerError, OSError) as error:
@@ -520,20 +526,20 @@ async def _lack_of_space(server: Server) -> str:
     return ""
 
 
-async def _perform(server: Server, step: Step) -> str:
+async def _perform(server: SelfElectingServer, step: BootstrapStep) -> str:
     """Perform a step. Return its error, or ""."""
     try:
         match step:
-            case Step(Action.START):
+            case BootstrapStep(Action.START):
                 await (server.start_isolated() if step.is_isolated else server.start())
-            case Step(Action.ADMIT):
+            case BootstrapStep(Action.ADMIT):
                 await server.stop()
                 await server.start()
-            case Step(Action.STOP):
+            case BootstrapStep(Action.STOP):
                 await server.stop()
-            case Step(Action.LEAVE):
+            case BootstrapStep(Action.LEAVE):
                 await server.leave()
-            case Step(Action.SET_ASIDE):
+            case BootstrapStep(Action.SET_ASIDE):
                 await run_blocking(server.set_aside)
             case _:
                 await server.enter(step)

@@ -12,7 +12,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from hamgr.drivers.balancer.cloud import API_TIMEOUT_S, ATTEMPTS, Cloud
 from hamgr.drivers.balancer.pool import Backend, Pool
-from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
+from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.settings import Algorithm, AwsSettings
 from hamgr.model.types import SECOND
 
@@ -21,7 +21,11 @@ _ATTRIBUTES: dict[str, dict[str, str]] = {
     Algorithm.LEAST_CONNECTIONS: {"load_balancing.algorithm.type": "least_outstanding_requests"},
     Algorithm.IP_HASH: {"stickiness.enabled": "true", "stickiness.type": "source_ip"},
 }
-_HEALTH = {"healthy": Health.UP, "unavailable": Health.UP, "initial": Health.STARTING}
+_HEALTH = {
+    "healthy": BackendHealth.UP,
+    "unavailable": BackendHealth.UP,
+    "initial": BackendHealth.STARTING,
+}
 _DRAINING = ("draining", "unhealthy.draining")
 
 Target = tuple[str, int]
@@ -34,7 +38,7 @@ class Aws(Cloud[AwsSettings]):
     _client: Any = None
     _endpoint = ""
 
-    def apply(self, pool: Pool) -> dict[str, Traffic]:
+    def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Change the targets that differ from the pool. Other targets are left alone."""
         states = self._states()
         registered = {target for target, state in states.items() if state not in _DRAINING}
@@ -54,8 +58,8 @@ class Aws(Cloud[AwsSettings]):
             raise errors[0]
         states = self._states() if any(changes.values()) else states
         return {
-            each.name: Traffic(
-                health=_HEALTH.get(state or "initial", Health.DOWN),
+            each.name: BackendTraffic(
+                health=_HEALTH.get(state or "initial", BackendHealth.DOWN),
                 connections=None if state else 0,
             )
             for each in pool

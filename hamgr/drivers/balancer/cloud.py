@@ -3,10 +3,10 @@
 import time
 from abc import abstractmethod
 
-from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool, role_of
 from hamgr.drivers.balancer.provider import Provider, ProviderError, SettingsT
-from hamgr.drivers.balancer.settings import Role
+from hamgr.drivers.balancer.settings import BackendRole
 
 API_TIMEOUT_S = 10
 ATTEMPTS = 5
@@ -14,7 +14,11 @@ ATTEMPTS = 5
 SETTINGS_INTERVAL_S = 300.0
 """The time after which the cloud's settings are compared with the configured ones again."""
 SETTINGS_RETRY_S = 30.0
-_ENDPOINTS = {Role.INSTANCES: "health", Role.PRIMARY: "primary", Role.REPLICAS: "replica"}
+_ENDPOINTS = {
+    BackendRole.INSTANCES: "health",
+    BackendRole.PRIMARY: "primary",
+    BackendRole.REPLICAS: "replica",
+}
 
 
 class Cloud(Provider[SettingsT]):
@@ -24,9 +28,9 @@ class Cloud(Provider[SettingsT]):
     interval_s = 10.0
     transition_interval_s = 2.0
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         super().__init__(setup)
-        self._configured: tuple[Setup, float, str] = (setup, 0.0, "")
+        self._configured: tuple[BalancerSetup, float, str] = (setup, 0.0, "")
         """The setup of the last attempt, the time of the next one, and the error."""
 
     @abstractmethod

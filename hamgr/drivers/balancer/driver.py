@@ -29,23 +29,23 @@ from hamgr.drivers.balancer.connection_hold import ConnectionHold
 from hamgr.drivers.balancer.messages import (
     OBSERVATION_TTL_S,
     POOL_FILE,
-    Act,
+    BalancerAction,
+    BalancerReport,
+    BalancerSetup,
     Drain,
-    Report,
-    Setup,
     Update,
 )
-from hamgr.drivers.balancer.pool import Observation, candidates, replica_lags
+from hamgr.drivers.balancer.pool import BackendGroupState, candidates, replica_lags
 from hamgr.drivers.balancer.provider import ProviderError
 from hamgr.drivers.balancer.settings import (
     Algorithm,
     AwsSettings,
+    BackendRole,
     BalancerSettings,
     GcpSettings,
     HaproxySettings,
     NginxSettings,
     ProxySettings,
-    Role,
     parse_endpoint,
 )
 from hamgr.drivers.base import ActionResult, DriverContext
@@ -168,14 +168,14 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         if setup.unit and not (result := await self.force_stop(setup.unit, effect, cause)).ok:
             return result
         Path(setup.directory, POOL_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - in memory
-        self._on_report(service.key, Report(ServiceDetails(), None))
+        self._on_report(service.key, BalancerReport(ServiceDetails(), None))
         return ActionResult(True, ObservedState.STOPPED)
 
     async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
         """Call the worker, and its replacement if it dies. Every action can be repeated."""
         timeout_s = effect.timeout / SECOND
         while True:
-            request = Act(self._update(service), effect.action, timeout_s)
+            request = BalancerAction(self._update(service), effect.action, timeout_s)
             worker = self._workers.ensure(service.key)
             try:
                 return await worker.call(
@@ -200,7 +200,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             self.context.runner,
             "/".join(key),
             HANDLER,
-            event_type=Report,
+            event_type=BalancerReport,
             on_event=lambda report: self._on_report(key, report),
             on_lost=lambda reason: self.report_details(key, ServiceDetails(problem=reason)),
         )
@@ -221,7 +221,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
 
     def _update(self, service: ServiceConfig[SettingsT]) -> Update:
         topology, group = self.context.topology(), service.backend_group
-        setup = Setup(
+        setup = BalancerSetup(
             name=service.name,
             provider=self.provider,
             settings=self._settings[service.key],
@@ -231,13 +231,13 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             paused=service.group in topology.maintenance,
         )
         if group is None:
-            return Update(setup, Observation(is_quorate=topology.quorate))
+            return Update(setup, BackendGroupState(is_quorate=topology.quorate))
         instances = topology.instances(group.name)
-        needs_lags = service.settings.backends.role == Role.REPLICAS and group.database
+        needs_lags = service.settings.backends.role == BackendRole.REPLICAS and group.database
         summary = self.context.summary((group.name, group.database)) if needs_lags else None
         return Update(
             setup,
-            Observation(
+            BackendGroupState(
                 is_quorate=topology.quorate and instances is not None,
                 in_maintenance=group.name in topology.maintenance,
                 instances=instances or (),
@@ -245,7 +245,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             ),
         )
 
-    def _on_report(self, key: ServiceKey, report: Report) -> None:
+    def _on_report(self, key: ServiceKey, report: BalancerReport) -> None:
         if self._workers.get(key) is not None:
             self._is_started[key] = report.in_use is not None
             self.report_details(key, report.details)
@@ -344,7 +344,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
             return
         # `nginx -t` binds the address, which may be a VIP on another node.
         listen = f"0.0.0.0:{parse_endpoint(settings.listen)[1]}"
-        setup = Setup(
+        setup = BalancerSetup(
             name=service.name,
             provider=cls.provider,
             settings=to_builtins(settings, enc_hook=int) | {"listen": listen},

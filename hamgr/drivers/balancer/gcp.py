@@ -17,9 +17,9 @@ from googleapiclient import discovery
 from googleapiclient.errors import Error, HttpError
 
 from hamgr.drivers.balancer.cloud import API_TIMEOUT_S, ATTEMPTS, Cloud
-from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Backend, Pool
-from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
+from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.settings import Algorithm, GcpSettings
 from hamgr.model.types import SECOND
 
@@ -30,7 +30,7 @@ _POLICIES: dict[str, dict[str, str]] = {
     Algorithm.LEAST_CONNECTIONS: {"localityLbPolicy": "LEAST_REQUEST", "sessionAffinity": "NONE"},
     Algorithm.IP_HASH: {"localityLbPolicy": "MAGLEV", "sessionAffinity": "CLIENT_IP"},
 }
-_HEALTH = {"HEALTHY": Health.UP, "UNHEALTHY": Health.DOWN}
+_HEALTH = {"HEALTHY": BackendHealth.UP, "UNHEALTHY": BackendHealth.DOWN}
 
 Resource = dict[str, Any]
 Endpoint = tuple[str, int]
@@ -41,7 +41,7 @@ class Gcp(Cloud[GcpSettings]):
 
     settings_type = GcpSettings
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         super().__init__(setup)
         self._client: Any = None
         self._endpoint = ""
@@ -51,7 +51,7 @@ class Gcp(Cloud[GcpSettings]):
         self._operations: dict[Endpoint, tuple[str, Resource]] = {}
         """The zone and the operation of each endpoint that is being attached or detached."""
 
-    def apply(self, pool: Pool) -> dict[str, Traffic]:
+    def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Begin the changes that the pool needs. Other endpoints are left alone.
 
         A detachment lasts until the endpoint is drained, so operations are not awaited. The first
@@ -78,7 +78,7 @@ class Gcp(Cloud[GcpSettings]):
         if errors:
             raise errors[0]
         return {
-            each.name: Traffic(
+            each.name: BackendTraffic(
                 health=self._health(attached.get(key, {})),
                 connections=None if key in attached or key in self._operations else 0,
             )
@@ -122,12 +122,12 @@ class Gcp(Cloud[GcpSettings]):
             if not (token := page.get("nextPageToken")):
                 return entries
 
-    def _health(self, entry: Resource) -> Health:
+    def _health(self, entry: Resource) -> BackendHealth:
         for health in entry.get("healths", ()):
             link = health.get("backendService", {}).get("backendService", "")
             if link.rpartition("/")[2] == self.settings.backend_service:
-                return _HEALTH.get(health.get("healthState"), Health.STARTING)
-        return Health.STARTING
+                return _HEALTH.get(health.get("healthState"), BackendHealth.STARTING)
+        return BackendHealth.STARTING
 
     def update_settings(self) -> None:
         """Change the backend service and its health check where they differ."""

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from zlib import crc32
 
-from hamgr.drivers.balancer.messages import Setup
-from hamgr.drivers.balancer.pool import Backend, Desired, Pool
-from hamgr.drivers.balancer.provider import Health, ProviderError, Traffic
+from hamgr.drivers.balancer.messages import BalancerSetup
+from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool
+from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.proxy import (
     ProxyProvider,
 )
@@ -40,7 +40,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
     program = default_user = "haproxy"
     graceful_signal = signal.SIGUSR1
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         super().__init__(setup)
         self._joined_at: dict[str, float] = {}
         """When each server was last added or left maintenance."""
@@ -190,7 +190,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             return str(error) if self.main_process() else "haproxy is not running"
         return None
 
-    def apply(self, pool: Pool) -> dict[str, Traffic]:
+    def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Change the servers that differ from the pool. Other servers are left alone."""
         self._unhealthy = set()
         rows = self._servers()
@@ -244,7 +244,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             # Unlike the state `drain`, maintenance also closes the idle connections.
             if not row["status"].startswith("MAINT"):
                 yield f"set server {server} state maint"
-            if backend.desired is Desired.CLOSE and row["scur"] != "0":
+            if backend.desired is DesiredUse.CLOSE and row["scur"] != "0":
                 yield f"shutdown sessions server {server}"
 
     def _is_unchecked(self, row: Row) -> bool:
@@ -258,12 +258,16 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         joined_at = self._joined_at.setdefault(row["svname"], now)
         return now - joined_at < (2 * check.interval + check.timeout) / SECOND
 
-    def _traffic(self, row: Row | None) -> Traffic:
+    def _traffic(self, row: Row | None) -> BackendTraffic:
         if row is None:
-            return Traffic(connections=0)
+            return BackendTraffic(connections=0)
         is_starting = row["status"].startswith("DRAIN")
-        return Traffic(
-            health=Health.UP if _is_up(row) else Health.STARTING if is_starting else Health.DOWN,
+        return BackendTraffic(
+            health=BackendHealth.UP
+            if _is_up(row)
+            else BackendHealth.STARTING
+            if is_starting
+            else BackendHealth.DOWN,
             weight=int(row["uweight"]),
             connections=int(row["scur"]),
             requests=int(row["stot"]),

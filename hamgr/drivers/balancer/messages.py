@@ -4,18 +4,18 @@ from typing import Any
 
 from msgspec import Struct
 
-from hamgr.drivers.balancer.pool import Observation
+from hamgr.drivers.balancer.pool import BackendGroupState
 from hamgr.drivers.settings import BackendGroup
 from hamgr.drivers.units.definition import Unit
 from hamgr.ports import ServiceDetails
 
 POOL_FILE = "pool.json"
-"""The file in `Setup.directory` that exists while the service is started."""
+"""The file in `BalancerSetup.directory` that exists while the service is started."""
 OBSERVATION_TTL_S = 5.0
 """The age at which a worker considers the status missing, because its agent may be frozen."""
 
 
-class Setup(Struct, frozen=True, kw_only=True):
+class BalancerSetup(Struct, frozen=True, kw_only=True):
     """The configuration of one balancer."""
 
     name: str
@@ -35,11 +35,11 @@ class Setup(Struct, frozen=True, kw_only=True):
 class Update(Struct, frozen=True, tag=True):
     """Request: use this configuration and state from now on."""
 
-    setup: Setup
-    observation: Observation
+    setup: BalancerSetup
+    observation: BackendGroupState
 
 
-class Act(Struct, frozen=True, tag=True):
+class BalancerAction(Struct, frozen=True, tag="Act"):
     """Request: perform a service action. The result is an `ObservedState`."""
 
     update: Update
@@ -55,7 +55,7 @@ class Drain(Struct, frozen=True, tag=True):
     within_s: float
 
 
-class Report(Struct, frozen=True):
+class BalancerReport(Struct, frozen=True):
     """Event: the state of the balancer has changed."""
 
     details: ServiceDetails

@@ -22,9 +22,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.drivers.balancer import nginx_http
-from hamgr.drivers.balancer.messages import POOL_FILE, Setup
+from hamgr.drivers.balancer.messages import POOL_FILE, BalancerSetup
 from hamgr.drivers.balancer.pool import Backend, Pool
-from hamgr.drivers.balancer.provider import ProviderError, Traffic
+from hamgr.drivers.balancer.provider import BackendTraffic, ProviderError
 from hamgr.drivers.balancer.proxy import (
     ProxyProvider,
     read_processes,
@@ -65,7 +65,7 @@ class Nginx(ProxyProvider[NginxSettings]):
     graceful_signal = signal.SIGQUIT
     has_health_checks = False
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         super().__init__(setup)
         self._log = _AccessLog(self.directory / "access.log")
         self._socket = self.directory / "ping"
@@ -269,7 +269,7 @@ class Nginx(ProxyProvider[NginxSettings]):
             pass
         return None
 
-    def apply(self, pool: Pool) -> dict[str, Traffic]:
+    def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""
         is_same = [(b.endpoint, b.is_active) for b in pool] == [
             (b.endpoint, b.is_active) for b in self._applied
@@ -308,8 +308,8 @@ class Nginx(ProxyProvider[NginxSettings]):
             raise
         pending.unlink()
 
-    def _traffic(self, backend: Backend, connections: Counter[str] | None) -> Traffic:
-        traffic = Traffic(
+    def _traffic(self, backend: Backend, connections: Counter[str] | None) -> BackendTraffic:
+        traffic = BackendTraffic(
             weight=backend.weight,
             connections=None if connections is None else connections[_kernel_form(backend)],
         )

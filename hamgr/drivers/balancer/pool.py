@@ -5,7 +5,7 @@ from enum import StrEnum, auto
 
 from msgspec import Struct
 
-from hamgr.drivers.balancer.settings import Backends, Role, format_endpoint, parse_endpoint
+from hamgr.drivers.balancer.settings import BackendRole, Backends, format_endpoint, parse_endpoint
 from hamgr.drivers.settings import BackendGroup
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import Summary
@@ -15,7 +15,7 @@ from hamgr.model.types import NodeName
 WEIGHT_MAX = 100
 
 
-class Desired(StrEnum):
+class DesiredUse(StrEnum):
     """What a balancer should do with a backend."""
 
     ACTIVE = auto()
@@ -32,7 +32,7 @@ class Backend(Struct, frozen=True):
     """The node's name, or else the address and port."""
     host: str
     port: int
-    desired: Desired = Desired.ACTIVE
+    desired: DesiredUse = DesiredUse.ACTIVE
     weight: int = WEIGHT_MAX
 
     @property
@@ -43,13 +43,13 @@ class Backend(Struct, frozen=True):
     @property
     def is_active(self) -> bool:
         """Whether the backend should receive new traffic."""
-        return self.desired is Desired.ACTIVE
+        return self.desired is DesiredUse.ACTIVE
 
 
 Pool = tuple[Backend, ...]
 
 
-class Observation(Struct, frozen=True, kw_only=True):
+class BackendGroupState(Struct, frozen=True, kw_only=True):
     """What the local agent knows about the backend group. By default, it knows nothing."""
 
     is_quorate: bool = False
@@ -64,16 +64,19 @@ class Observation(Struct, frozen=True, kw_only=True):
 
 
 def replica_lags(summary: Summary | None, group: BackendGroup) -> dict[NodeName, int | None]:
-    """Return `Observation.lags` for a database. Without a primary, every lag is unknown."""
+    """Return `BackendGroupState.lags` for a database. Without a primary, every lag is unknown."""
     members = summary.members if summary is not None else ()
     if not any(member.state is State.PRIMARY for member in members):
         return dict.fromkeys(group.addresses)
     return {each.node: each.lag for each in members if each.state in (State.STREAMING, None)}
 
 
-def role_of(backends: Backends, group: BackendGroup | None) -> Role:
+def role_of(backends: Backends, group: BackendGroup | None) -> BackendRole:
     """Return the configured role or its default. Raises ValueError if it is invalid."""
-    return Role(backends.role or (Role.INSTANCES if group is None or group.clone else Role.PRIMARY))
+    return BackendRole(
+        backends.role
+        or (BackendRole.INSTANCES if group is None or group.clone else BackendRole.PRIMARY)
+    )
 
 
 def candidates(backends: Backends, group: BackendGroup | None) -> Pool:
@@ -89,7 +92,7 @@ def candidates(backends: Backends, group: BackendGroup | None) -> Pool:
 def desired_backends(
     backends: Backends,
     group: BackendGroup | None,
-    observation: Observation,
+    observation: BackendGroupState,
     previous: Collection[str] | None,
 ) -> Pool:
     """Return all candidates with their desired states.
@@ -104,31 +107,35 @@ def desired_backends(
         return pool
     role = role_of(backends, group)
     if previous is None:
-        previous = group.addresses.keys() if role is Role.INSTANCES else ()
+        previous = group.addresses.keys() if role is BackendRole.INSTANCES else ()
     newest = max((each.epoch for each in observation.instances), default=0)
     usable = {
         each.node: _is_usable_replica(each, backends, observation, each.node in previous)
-        if role is Role.REPLICAS
+        if role is BackendRole.REPLICAS
         else each.up and each.epoch == newest
         for each in observation.instances
     }
     active = {node for node, is_usable in usable.items() if is_usable}
     is_uncertain = not observation.is_quorate or observation.in_maintenance
-    if (is_uncertain and not active) if role is Role.PRIMARY else (is_uncertain or not active):
+    if (
+        (is_uncertain and not active)
+        if role is BackendRole.PRIMARY
+        else (is_uncertain or not active)
+    ):
         active |= {node for node in previous if usable.get(node) is None}
 
-    def desired(node: NodeName) -> Desired:
+    def desired(node: NodeName) -> DesiredUse:
         if node in active:
-            return Desired.ACTIVE
+            return DesiredUse.ACTIVE
         is_dead = node not in usable and not is_uncertain
-        is_replaced = role is Role.PRIMARY and any(usable.values())
-        return Desired.CLOSE if is_dead or is_replaced else Desired.DRAIN
+        is_replaced = role is BackendRole.PRIMARY and any(usable.values())
+        return DesiredUse.CLOSE if is_dead or is_replaced else DesiredUse.DRAIN
 
     return tuple(Backend(each.name, each.host, each.port, desired(each.name)) for each in pool)
 
 
 def _is_usable_replica(
-    instance: Instance, backends: Backends, observation: Observation, was_active: bool
+    instance: Instance, backends: Backends, observation: BackendGroupState, was_active: bool
 ) -> bool | None:
     """Return whether a node has a replica that should receive traffic, or None if it is unknown."""
     if instance.epoch or instance.leaving:

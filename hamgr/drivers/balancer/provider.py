@@ -10,7 +10,7 @@ from typing import ClassVar, Generic, NamedTuple, TypeVar
 
 from msgspec import convert
 
-from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.settings import BalancerSettings
 
@@ -25,7 +25,7 @@ class NotInstalledError(ProviderError):
     """The library that a provider needs is not installed on this node."""
 
 
-class Health(StrEnum):
+class BackendHealth(StrEnum):
     """The balancer's own opinion of an active backend."""
 
     UP = auto()
@@ -34,10 +34,10 @@ class Health(StrEnum):
     DOWN = auto()
 
 
-class Traffic(NamedTuple):
+class BackendTraffic(NamedTuple):
     """What a balancer reports about one backend. None means that it does not report the value."""
 
-    health: Health = Health.UP
+    health: BackendHealth = BackendHealth.UP
     weight: int | None = None
     connections: int | None = None
     """For a backend that is not active, 0 means that it has been drained."""
@@ -61,11 +61,11 @@ class Provider(ABC, Generic[SettingsT]):
     unserved = 0
     """The requests that failed because no backend was available, as of the last `apply`."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         self.directory = Path(setup.directory)
         self.use(setup)
 
-    def use(self, setup: Setup) -> None:
+    def use(self, setup: BalancerSetup) -> None:
         """Replace the configuration. `configure` and `apply` pass it on to the balancer."""
         self.setup = setup
         self.settings = convert(
@@ -92,5 +92,5 @@ class Provider(ABC, Generic[SettingsT]):
         """Close all connections from before the last reload, which `apply` cannot reach."""
 
     @abstractmethod
-    def apply(self, pool: Pool) -> dict[str, Traffic]:
+    def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Bring the backends into their desired states, and return their traffic by name."""

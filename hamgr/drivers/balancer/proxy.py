@@ -16,7 +16,7 @@ from zlib import crc32
 
 from hamgr.adapters.net.port_owner import tcp_connections
 from hamgr.adapters.process.client import join_lines
-from hamgr.drivers.balancer.messages import Setup
+from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.provider import Provider, ProviderError
 from hamgr.drivers.balancer.settings import ProxySettings
@@ -39,7 +39,7 @@ T = TypeVar("T")
 SettingsT = TypeVar("SettingsT", bound=ProxySettings)
 
 
-class Process(NamedTuple):
+class ProxyProcess(NamedTuple):
     """A live process."""
 
     pid: int
@@ -58,7 +58,7 @@ class ProxyProvider(Provider[SettingsT]):
     default_user: ClassVar[str]
     graceful_signal: ClassVar[signal.Signals]
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: BalancerSetup) -> None:
         super().__init__(setup)
         self.config_file = self.directory / f"{self.program}.conf"
         self._loaded = self.directory / "loaded"
@@ -281,7 +281,7 @@ def _run(argv: Sequence[str]) -> tuple[int, str]:
     return result.returncode, join_lines([line.strip() for line in lines if "[NOTICE]" not in line])
 
 
-def read_process(pid: int, program: str) -> Process | None:
+def read_process(pid: int, program: str) -> ProxyProcess | None:
     """Return a process if it is alive and runs `program` (proc(5))."""
     try:
         name, _, rest = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
@@ -291,10 +291,10 @@ def read_process(pid: int, program: str) -> Process | None:
         title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
     except (OSError, ValueError):
         return None
-    return Process(pid, int(session), title)
+    return ProxyProcess(pid, int(session), title)
 
 
-def read_processes(pids: Iterable[int], program: str) -> list[Process]:
+def read_processes(pids: Iterable[int], program: str) -> list[ProxyProcess]:
     """Return those of the processes that are alive and run `program`."""
     return [process for pid in pids if (process := read_process(pid, program))]
 

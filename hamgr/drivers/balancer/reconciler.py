@@ -14,25 +14,31 @@ from typing import Any
 from msgspec import MsgspecError, json
 from msgspec.structs import replace
 
-from hamgr.drivers.balancer.messages import OBSERVATION_TTL_S, POOL_FILE, Drain, Report, Update
+from hamgr.drivers.balancer.messages import (
+    OBSERVATION_TTL_S,
+    POOL_FILE,
+    BalancerReport,
+    Drain,
+    Update,
+)
 from hamgr.drivers.balancer.pool import (
     Backend,
-    Desired,
-    Observation,
+    BackendGroupState,
+    DesiredUse,
     Pool,
     desired_backends,
     role_of,
 )
 from hamgr.drivers.balancer.provider import (
-    Health,
+    BackendHealth,
+    BackendTraffic,
     NotInstalledError,
     Provider,
     ProviderError,
-    Traffic,
 )
 from hamgr.drivers.balancer.proxy import ProxyProvider
 from hamgr.drivers.balancer.request_errors import RequestErrors
-from hamgr.drivers.balancer.settings import HealthCheck, ProxySettings, Role
+from hamgr.drivers.balancer.settings import BackendRole, HealthCheck, ProxySettings
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.model.types import SECOND, ObservedState
 from hamgr.ports import BackendState, BackendStatus, ServiceDetails
@@ -42,10 +48,10 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 0.2
 """The time in which the backend on an unreachable node must accept a connection to be drained."""
 RATE_WINDOW_S = 1.0
-STOPPED = Report(ServiceDetails(), None)
+STOPPED = BalancerReport(ServiceDetails(), None)
 
 
-class Reconciler:
+class BalancerReconciler:
     """One balancer. `act` and `step` block, and may be called from different threads."""
 
     def __init__(self, update: Update) -> None:
@@ -190,11 +196,11 @@ class Reconciler:
         self._failing = set() if self.provider.has_health_checks else failing
         self._unchecked.difference_update(latencies_s)
 
-    def _observation(self) -> Observation:
+    def _observation(self) -> BackendGroupState:
         is_fresh = time.monotonic() - self._updated_at < OBSERVATION_TTL_S
-        return self._update.observation if is_fresh else Observation()
+        return self._update.observation if is_fresh else BackendGroupState()
 
-    def _desired(self, observation: Observation) -> Pool:
+    def _desired(self, observation: BackendGroupState) -> Pool:
         """Return the desired backends with their weights, and removed ones that are draining."""
         settings = self.provider.settings
         previous = {each.name for each in self._pool if each.is_active} if self._pool else None
@@ -203,7 +209,7 @@ class Reconciler:
             pool = tuple(replace(each, weight=self._weights.of(each.name)) for each in pool)
         names, endpoints = {each.name for each in pool}, {each.endpoint for each in pool}
         removed = (
-            replace(each, desired=Desired.DRAIN, name=each.endpoint if is_reused else each.name)
+            replace(each, desired=DesiredUse.DRAIN, name=each.endpoint if is_reused else each.name)
             for each in self._pool
             if each.endpoint not in endpoints and each.endpoint not in self._closed
             for is_reused in [each.name in names]
@@ -232,13 +238,13 @@ class Reconciler:
         if all(each.name in failing for each in pool if each.is_active):
             return pool
         return tuple(
-            replace(each, desired=Desired.DRAIN)
+            replace(each, desired=DesiredUse.DRAIN)
             if each.is_active and each.name in failing
             else each
             for each in pool
         )
 
-    def _apply(self, pool: Pool) -> tuple[Pool, dict[str, Traffic]]:
+    def _apply(self, pool: Pool) -> tuple[Pool, dict[str, BackendTraffic]]:
         """Apply the pool, and close the connections of the backends that are dead or overdue."""
         now, provider = time.monotonic(), self.provider
         self._left_at = {
@@ -246,17 +252,21 @@ class Reconciler:
             for each in pool
             if not each.is_active
         }
-        is_primary = role_of(provider.settings.backends, provider.setup.group) is Role.PRIMARY
+        is_primary = (
+            role_of(provider.settings.backends, provider.setup.group) is BackendRole.PRIMARY
+        )
 
         def is_due(backend: Backend) -> bool:
             is_overdue = (
                 now - self._left_at[backend.endpoint] >= provider.settings.drain_time / SECOND
             )
-            return is_overdue or (is_primary and backend.desired is Desired.CLOSE)
+            return is_overdue or (is_primary and backend.desired is DesiredUse.CLOSE)
 
         def with_closed(closed: set[str]) -> Pool:
             return tuple(
-                replace(each, desired=Desired.CLOSE if each.endpoint in closed else Desired.DRAIN)
+                replace(
+                    each, desired=DesiredUse.CLOSE if each.endpoint in closed else DesiredUse.DRAIN
+                )
                 if not each.is_active
                 else each
                 for each in pool
@@ -269,7 +279,7 @@ class Reconciler:
         if dead := {
             each.endpoint
             for each in pool
-            if each.desired is Desired.CLOSE and each.endpoint not in closed
+            if each.desired is DesiredUse.CLOSE and each.endpoint not in closed
             if traffic[each.name].connections and not _accepts_connection(each)
         }:
             closed |= dead
@@ -280,9 +290,9 @@ class Reconciler:
         self._closed, self._used = closed, (self._used | _active_endpoints(pool)) - closed
         return with_closed(closed), traffic
 
-    def _describe(self, pool: Pool, traffic: Mapping[str, Traffic]) -> None:
+    def _describe(self, pool: Pool, traffic: Mapping[str, BackendTraffic]) -> None:
         rows = tuple(self._row(each, traffic[each.name]) for each in pool)
-        is_changing = any(row.state in ("draining", Health.STARTING) for row in rows)
+        is_changing = any(row.state in ("draining", BackendHealth.STARTING) for row in rows)
         provider = self.provider
         self.interval_s = provider.transition_interval_s if is_changing else provider.interval_s
         in_use = tuple(row.name for row in rows if row.state != "out")
@@ -290,19 +300,19 @@ class Reconciler:
         details = ServiceDetails(
             values={"backends": source, "unserved": provider.unserved or None}, backends=rows
         )
-        self.report = Report(details, in_use)
+        self.report = BalancerReport(details, in_use)
 
     def _forget_states(self) -> None:
         """Report no backends, because their state is unknown. They may still be in use."""
         self.report = replace(self.report, details=replace(self.report.details, backends=()))
 
-    def _row(self, backend: Backend, traffic: Traffic) -> BackendStatus:
+    def _row(self, backend: Backend, traffic: BackendTraffic) -> BackendStatus:
         if backend.is_active and backend.name in self._unchecked:
-            state = str(Health.STARTING)
+            state = str(BackendHealth.STARTING)
         elif backend.is_active:
-            state = str(Health.DOWN if backend.name in self._failing else traffic.health)
+            state = str(BackendHealth.DOWN if backend.name in self._failing else traffic.health)
         else:
-            is_draining = backend.desired is Desired.DRAIN and traffic.connections != 0
+            is_draining = backend.desired is DesiredUse.DRAIN and traffic.connections != 0
             state = "draining" if is_draining else "out"
         return BackendStatus(
             name=backend.name,
@@ -335,7 +345,9 @@ class Reconciler:
             problems.append(f"most requests to {', '.join(failing)} fail; see the backend's log")
         if down := [name for name, state in states.items() if state == BackendState.DOWN]:
             problems.append(f"the health check fails for {', '.join(down)}")
-        elif states and not {Health.UP, Health.STARTING}.intersection(states.values()):
+        elif states and not {BackendHealth.UP, BackendHealth.STARTING}.intersection(
+            states.values()
+        ):
             problems.append("no backend is available")
         observed = ObservedState.FAILED if has_failed else ObservedState.UNKNOWN
         details = replace(details, problem="; ".join(problems), observed=observed)

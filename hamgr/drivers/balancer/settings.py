@@ -24,7 +24,7 @@ class Algorithm(StrEnum):
     LEAST_RESPONSE_TIME = "least-response-time"
 
 
-class Role(StrEnum):
+class BackendRole(StrEnum):
     """The nodes of a group that receive traffic."""
 
     INSTANCES = "instances"

@@ -10,11 +10,11 @@ from hamgr.drivers.balancer.pool import candidates, role_of
 from hamgr.drivers.balancer.settings import (
     Algorithm,
     AwsSettings,
+    BackendRole,
     Backends,
     GcpSettings,
     HealthCheck,
     ProxySettings,
-    Role,
     parse_endpoint,
 )
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
@@ -108,12 +108,15 @@ def _group(service: Service, group: BackendGroup, issues: Issues) -> None:
 
 def _role(service: Service, group: BackendGroup, issues: Issues) -> None:
     backends, path = service.settings.backends, (*service.path, "backends")
-    roles = [Role.INSTANCES if group.clone else Role.PRIMARY, *[Role.REPLICAS] * group.promotable]
+    roles = [
+        BackendRole.INSTANCES if group.clone else BackendRole.PRIMARY,
+        *[BackendRole.REPLICAS] * group.promotable,
+    ]
     if backends.role not in ("", *roles):
         remedy = " or ".join(f'"{role}"' for role in roles)
         issues.error((*path, "role"), f"is not a role of group {group.name}; write {remedy}")
         return
-    has_lag = role_of(backends, group) is Role.REPLICAS and bool(group.database)
+    has_lag = role_of(backends, group) is BackendRole.REPLICAS and bool(group.database)
     if backends.max_lag_bytes is not None and not (has_lag and backends.max_lag_bytes >= 0):
         issues.error(
             (*path, "max_lag_bytes"),

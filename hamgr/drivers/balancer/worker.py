@@ -12,10 +12,10 @@ from http.client import HTTPConnection, HTTPException
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
-from hamgr.drivers.balancer.messages import Act, Drain, Report, Update
+from hamgr.drivers.balancer.messages import BalancerAction, BalancerReport, Drain, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.provider import NotInstalledError
-from hamgr.drivers.balancer.reconciler import STOPPED, Reconciler
+from hamgr.drivers.balancer.reconciler import STOPPED, BalancerReconciler
 from hamgr.drivers.balancer.settings import HealthCheck
 from hamgr.drivers.checks.settings import BODY_BYTES_MAX
 from hamgr.model.types import SECOND, ObservedState
@@ -26,27 +26,27 @@ log = logging.getLogger(__name__)
 class BalancerHandler(Handler):
     """Reconciles one balancer whenever the agent reports a change, and periodically."""
 
-    request_type = Update | Act | Drain
+    request_type = Update | BalancerAction | Drain
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
-        self._reconciler: Reconciler | None = None
+        self._reconciler: BalancerReconciler | None = None
         self._loading = asyncio.Lock()
         self._acting = asyncio.Lock()
         """Keeps the thread of a cancelled start from running after the stop that follows it."""
         self._changed = asyncio.Event()
         self._update: Update | None = None
-        self._pushed: Report | None = None
+        self._pushed: BalancerReport | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def handle(self, request: Update | Act | Drain) -> ObservedState | int | None:
+    async def handle(self, request: Update | BalancerAction | Drain) -> ObservedState | int | None:
         """Record an update, and return the result of an action."""
         update = request if isinstance(request, Update) else request.update
         try:
             reconciler = await self._load(update)
         except NotInstalledError:
             # Nothing can have been started, and a failed stop could get the node fenced.
-            if isinstance(request, Act) and request.action in ("probe", "stop"):
+            if isinstance(request, BalancerAction) and request.action in ("probe", "stop"):
                 return ObservedState.STOPPED
             raise
         reconciler.use(update)
@@ -69,16 +69,16 @@ class BalancerHandler(Handler):
                 self._push_report(reconciler)
                 self._changed.set()
 
-    async def _load(self, update: Update) -> Reconciler:
+    async def _load(self, update: Update) -> BalancerReconciler:
         async with self._loading:
             if self._reconciler is None:
-                self._reconciler = await run_blocking(lambda: Reconciler(update))
+                self._reconciler = await run_blocking(lambda: BalancerReconciler(update))
                 for loop in (self._reconcile, self._check):
                     self._tasks.append(asyncio.create_task(loop(self._reconciler)))
                     self._tasks[-1].add_done_callback(_exit_after_bug)
             return self._reconciler
 
-    async def _reconcile(self, reconciler: Reconciler) -> None:
+    async def _reconcile(self, reconciler: BalancerReconciler) -> None:
         while True:
             self._changed.clear()
             await run_blocking(reconciler.step)
@@ -87,13 +87,13 @@ class BalancerHandler(Handler):
                 async with asyncio.timeout(reconciler.interval_s):
                     await self._changed.wait()
 
-    def _push_report(self, reconciler: Reconciler) -> None:
+    def _push_report(self, reconciler: BalancerReconciler) -> None:
         report = reconciler.report if reconciler.is_started else STOPPED
         if report != self._pushed:
             self._pushed = report
             self.push(report)
 
-    async def _check(self, reconciler: Reconciler) -> None:
+    async def _check(self, reconciler: BalancerReconciler) -> None:
         while True:
             check, targets = reconciler.probe_targets()
             latencies = await asyncio.gather(*(_measure(check, each) for each in targets))

@@ -1,11 +1,11 @@
 """Derives the state of a check from its consecutive samples, and keeps its statistics."""
 
-from hamgr.drivers.checks.settings import Check, Sample
+from hamgr.drivers.checks.settings import Check, CheckSample
 from hamgr.model.types import CheckState, GroupName, ServiceName
 from hamgr.ports import CheckStatus
 
 
-class History:
+class CheckHistory:
     """The samples of one check, for the node or for one service."""
 
     def __init__(self) -> None:
@@ -13,7 +13,7 @@ class History:
         self.successes = self.failures = 0
         """The length of the current run of successful or failed samples."""
         self.last_error = ""
-        self._latest: Sample | None = None
+        self._latest: CheckSample | None = None
         self._count = self._failed_count = 0
         self._latency_sum_s = self._latency_max_s = 0.0
 
@@ -22,7 +22,7 @@ class History:
         self.state, self._latest = CheckState.PENDING, None
         self.successes = self.failures = 0
 
-    def note(self, sample: Sample) -> None:
+    def note(self, sample: CheckSample) -> None:
         """Record a sample for display, without changing the state."""
         self._latest = sample
         self.last_error = sample.error or self.last_error
@@ -32,7 +32,7 @@ class History:
             self._latency_sum_s += sample.latency_s
             self._latency_max_s = max(self._latency_max_s, sample.latency_s)
 
-    def add(self, sample: Sample, check: Check) -> None:
+    def add(self, sample: CheckSample, check: Check) -> None:
         """Record a sample and apply `rise` and `fall`. A pending check passes at once."""
         self.note(sample)
         has_failed = self.state in (CheckState.FAILING, CheckState.RECOVERING)

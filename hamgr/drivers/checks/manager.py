@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.drivers.checks.history import History
-from hamgr.drivers.checks.sampler import Sampler
-from hamgr.drivers.checks.settings import Check, ChecksConfig, Sample
+from hamgr.drivers.checks.history import CheckHistory
+from hamgr.drivers.checks.sampler import CheckSampler
+from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig
 from hamgr.model.events import CheckChanged, ServiceChanged
 from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import CheckStatus, Post
@@ -37,7 +37,7 @@ class Use(NamedTuple):
 @dataclass
 class _Entry:
     check: Check
-    history: History = field(default_factory=History)
+    history: CheckHistory = field(default_factory=CheckHistory)
     task: asyncio.Task[None] | None = None
     """The loop that samples the check. None if the check only signals readiness."""
     starts: int = 0
@@ -51,7 +51,7 @@ class CheckManager:
     def __init__(self, cluster: str, node: NodeName, post: Post) -> None:
         self._node, self._post = node, post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
-        self.sampler = Sampler(node)
+        self.sampler = CheckSampler(node)
         self._wanted: dict[Use, tuple[Check, bool]] = {}
         """The settings of each use, and whether it is sampled continuously."""
         self._entries: dict[Use, _Entry] = {}
@@ -159,7 +159,7 @@ class CheckManager:
                 entry.history.reset()
             await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())
 
-    def _track(self, use: Use, entry: _Entry, sample: Sample) -> None:
+    def _track(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
         """Record a sample of a tracked check, and report a change of its state.
 
         A sample that could not be taken counts as failed, so that a verified node is preferred.
@@ -174,7 +174,7 @@ class CheckManager:
             log.warning("check %s failed: %s", use.check, sample.error)
         self._report(use, history)
 
-    def _monitor(self, use: Use, entry: _Entry, sample: Sample) -> None:
+    def _monitor(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
         """Record a sample of a service's check, and report the service if the check is failing.
 
         A sample that could not be taken is only displayed, because a restart would not help.
@@ -207,7 +207,7 @@ class CheckManager:
         finally:
             entry.is_awaited = False
 
-    async def _sample(self, use: Use, check: Check) -> Sample:
+    async def _sample(self, use: Use, check: Check) -> CheckSample:
         names: Mapping[str, str] = {
             "HAMGR_CHECK": use.check,
             "HAMGR_GROUP": use.group,
@@ -215,7 +215,7 @@ class CheckManager:
         }
         return await self.sampler.sample(check, {**self._environment, **names})
 
-    def _report(self, use: Use, history: History) -> None:
+    def _report(self, use: Use, history: CheckHistory) -> None:
         self._post(CheckChanged(name=use.check, state=history.state, reason=history.last_error))
 
 

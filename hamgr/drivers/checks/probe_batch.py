@@ -10,9 +10,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
 
-from hamgr.adapters.net.icmp import Echo
+from hamgr.adapters.net.icmp import IcmpEcho
 from hamgr.adapters.net.probe import NeighborSocket
-from hamgr.drivers.checks.settings import BATCH_TIMEOUT_S, Answer, Question
+from hamgr.drivers.checks.settings import BATCH_TIMEOUT_S, ProbeAnswer, Question
 from hamgr.model.probes import ProbeKind, ProbeReply
 
 RESEND_S = 0.2
@@ -22,7 +22,7 @@ _READS_MAX = 1024
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
-def run_batch(questions: tuple[Question, ...]) -> list[Answer]:
+def run_batch(questions: tuple[Question, ...]) -> list[ProbeAnswer]:
     """Return the answer to each question. Blocks for up to BATCH_TIMEOUT_S."""
     with ExitStack() as resources:
         return _Batch(resources).run(questions)
@@ -33,11 +33,11 @@ class _Batch:
         self._resources = resources
         self._selector = resources.enter_context(selectors.DefaultSelector())
         self._neighbor_sockets: dict[tuple[str, int], NeighborSocket] = {}
-        self._neighbors: dict[tuple[NeighborSocket, bytes], list[Answer]] = {}
+        self._neighbors: dict[tuple[NeighborSocket, bytes], list[ProbeAnswer]] = {}
 
-    def run(self, questions: tuple[Question, ...]) -> list[Answer]:
+    def run(self, questions: tuple[Question, ...]) -> list[ProbeAnswer]:
         silence = f"no answer in {BATCH_TIMEOUT_S:g} s"
-        answers = [Answer(error=silence) for _ in questions]
+        answers = [ProbeAnswer(error=silence) for _ in questions]
         senders = list(map(self._prepare, questions, answers))
         # Requests are counted, so that a stall of this process does not look like silence.
         for _ in range(round(BATCH_TIMEOUT_S / RESEND_S)):
@@ -59,7 +59,7 @@ class _Batch:
                 with suppress(OSError):
                     key.data()
 
-    def _prepare(self, question: Question, answer: Answer) -> Callable[[], None] | None:
+    def _prepare(self, question: Question, answer: ProbeAnswer) -> Callable[[], None] | None:
         """Open what a question needs. Return the function that sends its request, if any."""
         host = question.target.host.partition("%")[0]
         try:
@@ -76,12 +76,12 @@ class _Batch:
                 return self._solicit(address.packed, question.interface, answer)
             if not answer.source:
                 raise OSError("this node has no address in the VIP's subnet")
-            return self._ping(Echo(host), answer)
+            return self._ping(IcmpEcho(host), answer)
         except OSError as error:
             answer.error, answer.is_skipped = error.strerror or str(error), True
             return None
 
-    def _solicit(self, packed: bytes, interface: str, answer: Answer) -> Callable[[], None]:
+    def _solicit(self, packed: bytes, interface: str, answer: ProbeAnswer) -> Callable[[], None]:
         key = (interface, len(packed))
         if key not in self._neighbor_sockets:
             new = self._neighbor_sockets[key] = NeighborSocket(interface, is_ipv4=len(packed) == 4)
@@ -97,7 +97,7 @@ class _Batch:
                 answer.error = ""
                 answer.replies = tuple(dict.fromkeys((*answer.replies, ProbeReply(mac=mac))))[:8]
 
-    def _ping(self, echo: Echo, answer: Answer) -> Callable[[], None]:
+    def _ping(self, echo: IcmpEcho, answer: ProbeAnswer) -> Callable[[], None]:
         def read() -> None:
             if any(echo.is_reply(sock.recv(2048)) for _ in range(_READS_MAX)):
                 answer.error = ""
@@ -107,7 +107,7 @@ class _Batch:
         self._selector.register(sock, selectors.EVENT_READ, read)
         return partial(echo.send, sock)
 
-    def _connect(self, host: str, question: Question, answer: Answer) -> None:
+    def _connect(self, host: str, question: Question, answer: ProbeAnswer) -> None:
         def finish(error: int = 0) -> None:
             answer.error = os.strerror(error) if error else ""
             self._selector.unregister(sock)

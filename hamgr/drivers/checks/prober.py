@@ -13,9 +13,9 @@ from typing import NamedTuple, Protocol
 
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process.worker import WorkerError
-from hamgr.drivers.checks.reachability import Complaint, Placement, Reachability
-from hamgr.drivers.checks.sampler import Sampler
-from hamgr.drivers.checks.settings import Answer, ProbeBatch, ProbePlan, Question, ServerQuery
+from hamgr.drivers.checks.reachability import Complaint, ProbedGroup, Reachability
+from hamgr.drivers.checks.sampler import CheckSampler
+from hamgr.drivers.checks.settings import ProbeAnswer, ProbeBatch, ProbePlan, Question, ServerQuery
 from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import Epoch, GroupName, NodeName
@@ -31,7 +31,7 @@ RETRY_S = 1.0
 _VIP_KINDS = (ProbeKind.ARP, ProbeKind.PING)
 
 
-class Network(Protocol):
+class ProbeNetwork(Protocol):
     """The part of the address adapter that the prober uses."""
 
     def interfaces(self, addresses: Container[str]) -> Mapping[tuple[GroupName, str], str]:
@@ -55,7 +55,7 @@ Job = tuple[Duty, ...]
 
 @dataclass
 class _Result:
-    answer: Answer
+    answer: ProbeAnswer
     at: float = 0.0
     passed_at: float | None = None
     failing_since: float | None = None
@@ -66,13 +66,18 @@ class Prober:
     """Implements the port `Probes`."""
 
     def __init__(
-        self, node: NodeName, plan: ProbePlan, sampler: Sampler, channel: Channel, network: Network
+        self,
+        node: NodeName,
+        plan: ProbePlan,
+        sampler: CheckSampler,
+        channel: Channel,
+        network: ProbeNetwork,
     ) -> None:
         self._node, self._sampler, self._channel, self._network = node, sampler, channel, network
         self.plan = plan
         """The owner replaces it when the configuration changes."""
         self.topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
-        self._placements: dict[GroupName, Placement] = {}
+        self._placements: dict[GroupName, ProbedGroup] = {}
         self._assigned_for: object = None
         self._follower: asyncio.Task[None] | None = None
         self._jobs: dict[Job, asyncio.Task[None]] = {}
@@ -154,7 +159,7 @@ class Prober:
                         interval_s = RETRY_S
             await asyncio.sleep(began + interval_s - time.monotonic())
 
-    async def _sample(self, job: Job) -> list[Answer]:
+    async def _sample(self, job: Job) -> list[ProbeAnswer]:
         target, plan = job[0].target, self.plan
         if target.kind is ProbeKind.ZOOKEEPER:
             servers = sum(each.kind is ProbeKind.ZOOKEEPER for each in plan.expected.targets)
@@ -167,9 +172,9 @@ class Prober:
             return []  # The configuration has just changed.
         names = {"HAMGR_NODE": self._node, "HAMGR_GROUP": target.group, "HAMGR_CHECK": target.host}
         sample = await self._sampler.sample(plan.checks[target.host], names)
-        return [] if sample.latency_s is None else [Answer(error=sample.error)]
+        return [] if sample.latency_s is None else [ProbeAnswer(error=sample.error)]
 
-    def _record(self, duty: Duty, answer: Answer, began: float) -> None:
+    def _record(self, duty: Duty, answer: ProbeAnswer, began: float) -> None:
         if not duty.expects_answer and answer.has_failed:
             answer.error = ""
         result = self._results.setdefault(duty, _Result(answer))
@@ -185,7 +190,7 @@ class Prober:
         result.failures, result.failing_since = 0, None
         result.passed_at = None if answer.is_skipped else result.at
 
-    async def _run_batch(self, job: Job) -> list[Answer]:
+    async def _run_batch(self, job: Job) -> list[ProbeAnswer]:
         """Probe the VIPs and ports, and the observers that complain about a VIP."""
         interfaces = self._network.interfaces({each.target.host.partition("%")[0] for each in job})
 
@@ -210,7 +215,7 @@ class Prober:
         reached = [
             peer for peer, each in zip(peers, answers[len(job) :], strict=True) if not each.error
         ]
-        by_group = defaultdict[GroupName, dict[Target, Answer]](dict)
+        by_group = defaultdict[GroupName, dict[Target, ProbeAnswer]](dict)
         for duty, answer in zip(job, answers, strict=False):
             by_group[duty.target.group][duty.target] = answer
         for name, own in by_group.items():
@@ -220,7 +225,7 @@ class Prober:
     def _judge(
         self,
         name: GroupName,
-        answers: dict[Target, Answer],
+        answers: dict[Target, ProbeAnswer],
         reached: list[tuple[NodeName, Complaint]],
     ) -> None:
         """Complain to the holder and the other observers if a VIP of a group is unreachable."""
@@ -251,7 +256,9 @@ class Prober:
             self._groups[complaint.target.group].receive(sender, complaint, time.monotonic())
 
 
-def placements(plan: ProbePlan, topology: ClusterTopology) -> Iterator[tuple[GroupName, Placement]]:
+def placements(
+    plan: ProbePlan, topology: ClusterTopology
+) -> Iterator[tuple[GroupName, ProbedGroup]]:
     """Yield the placement of each probed group, unless the group is starting or stopping."""
     for name in dict.fromkeys(each.group for each in plan.expected.targets if each.group):
         instances = topology.instances(name)
@@ -262,13 +269,13 @@ def placements(plan: ProbePlan, topology: ClusterTopology) -> Iterator[tuple[Gro
         candidates = dict.fromkeys((*plan.nodes[name], *plan.voters))
         others = [node for node in candidates if node != holder and node in topology.reachable]
         active = tuple(each.node for each in instances if each.up)
-        yield name, Placement(holder, epoch, tuple(others[:OBSERVERS_MAX]), active)
+        yield name, ProbedGroup(holder, epoch, tuple(others[:OBSERVERS_MAX]), active)
 
 
 def jobs(
     node: NodeName,
     plan: ProbePlan,
-    placed: Mapping[GroupName, Placement],
+    placed: Mapping[GroupName, ProbedGroup],
     reachable: tuple[NodeName, ...],
 ) -> Iterator[Job]:
     """Yield the probes that a node has to send."""

@@ -13,7 +13,7 @@ from functools import lru_cache
 from urllib.parse import urlsplit
 
 import hamgr
-from hamgr.adapters.net.icmp import Echo
+from hamgr.adapters.net.icmp import IcmpEcho
 from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
@@ -22,16 +22,16 @@ from hamgr.drivers.checks.probe_batch import run_batch
 from hamgr.drivers.checks.settings import (
     BODY_BYTES_MAX,
     SERVER_TIMEOUT_S,
-    Answer,
+    CheckSample,
     Probe,
+    ProbeAnswer,
     ProbeBatch,
-    Sample,
     ServerQuery,
 )
 from hamgr.model.probes import ProbeReply
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 ERROR_MAX = 200
 """The maximum length of an error in characters. A server chooses parts of its text."""
@@ -50,7 +50,9 @@ class ProbeHandler(Handler):
     request_type = Probe | ProbeBatch | ServerQuery
     _macs: Mapping[str, NodeName] = {}
 
-    async def handle(self, request: Probe | ProbeBatch | ServerQuery) -> Sample | list[Answer]:
+    async def handle(
+        self, request: Probe | ProbeBatch | ServerQuery
+    ) -> CheckSample | list[ProbeAnswer]:
         """Return the sample of a check, or the answers to the agent's own probes."""
         if isinstance(request, ProbeBatch):
             return await run_blocking(lambda: self._run_batch(request))
@@ -58,7 +60,7 @@ class ProbeHandler(Handler):
             return [await run_blocking(lambda: _ask_server(request))]
         return await self.sample(request)
 
-    def _run_batch(self, request: ProbeBatch) -> list[Answer]:
+    def _run_batch(self, request: ProbeBatch) -> list[ProbeAnswer]:
         answers = run_batch(request.questions)
         if any(reply.mac not in self._macs for answer in answers for reply in answer.replies):
             self._macs = known_macs(request.node, request.rings)
@@ -69,7 +71,7 @@ class ProbeHandler(Handler):
             )
         return answers
 
-    async def sample(self, request: Probe) -> Sample:
+    async def sample(self, request: Probe) -> CheckSample:
         """Return the result and the latency of a check."""
         connections: list[socket.socket] = []
         probe, started, error = _PROBES[request.kind], time.monotonic(), ""
@@ -89,37 +91,39 @@ class ProbeHandler(Handler):
                 with contextlib.suppress(OSError):
                     socket.socket.shutdown(connection, socket.SHUT_RDWR)
         error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
-        return Sample(error and f"{request.target}: {error}", time.monotonic() - started)
+        return CheckSample(error and f"{request.target}: {error}", time.monotonic() - started)
 
 
-def _ask_server(request: ServerQuery) -> Answer:
+def _ask_server(request: ServerQuery) -> ProbeAnswer:
     """Test that a ZooKeeper server is in a quorum."""
     ca_file, cert_file, key_file = request.tls
     command = "conf" if request.checks_membership else "srvr"
     try:
         tls = client_context(ca_file, cert_file, key_file) if ca_file else None
-        reply, _ = query(tls, Server.parse(request.target.endpoint), command, SERVER_TIMEOUT_S)
+        reply, _ = query(
+            tls, ZooKeeperAddress.parse(request.target.endpoint), command, SERVER_TIMEOUT_S
+        )
     except SecretFileError as error:
-        return Answer(error=str(error), is_skipped=True)
+        return ProbeAnswer(error=str(error), is_skipped=True)
     except OSError as error:
-        return Answer(error=error.strerror or str(error) or "it closes the connection")
+        return ProbeAnswer(error=error.strerror or str(error) or "it closes the connection")
     if FORBIDDEN in reply:
-        return Answer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
+        return ProbeAnswer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
     if members := membership(reply):
         has_vote = members.own_id in members.hosts
-        return Answer(
+        return ProbeAnswer(
             error="" if has_vote else "it has no vote, because a node change is unfinished"
         )
     mode = parsed(reply.decode(errors="replace")).get("Mode")
     if mode in ("leader", "follower", "observer") or (
         mode == "standalone" and not request.has_peers
     ):
-        return Answer()
-    return Answer(error="it is not in the quorum" if reply else "it does not answer")
+        return ProbeAnswer()
+    return ProbeAnswer(error="it is not in the quorum" if reply else "it does not answer")
 
 
 def _tcp(probe: Probe, register: Register) -> None:
-    server = Server.parse(probe.target)
+    server = ZooKeeperAddress.parse(probe.target)
     socket.create_connection((server.host, server.port), probe.timeout_s).close()
 
 
@@ -168,7 +172,7 @@ def _load_context(ca_file: str, verify: bool, changed: int) -> ssl.SSLContext:
 
 
 def _ping(probe: Probe, register: Register) -> None:
-    echo, deadline = Echo(probe.target), time.monotonic() + probe.timeout_s
+    echo, deadline = IcmpEcho(probe.target), time.monotonic() + probe.timeout_s
     with echo.open_socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, probe.interface.encode())
         echo.send(sock)

@@ -17,7 +17,7 @@ EXCLUSION_TTL_S = 10.0
 """How long a former holder stays ineligible without further evidence."""
 
 
-class Placement(NamedTuple):
+class ProbedGroup(NamedTuple):
     """Where a group is active, and which other nodes probe it."""
 
     holder: NodeName
@@ -82,7 +82,7 @@ class Reachability:
     def failed(
         self,
         target: Target,
-        placement: Placement,
+        placement: ProbedGroup,
         source: str,
         reaches: tuple[NodeName, ...],
         move_after_s: float,
@@ -114,7 +114,7 @@ class Reachability:
         )
 
     def exclusion(
-        self, placement: Placement | None, members: Collection[NodeName], now: float
+        self, placement: ProbedGroup | None, members: Collection[NodeName], now: float
     ) -> str:
         """Return why this node must not run the group, or "". `members` are the group's nodes."""
         host, self._unreachable_host = self._unreachable_host, ""
@@ -133,7 +133,7 @@ class Reachability:
         return self._exclusion
 
     def _find_exclusion(
-        self, placement: Placement, members: Collection[NodeName], now: float
+        self, placement: ProbedGroup, members: Collection[NodeName], now: float
     ) -> str:
         complaints = dict(self.complaints(placement.epoch, now))
         # An observer outside the group may be on another network, and then sends nothing.

@@ -7,7 +7,14 @@ from collections.abc import Iterable, Mapping
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
-from hamgr.drivers.checks.settings import Answer, Check, Probe, ProbeBatch, Sample, ServerQuery
+from hamgr.drivers.checks.settings import (
+    Check,
+    CheckSample,
+    Probe,
+    ProbeAnswer,
+    ProbeBatch,
+    ServerQuery,
+)
 from hamgr.model.types import SECOND, NodeName
 
 HANDLER = "hamgr.drivers.checks.probes:ProbeHandler"
@@ -18,7 +25,7 @@ STARTUP_S = 15.0
 HANG_TIMEOUT_S = 6.0
 
 
-class Sampler:
+class CheckSampler:
     """Runs commands through a command runner, and all other checks in a worker process."""
 
     def __init__(self, node: NodeName) -> None:
@@ -33,7 +40,7 @@ class Sampler:
             self._startup_ends = time.monotonic() + STARTUP_S
             self._worker.start()
 
-    async def sample(self, check: Check, environment: Mapping[str, str]) -> Sample:
+    async def sample(self, check: Check, environment: Mapping[str, str]) -> CheckSample:
         """Run a check once. `environment` applies to a command. Raises no exception."""
         timeout_s = check.timeout / SECOND
         if check.command:
@@ -42,13 +49,15 @@ class Sampler:
         with contextlib.suppress(WorkerTimeoutError):
             await self._worker.wait_ready((self._startup_ends or 0) - time.monotonic())
         try:
-            return await self._worker.call(probe_of(check, self._node), Sample, timeout_s + GRACE_S)
+            return await self._worker.call(
+                probe_of(check, self._node), CheckSample, timeout_s + GRACE_S
+            )
         except WorkerError as error:
-            return Sample(f"the check could not be run: {error}")
+            return CheckSample(f"the check could not be run: {error}")
 
-    async def ask(self, request: ProbeBatch | ServerQuery) -> list[Answer]:
+    async def ask(self, request: ProbeBatch | ServerQuery) -> list[ProbeAnswer]:
         """Have the worker send the agent's own probes. Raises WorkerError."""
-        return await self._worker.call(request, list[Answer], STARTUP_S)
+        return await self._worker.call(request, list[ProbeAnswer], STARTUP_S)
 
     async def close(self) -> None:
         """End the child processes."""
@@ -57,7 +66,7 @@ class Sampler:
 
     async def _run_command(
         self, command: tuple[str, ...], environment: Mapping[str, str], timeout_s: float
-    ) -> Sample:
+    ) -> CheckSample:
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         started = time.monotonic()
         number = self._runner.start(
@@ -69,8 +78,8 @@ class Sampler:
             self._runner.cancel(number)
         elapsed_s = time.monotonic() - started
         if result.code is None and elapsed_s < timeout_s:
-            return Sample(f"the check could not be run: {result.reason}")
-        return Sample("" if result.ok else result.reason, elapsed_s)
+            return CheckSample(f"the check could not be run: {result.reason}")
+        return CheckSample("" if result.ok else result.reason, elapsed_s)
 
 
 def probe_of(check: Check, node: NodeName) -> Probe:

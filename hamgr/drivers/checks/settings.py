@@ -112,7 +112,7 @@ class Probe(Struct, frozen=True, kw_only=True, tag=True):
     verify: bool = True
 
 
-class Sample(Struct, frozen=True):
+class CheckSample(Struct, frozen=True):
     """The result of running a check once."""
 
     error: str
@@ -146,7 +146,7 @@ class Question(Struct, frozen=True):
 
 
 class ProbeBatch(Struct, frozen=True, tag="Sweep"):
-    """The request to probe VIPs and ports. The result has an `Answer` for each question."""
+    """The request to probe VIPs and ports. The result has an `ProbeAnswer` for each question."""
 
     questions: tuple[Question, ...]
     node: NodeName
@@ -155,7 +155,7 @@ class ProbeBatch(Struct, frozen=True, tag="Sweep"):
 
 
 class ServerQuery(Struct, frozen=True, tag=True):
-    """The request to ask a ZooKeeper server for its mode. The result has one `Answer`."""
+    """The request to ask a ZooKeeper server for its mode. The result has one `ProbeAnswer`."""
 
     target: Target
     tls: TlsFiles
@@ -163,7 +163,7 @@ class ServerQuery(Struct, frozen=True, tag=True):
     checks_membership: bool = False
 
 
-class Answer(Struct, kw_only=True):
+class ProbeAnswer(Struct, kw_only=True):
     """One sample of a probe. The fields are those of `ProbeStatus`."""
 
     error: str = ""

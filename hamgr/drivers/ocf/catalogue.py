@@ -5,7 +5,7 @@ from difflib import get_close_matches
 from pathlib import Path
 
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
-from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, parse
+from hamgr.drivers.ocf.metadata import AgentMetadata, OcfMetadataError, parse
 from hamgr.options.permissions import unsafe_path
 
 TIMEOUT_S = 20.0
@@ -13,7 +13,7 @@ TIMEOUT_S = 20.0
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class AgentUnknownError(Exception):
+class ResourceAgentUnknownError(Exception):
     """A resource agent is not installed, or does not print valid metadata."""
 
 
@@ -36,25 +36,27 @@ class AgentCatalogue:
     def metadata(self, name: str) -> AgentMetadata:
         """Return the metadata of a resource agent. Raises AgentUnknownError."""
         if message := name_error(name):
-            raise AgentUnknownError(message)
+            raise ResourceAgentUnknownError(message)
         agent = ResourceAgent(name=name)
         path = agent.path(self._root)
         if problem := unsafe_path(str(path)):
-            raise AgentUnknownError(f"hamgr refuses to run {name} as root: {problem}")
+            raise ResourceAgentUnknownError(f"hamgr refuses to run {name} as root: {problem}")
         try:
             key = (path, path.stat().st_mtime_ns)
             if key not in self._cache:
                 self._cache[key] = parse(self._run_metadata(agent, path))
         except OSError as error:
-            raise AgentUnknownError(
+            raise ResourceAgentUnknownError(
                 f"{name} is not installed here: {path}: {error.strerror}; {self._remedy(name)}"
             ) from error
         except subprocess.TimeoutExpired as error:
-            raise AgentUnknownError(
+            raise ResourceAgentUnknownError(
                 f"cannot read the metadata of {name}: no answer in {self._timeout_s:g} s"
             ) from error
-        except MetadataError as error:
-            raise AgentUnknownError(f"cannot read the metadata of {name}: {error}") from error
+        except OcfMetadataError as error:
+            raise ResourceAgentUnknownError(
+                f"cannot read the metadata of {name}: {error}"
+            ) from error
         return self._cache[key]
 
     def _remedy(self, name: str) -> str:

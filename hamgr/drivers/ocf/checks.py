@@ -14,7 +14,7 @@ from hamgr.drivers.ocf.agent import (
     name_error,
     resource_agent,
 )
-from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, ResourceAgentUnknownError
 from hamgr.drivers.ocf.metadata import AgentMetadata, Parameter
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.types import SECOND, Duration
@@ -128,7 +128,7 @@ def diagnose(services: Sequence[OcfService], catalogue: AgentCatalogue) -> Itera
         agent = replace(agent, parameters={**agent.parameters, **service.secrets})
         try:
             metadata = catalogue.metadata(agent.name)
-        except AgentUnknownError as error:
+        except ResourceAgentUnknownError as error:
             yield _diagnosis(service.key, Mismatch("agent", str(error)))
             continue
         installed[service.key] = agent, metadata

@@ -29,7 +29,7 @@ _TRUE = ("yes", "true", "1", "on", "ja")
 """The values that ocf_is_true accepts."""
 
 
-class Condition(StrEnum):
+class DataCondition(StrEnum):
     """What is known about the data of one instance."""
 
     PRIMARY = "primary"
@@ -42,7 +42,7 @@ class Condition(StrEnum):
     ACCEPTED = "loss-accepted"
 
 
-_INTACT = (Condition.PRIMARY, Condition.REPLICA)
+_INTACT = (DataCondition.PRIMARY, DataCondition.REPLICA)
 
 
 def is_guarded(service: OcfService) -> bool:
@@ -68,20 +68,23 @@ class CrashGuard:
         if ok and state is ObservedState.PROMOTED:
             # An instance that was started by hand can claim the role with any data.
             if action is not ServiceAction.PROBE:
-                self._set(node, Condition.PRIMARY)
+                self._set(node, DataCondition.PRIMARY)
         elif before not in _INTACT:
             return
         elif ok and action is ServiceAction.STOP:
-            self._set(node, Condition.STOPPED)
+            self._set(node, DataCondition.STOPPED)
         elif not ok or state is ObservedState.STOPPED or action is ServiceAction.START:
-            was_primary = before == Condition.PRIMARY
-            self._set(node, Condition.CRASHED_PRIMARY if was_primary else Condition.CRASHED_REPLICA)
+            was_primary = before == DataCondition.PRIMARY
+            self._set(
+                node,
+                DataCondition.CRASHED_PRIMARY if was_primary else DataCondition.CRASHED_REPLICA,
+            )
         elif action is ServiceAction.DEMOTE:
-            self._set(node, Condition.REPLICA)
+            self._set(node, DataCondition.REPLICA)
 
     def record_following(self, node: NodeName) -> None:
         """Record that an instance works as a replica of a running primary."""
-        self._set(node, Condition.REPLICA)
+        self._set(node, DataCondition.REPLICA)
 
     def locate(self, topology: ClusterTopology) -> ServiceLocations:
         """Return where the service runs. A holder whose promotion is refused is no primary.
@@ -100,15 +103,17 @@ class CrashGuard:
         """Return the holders that have completed their promotion."""
         up = [each.node for each in topology.instances(self._service.group) or () if each.up]
         holders = topology.locate(*self._service.key).promoted
-        return {node for node in holders if node in up or self._get(node) == Condition.PRIMARY}
+        return {node for node in holders if node in up or self._get(node) == DataCondition.PRIMARY}
 
     def obstacle(self, node: NodeName, online: Collection[NodeName]) -> str:
         """Return why an instance must not be promoted, or ""."""
         own, nodes = self._get(node), self._service.nodes
         better = []
-        if own == Condition.CRASHED_PRIMARY:
-            better = [each for each in nodes if self._get(each) in (*_INTACT, Condition.STOPPED)]
-        elif own in (Condition.CRASHED_REPLICA, None):
+        if own == DataCondition.CRASHED_PRIMARY:
+            better = [
+                each for each in nodes if self._get(each) in (*_INTACT, DataCondition.STOPPED)
+            ]
+        elif own in (DataCondition.CRASHED_REPLICA, None):
             better = [each for each in nodes if each in online and self._get(each) in _INTACT]
         if not better:
             return ""
@@ -125,7 +130,7 @@ class CrashGuard:
             raise RequestRefusedError(
                 f"no crash prevents the promotion of {node}; see `hamgr status`"
             )
-        self._set(node, Condition.ACCEPTED)
+        self._set(node, DataCondition.ACCEPTED)
 
     def summarize(self, topology: ClusterTopology) -> Summary:
         """Describe the instances. There is an obstacle if only a crashed one could be promoted."""
@@ -150,7 +155,7 @@ class CrashGuard:
     def _get(self, node: NodeName) -> str | None:
         return self._attributes.get(CLUSTER, self._name(node), Lifetime.FOREVER)
 
-    def _set(self, node: NodeName, condition: Condition) -> None:
+    def _set(self, node: NodeName, condition: DataCondition) -> None:
         try:
             if self._get(node) != condition:
                 self._attributes.set(CLUSTER, self._name(node), condition.value, Lifetime.FOREVER)

@@ -37,7 +37,7 @@ from hamgr.drivers.ocf.agent import (
 )
 from hamgr.drivers.ocf.catalogue import AgentCatalogue
 from hamgr.drivers.ocf.commands import CommandHandler
-from hamgr.drivers.ocf.environment import RSCTMP, AgentCall, NodePaths, environment
+from hamgr.drivers.ocf.environment import RSCTMP, AgentCall, OcfPaths, environment
 from hamgr.drivers.ocf.notifications import (
     NOTIFY_TIMEOUT_S,
     PROMOTED,
@@ -50,7 +50,7 @@ from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.start_parameters import StartParameters
 from hamgr.drivers.protocols import ChangeTest, Database
 from hamgr.drivers.settings import Diagnosis, ServiceKey
-from hamgr.model.database.requests import NotADatabaseError, Operation
+from hamgr.model.database.requests import MemberOperation, NotADatabaseError
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import AttributeDampened
@@ -170,7 +170,7 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
             lambda name, delay: context.post(AttributeDampened(name=name, delay=delay)),
         )
         self._shims = ShimServer(context.run_dir, handler, self._attributes.unpublished)
-        self._paths = NodePaths(self._node, self._shims.commands, self._shims.socket, root)
+        self._paths = OcfPaths(self._node, self._shims.commands, self._shims.socket, root)
         self._attributes.listen(self._on_attribute_changed)
 
     def configure(self, services: Sequence[OcfService]) -> None:
@@ -229,10 +229,10 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
         return summary if summary.obstacle or is_watched else None
 
     async def begin_operation(
-        self, service: ServiceKey, operation: Operation, node: NodeName
+        self, service: ServiceKey, operation: MemberOperation, node: NodeName
     ) -> None:
         """Accept the loss of data on a crashed instance. Raises RequestRefusedError."""
-        if service not in self._guards or operation is not Operation.ACCEPT_LOSS:
+        if service not in self._guards or operation is not MemberOperation.ACCEPT_LOSS:
             raise NotADatabaseError(service)
         self._shown_until[service] = time.monotonic() + ACCEPTED_SHOWN_S
         self._guards[service].accept_loss(node, self._topology())

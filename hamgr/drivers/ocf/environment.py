@@ -34,7 +34,7 @@ _POST_OPERATIONS = {
 """Maps each action to the notify_key_operation of its post-notification."""
 
 
-class NodePaths(NamedTuple):
+class OcfPaths(NamedTuple):
     """The node name and paths that are the same for all resource agents on a node."""
 
     node: NodeName
@@ -61,7 +61,7 @@ class AgentCall(NamedTuple):
 
 
 def environment(
-    call: AgentCall, paths: NodePaths, topology: ClusterTopology, locations: ServiceLocations
+    call: AgentCall, paths: OcfPaths, topology: ClusterTopology, locations: ServiceLocations
 ) -> dict[str, str]:
     """Return all environment variables for a call."""
     variables = {
@@ -80,7 +80,7 @@ def environment(
     return {name: value.replace("\0", "") for name, value in variables.items()}
 
 
-def _standard(call: AgentCall, paths: NodePaths) -> Mapping[str, str]:
+def _standard(call: AgentCall, paths: OcfPaths) -> Mapping[str, str]:
     """Return the variables that do not depend on parameters or on the cluster state.
 
     The emulated commands are in both HA_SBIN_DIR and PATH, because agents use either. Without a log

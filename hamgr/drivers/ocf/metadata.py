@@ -31,7 +31,7 @@ _UNITS: dict[str, Duration] = {
 }
 
 
-class MetadataError(ValueError):
+class OcfMetadataError(ValueError):
     """The text is not valid resource agent metadata."""
 
 
@@ -54,7 +54,7 @@ class Parameter(Struct, frozen=True, kw_only=True):
     explanation: str = ""
 
 
-class Operation(Struct, frozen=True, kw_only=True):
+class OcfAction(Struct, frozen=True, kw_only=True):
     """An action that a resource agent supports, with its advised settings."""
 
     name: str
@@ -76,7 +76,7 @@ class AgentMetadata(Struct, frozen=True, kw_only=True):
     explanation: str = ""
     deprecated: bool = False
     parameters: tuple[Parameter, ...] = ()
-    operations: tuple[Operation, ...] = ()
+    operations: tuple[OcfAction, ...] = ()
 
     @property
     def promotable(self) -> bool:
@@ -100,7 +100,7 @@ def parse(text: str) -> AgentMetadata:
     """Parse the output of the meta-data action. Raises MetadataError."""
     root = _root(text)
     if not (name := root.get("name", "").strip()):
-        raise MetadataError("the resource-agent element has no name")
+        raise OcfMetadataError("the resource-agent element has no name")
     return AgentMetadata(
         name=name,
         version=_version(root),
@@ -126,11 +126,11 @@ def _root(text: str) -> Element:
     """Return the root element, ignoring any warnings that the agent prints around it."""
     begin, end = text.find(f"<{ROOT_TAG}"), text.rfind(f"</{ROOT_TAG}>")
     if begin < 0 or end < begin:
-        raise MetadataError("the output contains no resource-agent element")
+        raise OcfMetadataError("the output contains no resource-agent element")
     try:
         return ElementTree.fromstring(text[begin:end] + f"</{ROOT_TAG}>")
     except ElementTree.ParseError as error:
-        raise MetadataError(f"the output is not valid XML: {error}") from error
+        raise OcfMetadataError(f"the output is not valid XML: {error}") from error
 
 
 def _version(root: Element) -> str:
@@ -175,9 +175,9 @@ def _unique_group(name: str, element: Element) -> str:
     return element.get("unique-group") or (name if _true(element.get("unique")) else "")
 
 
-def _operation(element: Element) -> Operation:
+def _operation(element: Element) -> OcfAction:
     depth = element.get("depth", "0").strip()
-    return Operation(
+    return OcfAction(
         name=element.get("name", "").strip(),
         timeout=duration(element.get("timeout", "")),
         interval=duration(element.get("interval", "")),

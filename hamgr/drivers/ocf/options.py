@@ -11,7 +11,7 @@ class UsageError(ValueError):
     """An option is unknown, or its value is missing."""
 
 
-class Option(NamedTuple):
+class ShimOption(NamedTuple):
     """A parsed option. `key` is its canonical name, whichever alias was used."""
 
     key: str
@@ -37,7 +37,7 @@ def table(text: str) -> Table:
     return entries
 
 
-def read(known: Table, arguments: tuple[str, ...]) -> Iterator[Option]:
+def read(known: Table, arguments: tuple[str, ...]) -> Iterator[ShimOption]:
     """Yield the options in order, and positional arguments with an empty key. Raises UsageError."""
     rest = list(arguments)
     while rest:
@@ -47,23 +47,23 @@ def read(known: Table, arguments: tuple[str, ...]) -> Iterator[Option]:
         elif argument.startswith("-") and argument not in ("-", "--"):
             yield from _short(known, argument[1:], rest)
         elif argument != "--":
-            yield Option("", argument)
+            yield ShimOption("", argument)
 
 
-def _long(known: Table, argument: str, rest: list[str]) -> Option:
+def _long(known: Table, argument: str, rest: list[str]) -> ShimOption:
     name, separator, value = argument[2:].partition("=")
     key, kind = _find(known, name, f"--{name}")
     if separator:
-        return Option(key, value)
+        return ShimOption(key, value)
     return _with_value(key, kind, f"--{name}", rest)
 
 
-def _short(known: Table, letters: str, rest: list[str]) -> Iterator[Option]:
+def _short(known: Table, letters: str, rest: list[str]) -> Iterator[ShimOption]:
     """Parse a bundle of short options. A value is either attached or the next argument."""
     for index, letter in enumerate(letters):
         key, kind = _find(known, letter, f"-{letter}")
         if kind and letters[index + 1 :]:
-            yield Option(key, letters[index + 1 :])
+            yield ShimOption(key, letters[index + 1 :])
             return
         yield _with_value(key, kind, f"-{letter}", rest)
 
@@ -74,11 +74,11 @@ def _find(known: Table, name: str, spelling: str) -> tuple[str, str]:
     return known[name]
 
 
-def _with_value(key: str, kind: str, spelling: str, rest: list[str]) -> Option:
+def _with_value(key: str, kind: str, spelling: str, rest: list[str]) -> ShimOption:
     if kind == "=":
         if not rest:
             raise UsageError(f"option {spelling} needs a value")
-        return Option(key, rest.pop(0))
+        return ShimOption(key, rest.pop(0))
     if kind == "?" and rest and not rest[0].startswith("-"):
-        return Option(key, rest.pop(0))
-    return Option(key)
+        return ShimOption(key, rest.pop(0))
+    return ShimOption(key)

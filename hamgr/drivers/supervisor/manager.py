@@ -33,8 +33,8 @@ from hamgr.drivers.supervisor.untried import UntriedChanges
 from hamgr.model.database.backups import Task, TaskState
 from hamgr.model.database.requests import (
     DatabaseRequest,
+    MemberOperation,
     NotADatabaseError,
-    Operation,
     PausePoolers,
     RequestRefusedError,
 )
@@ -310,7 +310,7 @@ class DriverManager:
             return [each for each in members if (each.node, each.state) == (node, State.PRIMARY)]
 
         begin = partial(driver.begin_operation, (group, service), request, node)
-        if request is Operation.RESTART and primary():
+        if request is MemberOperation.RESTART and primary():
             await self.quiescing.restart(
                 group, begin, lambda: all(OPERATION in each.details for each in primary())
             )

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from hamgr.adapters.datagram.calls import Call, Calls
+from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.drivers.base import ActionResult, Driver
 from hamgr.drivers.context import answer
@@ -76,7 +76,7 @@ class Quiescing:
 
     def connect(self, channel: Channel) -> None:
         """Exchange orders with the other agents."""
-        self.call_peer = Calls(channel, Topic.QUIESCE, Call[Order, str], self.execute).call
+        self.call_peer = Calls(channel, Topic.QUIESCE, DatagramCall[Order, str], self.execute).call
 
     def run(self, effect: RunService) -> None:
         """Begin `prepare` or `unprepare` for the clients of a group. Both always succeed."""

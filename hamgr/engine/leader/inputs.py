@@ -34,9 +34,9 @@ from hamgr.placement.model import (
     Decision,
     GroupState,
     Immovable,
-    NodeState,
-    Placement,
+    NodeInputs,
     PlacementInput,
+    PlacementResult,
 )
 from hamgr.placement.scheduler import place
 
@@ -309,7 +309,7 @@ class Placer:
         self._plan = plan
         self._heartbeat_of = heartbeat_of
         self._now = now
-        self._placement: Placement | None = None
+        self._placement: PlacementResult | None = None
         self._move_decisions: dict[GroupName, Decision] | None = None
         """The cached decisions for all groups that a constraint or failback can move."""
         self.requested: Mapping[GroupName, NodeName] = {}
@@ -377,7 +377,7 @@ class Placer:
         return other.decision(group)
 
     @property
-    def _all(self) -> Placement:
+    def _all(self) -> PlacementResult:
         if self._placement is None:
             self._placement = self._decide(())
         return self._placement
@@ -391,14 +391,14 @@ class Placer:
         self.requested, self.eligible_since = requested, eligible_since
         self._placement = self._move_decisions = None
 
-    def _decide(self, explain: Collection[GroupName]) -> Placement:
+    def _decide(self, explain: Collection[GroupName]) -> PlacementResult:
         view = self._view
         plan = effective_plan(view, self._heartbeat_of, self._now, self._plan())
-        nodes: dict[NodeName, NodeState] = {}
+        nodes: dict[NodeName, NodeInputs] = {}
         if plan is not None:
             for node in view.spec.nodes:
                 reason = node_ineligibility(node.name, view, self._heartbeat_of, plan.standby)
-                nodes[node.name] = NodeState(
+                nodes[node.name] = NodeInputs(
                     ban=Ban(
                         str(reason),
                         spares_running=reason.code is Code.NODE_STANDBY,

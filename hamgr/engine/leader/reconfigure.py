@@ -37,7 +37,7 @@ from hamgr.model.types import (
 )
 
 
-class Answer(NamedTuple):
+class ChangeProgress(NamedTuple):
     """The progress of a request to change the voters or the timing."""
 
     state: RequestState
@@ -203,7 +203,7 @@ def _check_holders_online(draft: Draft) -> bool:
     ) and all(draft.check_member(holder.node) for holder in holders)
 
 
-def change_voters(draft: Draft, request: Request) -> Answer:
+def change_voters(draft: Draft, request: Request) -> ChangeProgress:
     """Take the next step towards the requested set of voting nodes, and return the progress.
 
     The new voters first acknowledge heartbeats without being counted, until every node would keep
@@ -211,33 +211,39 @@ def change_voters(draft: Draft, request: Request) -> Answer:
     """
     voters, requested = draft.plan.voters, request.voters
     if voters.outgoing:
-        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
+        return ChangeProgress(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     if set(requested) == set(voters.names):
-        return Answer(RequestState.DONE, Code.VOTERS_CHANGED(voters=", ".join(voters.names)))
+        return ChangeProgress(
+            RequestState.DONE, Code.VOTERS_CHANGED(voters=", ".join(voters.names))
+        )
     error = _voters_error(draft, requested)
     if error:
-        return Answer(RequestState.REFUSED, error)
+        return ChangeProgress(RequestState.REFUSED, error)
     if voters.pending != requested:
         draft.set_voters(
             replace(voters, number=voters.number + 1, pending=requested),
             Code.VOTERS_PENDING(voters=", ".join(requested)),
         )
-        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
+        return ChangeProgress(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     # The set changes in steps. Otherwise a holder that has not read the change could keep a
     # majority of the old voters while the new ones evict it (rule 23).
     if not all_have_read(draft, voters=voters.number):
-        return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
+        return ChangeProgress(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     at_risk = _node_without_quorum(draft, Quorum(requested))
     if at_risk:
-        return Answer(RequestState.OPEN, Code.AWAIT_ACKS(node=at_risk, voters=", ".join(requested)))
+        return ChangeProgress(
+            RequestState.OPEN, Code.AWAIT_ACKS(node=at_risk, voters=", ".join(requested))
+        )
     for name, group in draft.plan.groups.items():
         if group.successor is not None or group.revoked:
-            return Answer(RequestState.OPEN, Code.AWAIT_NO_SUCCESSOR(group=name), frozen=True)
+            return ChangeProgress(
+                RequestState.OPEN, Code.AWAIT_NO_SUCCESSOR(group=name), frozen=True
+            )
     draft.set_voters(
         Voters(number=voters.number + 1, names=requested, outgoing=voters.names),
         Code.VOTERS_CHANGING(voters=", ".join(requested)),
     )
-    return Answer(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
+    return ChangeProgress(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
 
 
 def _voters_error(draft: Draft, requested: tuple[NodeName, ...]) -> Reason | None:
@@ -291,7 +297,7 @@ def finish_voter_change(draft: Draft) -> None:
         )
 
 
-def change_timing(draft: Draft, request: Request) -> Answer:
+def change_timing(draft: Draft, request: Request) -> ChangeProgress:
     """Take the next step towards the requested timing, and return the progress (rule 24).
 
     The failure timeout must always exceed every lease in use. It is therefore raised before the
@@ -300,18 +306,18 @@ def change_timing(draft: Draft, request: Request) -> Answer:
     """
     target, times = request.times, draft.plan.times
     if target is None:
-        return Answer(RequestState.REFUSED, Code.NO_TIMING())
+        return ChangeProgress(RequestState.REFUSED, Code.NO_TIMING())
     errors = [sentence for _, sentence in timing_violations(target)]
     if target.lease_ttl != times.lease_ttl:
         errors.append(str(Code.LEASE_TTL_FIXED()))
     if errors:
-        return Answer(RequestState.REFUSED, join(errors))
+        return ChangeProgress(RequestState.REFUSED, join(errors))
     if times == target:
-        return Answer(RequestState.DONE, _describe_timing(times))
+        return ChangeProgress(RequestState.DONE, _describe_timing(times))
     # Each step waits for all live nodes. Otherwise a voter with the shorter `failure_timeout` could
     # suspect a holder that uses the longer lease (rules 24.3, 24.4).
     if not all_have_read(draft, revision=draft.view.records.revision):
-        return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
+        return ChangeProgress(RequestState.OPEN, Code.AWAIT_TIMING_READ())
     if times.failure_timeout < target.failure_timeout:
         step = replace(times, failure_timeout=target.failure_timeout)
     elif (times.lease, times.interval) != (target.lease, target.interval):
@@ -320,10 +326,10 @@ def change_timing(draft: Draft, request: Request) -> Answer:
         due = draft.plan_read_at + times.failure_timeout
         if draft.now < due:
             draft.wake_at(due)
-            return Answer(RequestState.OPEN, Code.AWAIT_OLD_LEASES())
+            return ChangeProgress(RequestState.OPEN, Code.AWAIT_OLD_LEASES())
         step = target
     draft.set_timing(step, _describe_timing(step))
-    return Answer(RequestState.OPEN, Code.AWAIT_TIMING_READ())
+    return ChangeProgress(RequestState.OPEN, Code.AWAIT_TIMING_READ())
 
 
 def _describe_timing(timing: Timing) -> Reason:

@@ -9,7 +9,7 @@ from hamgr.model.database.backups import Task
 from hamgr.model.types import GroupName, ServiceName
 
 
-class Operation(StrEnum):
+class MemberOperation(StrEnum):
     """What an operator can ask of a member."""
 
     ACCEPT_LOSS = "accept-loss"
@@ -21,7 +21,7 @@ class PausePoolers(Struct, frozen=True):
     """Pause the poolers until the database is up under a new epoch. This needs no node."""
 
 
-DatabaseRequest = Operation | PausePoolers | Task
+DatabaseRequest = MemberOperation | PausePoolers | Task
 
 
 class RequestRefusedError(Exception):
@@ -43,7 +43,7 @@ def decode_request(text: str) -> DatabaseRequest:
     if text == "pause-poolers":
         return PausePoolers()
     with suppress(ValueError):
-        return Operation(text)
+        return MemberOperation(text)
     try:
         return json.decode(text, type=Task)
     except DecodeError as error:

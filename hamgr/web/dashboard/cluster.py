@@ -26,7 +26,7 @@ from hamgr.status.model import (
 )
 from hamgr.status.user_impact import can_judge, unserved_groups, unverified_groups
 from hamgr.status.what_if import Loss, WhatIf
-from hamgr.web.monitoring.collector import Observation
+from hamgr.web.monitoring.collector import PollResult
 
 STALE_AFTER_S = 8.0
 """An older observation is not presented as the current state."""
@@ -39,7 +39,7 @@ class Label(NamedTuple):
     text: str
 
 
-class Database(NamedTuple):
+class DatabaseView(NamedTuple):
     """A replicated database. `details` are those of its primary."""
 
     group: GroupName
@@ -50,10 +50,10 @@ class Database(NamedTuple):
     recoverable: Requirement | None
 
 
-class ClusterView:
+class DashboardView:
     """What the pages show of the cluster at the Unix time `now`."""
 
-    def __init__(self, observation: Observation, now: float) -> None:
+    def __init__(self, observation: PollResult, now: float) -> None:
         self.status = status = observation.status
         self.agent = agent = observation.agent
         self._observation = observation
@@ -209,7 +209,7 @@ class ClusterView:
         return Label(level, (", ".join(parts) or idle).capitalize())
 
     @cached_property
-    def databases(self) -> list[Database]:
+    def databases(self) -> list[DatabaseView]:
         """The databases, with those of the worst groups first."""
         expected = (self.agent and self.agent.expected) or Expectations()
         return [
@@ -219,7 +219,7 @@ class ClusterView:
             if group == name
         ]
 
-    def _database(self, group: GroupRow, service: str, has_backups: bool) -> Database:
+    def _database(self, group: GroupRow, service: str, has_backups: bool) -> DatabaseView:
         name, agents, active = (
             f"{group.name}/{service}",
             self._observation.agents,
@@ -239,6 +239,6 @@ class ClusterView:
             if each.code is ProblemCode.NOT_RECOVERABLE and each.subject == name
         )
         summary = next(filter(None, views), None)
-        return Database(
+        return DatabaseView(
             group.name, name, summary, next(details, {}), has_backups, next(findings, None)
         )

@@ -51,7 +51,7 @@ class _Cached:
     reading: asyncio.Task[None] | None = None
 
 
-class History:
+class ExcerptCache:
     """A cache of excerpts. A read continues after the request that began it has been answered."""
 
     def __init__(self, collector: Collector, queries: Queries) -> None:

@@ -14,8 +14,8 @@ from litestar.params import FromPath, FromQuery, Parameter
 from hamgr.config.schema import Config
 from hamgr.web.admission import RequestQueue
 from hamgr.web.dashboard import previews
-from hamgr.web.dashboard.cluster import ClusterView
-from hamgr.web.dashboard.history import History
+from hamgr.web.dashboard.cluster import DashboardView
+from hamgr.web.dashboard.history import ExcerptCache
 from hamgr.web.dashboard.rendering import environment
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.queries import Queries
@@ -39,8 +39,8 @@ class _Renderer:
         self._config, self._collector = config, collector
         self._templates, self._queue = environment(), RequestQueue(1)
 
-    def view(self) -> ClusterView:
-        return ClusterView(self._collector.latest, time.time())
+    def view(self) -> DashboardView:
+        return DashboardView(self._collector.latest, time.time())
 
     async def page(self, template: str, root: str = "./", code: int = 200, **values: Any) -> Page:
         """`root` leads to the overview. Links are relative, because a proxy may add a prefix."""
@@ -70,7 +70,7 @@ class _Renderer:
 
 def dashboard_router(config: Config, collector: Collector, queries: Queries) -> Router:
     """Return the pages, the previews of actions, and the assets."""
-    renderer, history = _Renderer(config, collector), History(collector, queries)
+    renderer, history = _Renderer(config, collector), ExcerptCache(collector, queries)
     handlers = [
         *_summaries(renderer, history),
         *_details(renderer, history, queries),
@@ -81,7 +81,7 @@ def dashboard_router(config: Config, collector: Collector, queries: Queries) -> 
     return Router("/", route_handlers=handlers, include_in_schema=False)
 
 
-def _summaries(renderer: _Renderer, history: History) -> list[HTTPRouteHandler]:
+def _summaries(renderer: _Renderer, history: ExcerptCache) -> list[HTTPRouteHandler]:
     @get("/")
     async def overview() -> Page:
         return await renderer.page("overview", past=await history.period(_RECENT))
@@ -99,7 +99,9 @@ def _summaries(renderer: _Renderer, history: History) -> list[HTTPRouteHandler]:
     return [overview, incidents, report]
 
 
-def _details(renderer: _Renderer, history: History, queries: Queries) -> list[HTTPRouteHandler]:
+def _details(
+    renderer: _Renderer, history: ExcerptCache, queries: Queries
+) -> list[HTTPRouteHandler]:
     @get("/groups/{group:str}")
     async def group_page(group: FromPath[str], since: Period = "24h") -> Page:
         if group not in renderer.view().groups:
@@ -127,7 +129,7 @@ def _details(renderer: _Renderer, history: History, queries: Queries) -> list[HT
     return [group_page, node_page, incident_page]
 
 
-def _preview(renderer: _Renderer, history: History, queries: Queries) -> HTTPRouteHandler:
+def _preview(renderer: _Renderer, history: ExcerptCache, queries: Queries) -> HTTPRouteHandler:
     @get("/preview")
     async def preview(
         action: FromQuery[previews.Action], subject: Name = "", to: Name = ""

@@ -21,7 +21,7 @@ from hamgr.status.formatting import listed
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Health
 from hamgr.status.what_if import WhatIf
-from hamgr.web.dashboard.cluster import ClusterView
+from hamgr.web.dashboard.cluster import DashboardView
 
 Action = Literal[
     "switchover",
@@ -54,7 +54,7 @@ class Preview:
 
 
 def switchover(
-    view: ClusterView, group: GroupRow, to: NodeName, explanation: Explanation
+    view: DashboardView, group: GroupRow, to: NodeName, explanation: Explanation
 ) -> Preview:
     """Return the preview of a move. The request names the target that the operator has seen."""
     name, to = group.name, to or group.successor or ""
@@ -79,7 +79,7 @@ def switchover(
     return result
 
 
-def preview(view: ClusterView, action: Action, subject: str) -> Preview:
+def preview(view: DashboardView, action: Action, subject: str) -> Preview:
     """Return the preview of any other action. Raises KeyError for an unknown subject."""
     match action:
         case "standby":
@@ -106,7 +106,7 @@ def preview(view: ClusterView, action: Action, subject: str) -> Preview:
     return _operation(view, kind(view.groups[subject].name))
 
 
-def _operation(view: ClusterView, procedure: Procedure) -> Preview:
+def _operation(view: DashboardView, procedure: Procedure) -> Preview:
     assert view.agent is not None
     endpoint, verb = procedure.name.split()
     group = getattr(procedure, "group", "")
@@ -121,7 +121,7 @@ def _operation(view: ClusterView, procedure: Procedure) -> Preview:
     return result
 
 
-def _standby(view: ClusterView, node: NodeName) -> Preview:
+def _standby(view: DashboardView, node: NodeName) -> Preview:
     result = Preview(f"Put {node} in standby", "standby", {"node": node, "on": True})
     assert view.agent is not None
     result.refusal = standby_refusal(view.agent, node)

@@ -42,7 +42,7 @@ from hamgr.web.monitoring.integration import RetryLog
 from hamgr.web.monitoring.report import Report, build_report
 from hamgr.web.monitoring.samples import Sample, Sampler, Series
 from hamgr.web.monitoring.source import TIMEOUT_S, AgentSource
-from hamgr.web.monitoring.store import FILE, Checkpoint, Store
+from hamgr.web.monitoring.store import FILE, MonitoringCheckpoint, MonitoringStore
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ _CLOCK_DRIFT = 0.0005
 
 
 @dataclass(frozen=True, kw_only=True)
-class Observation:
+class PollResult:
     """The result of one poll."""
 
     time: float
@@ -89,7 +89,7 @@ class Collector:
         self._source, self._state_dir = source, state_dir
         self.retention_days = retention_days
         self.latest = _without_agent("the agent has not been asked yet")
-        self.subscribers: list[Callable[[Observation], None]] = []
+        self.subscribers: list[Callable[[PollResult], None]] = []
         """Called in the event loop with each observation. They must not block."""
         self.node = self.latest.host
         """The local node's name, which is remembered while the agent is down."""
@@ -97,7 +97,7 @@ class Collector:
         """The outages that this process has seen end."""
         self.stored_interruptions = frozenset[str]()
         """The IDs of the recent moves and outages that a report would now contain."""
-        self.checkpoint = Checkpoint()
+        self.checkpoint = MonitoringCheckpoint()
         self._events = EventLog()
         self._copied_revision = 0
         self.alert_failures = 0
@@ -110,7 +110,7 @@ class Collector:
         """For each agent run: its offset to Unix time, and when that was measured."""
         self._writer = ThreadPoolExecutor(1, "database")
         self._writing: Future[list[Entry]] | None = None
-        self._store: Store | None = None
+        self._store: MonitoringStore | None = None
         self._store_error = ""
         self._pruned_at = -PRUNE_S
 
@@ -189,7 +189,7 @@ class Collector:
         """Update the event log, and return the outages that have just ended."""
         if status.cluster_id and self.checkpoint.cluster_id not in ("", status.cluster_id):
             # Epochs and revisions begin again in a new cluster.
-            self.checkpoint, self._events = Checkpoint(), EventLog()
+            self.checkpoint, self._events = MonitoringCheckpoint(), EventLog()
         if not is_in_contact(inputs.agent, status):
             self._events.interrupt()
             return ()
@@ -224,15 +224,15 @@ class Collector:
         self, since: float, until: float, measured: Collection[GroupName] | None = None
     ) -> Report:
         """Return the result of `build_report`. Blocks, and raises sqlite3.Error."""
-        with closing(Store(self._state_dir, read_only=True)) as store:
+        with closing(MonitoringStore(self._state_dir, read_only=True)) as store:
             return build_report(store, since, until, measured)
 
     def entries(self, since: float, until: float) -> list[Entry]:
         """Return the event log of a period. Blocks, and raises sqlite3.Error."""
-        with closing(Store(self._state_dir, read_only=True)) as store:
+        with closing(MonitoringStore(self._state_dir, read_only=True)) as store:
             return store.entries(since, until)
 
-    async def _observe(self) -> tuple[Observation, list[tuple[Timeline, float]]]:
+    async def _observe(self) -> tuple[PollResult, list[tuple[Timeline, float]]]:
         try:
             command = {"do": "status", "peers": True}
             reply = await self._source.call(command, TIMEOUT_S + PEER_STATUS_TIMEOUT_S)
@@ -241,7 +241,7 @@ class Collector:
             return _without_agent(str(error)), []
         now, inputs = time.time(), StatusInputs.from_agent(local)
         status = build_status(inputs)
-        observation = Observation(
+        observation = PollResult(
             time=now,
             status=status,
             agent=local,
@@ -273,20 +273,20 @@ class Collector:
             self._offsets[timeline.run] = (offset, now)
             yield timeline, offset
 
-    def _load(self) -> tuple[Checkpoint, list[Entry]]:
-        self._store = store = self._store or Store(self._state_dir)
+    def _load(self) -> tuple[MonitoringCheckpoint, list[Entry]]:
+        self._store = store = self._store or MonitoringStore(self._state_dir)
         return store.checkpoint(), store.entries(0, math.inf, RECENT_MAX)
 
     def _save(
         self,
-        observation: Observation,
+        observation: PollResult,
         timelines: list[tuple[Timeline, float]],
         entries: list[Entry],
-        checkpoint: Checkpoint,
+        checkpoint: MonitoringCheckpoint,
     ) -> list[Entry]:
         """Return the entries that could not be stored."""
         try:
-            self._store = store = self._store or Store(self._state_dir)
+            self._store = store = self._store or MonitoringStore(self._state_dir)
             groups = (group.name for group in observation.status.groups)
             store.add_samples(observation.time, groups, observation.samples)
             store.add_drills(observation.agent.drills if observation.agent else ())
@@ -314,6 +314,6 @@ class Collector:
         return []
 
 
-def _without_agent(reason: str) -> Observation:
+def _without_agent(reason: str) -> PollResult:
     status = build_status(StatusInputs(agent_error=reason, agent_down=True))
-    return Observation(time=time.time(), status=status, agent=None, samples={})
+    return PollResult(time=time.time(), status=status, agent=None, samples={})

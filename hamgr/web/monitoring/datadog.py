@@ -12,7 +12,7 @@ from hamgr.config.monitoring import DatadogSettings
 from hamgr.config.web import parse_listener
 from hamgr.control import Outage, OutageCause
 from hamgr.status.model import Health
-from hamgr.web.monitoring.collector import Collector, Observation
+from hamgr.web.monitoring.collector import Collector, PollResult
 from hamgr.web.monitoring.event_log import describe
 from hamgr.web.monitoring.integration import RetryLog
 from hamgr.web.monitoring.metrics import Family, Value, current_values
@@ -69,7 +69,7 @@ class DatadogReporter:
             self._errors.update(self._error)
             self._error = ""
 
-    def send(self, observation: Observation, values: list[Value]) -> None:
+    def send(self, observation: PollResult, values: list[Value]) -> None:
         """Send one report. This may block."""
         tags = [f"hamgr_node:{self._collector.node}"]
         while self._failovers:
@@ -84,7 +84,7 @@ class DatadogReporter:
             state = DogStatsd.OK if group.active else down
             check("hamgr.group.running", state, [*tags, f"group:{group.name}"])
 
-    def observe(self, observation: Observation) -> None:
+    def observe(self, observation: PollResult) -> None:
         """Queue the failovers to this node. No other node reports them, so each arrives once."""
         for outage in observation.failovers:
             if outage.target == self._collector.node:

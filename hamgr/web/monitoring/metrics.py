@@ -20,7 +20,7 @@ from hamgr.status.model import (
     Health,
 )
 from hamgr.web.monitoring.anomalies import SIGNALS
-from hamgr.web.monitoring.collector import Collector, Observation
+from hamgr.web.monitoring.collector import Collector, PollResult
 from hamgr.web.monitoring.event_log import is_in_contact
 from hamgr.web.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
 
@@ -125,7 +125,7 @@ def current_values(collector: Collector) -> Iterator[Value]:
         yield Value(Family.ANOMALIES, anomalies[signal.name], (signal.name,))
 
 
-def _node_values(observation: Observation, agent: AgentStatus) -> Iterator[Value]:
+def _node_values(observation: PollResult, agent: AgentStatus) -> Iterator[Value]:
     status = observation.status
     yield Value(Family.LEADER, status.leader == agent.node)
     yield Value(Family.ZOOKEEPER_CONNECTED, bool(status.zookeeper_connected))

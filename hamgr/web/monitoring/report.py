@@ -30,11 +30,11 @@ from hamgr.web.monitoring.incidents import Incident, incidents
 from hamgr.web.monitoring.samples import Metric, Series
 from hamgr.web.monitoring.store import (
     BUCKET_S,
-    Checkpoint,
+    MonitoringCheckpoint,
+    MonitoringStore,
     ObservedOutage,
     ObservedPeriod,
     Point,
-    Store,
 )
 
 STEPS_MAX = 120
@@ -121,7 +121,10 @@ def parse_time(text: str, now: float) -> float:
 
 
 def build_report(
-    store: Store, since: float, until: float, measured: Collection[GroupName] | None = None
+    store: MonitoringStore,
+    since: float,
+    until: float,
+    measured: Collection[GroupName] | None = None,
 ) -> Report:
     """Return the report for a period, which must not be empty. Raises sqlite3.Error.
 
@@ -204,7 +207,9 @@ def _last_contact(periods: Sequence[ObservedPeriod], entries: Sequence[Entry]) -
     return max((*observed, *(each.end for each in periods if each.online)), default=0)
 
 
-def _summary(states: Mapping[GroupName, list[Interval]], checkpoint: Checkpoint) -> Summary:
+def _summary(
+    states: Mapping[GroupName, list[Interval]], checkpoint: MonitoringCheckpoint
+) -> Summary:
     end_to_end = tuple(name for name in checkpoint.end_to_end if name in states)
     # A check misses a brief failover, and one that only reads also misses commits that wait.
     counted = states.keys() & {*end_to_end, *checkpoint.databases} if end_to_end else states

@@ -78,7 +78,7 @@ class Point(NamedTuple):
     """The sum of the weights of the samples."""
 
 
-class Checkpoint(Struct, frozen=True, kw_only=True):
+class MonitoringCheckpoint(Struct, frozen=True, kw_only=True):
     """What a web process needs to continue the event log and the alerts after a restart."""
 
     cluster_id: str = ""
@@ -93,7 +93,7 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """The groups that have a database."""
 
 
-class Store:
+class MonitoringStore:
     """The database. Methods block, raise sqlite3.Error, and must be called from one thread."""
 
     def __init__(self, directory: Path, *, read_only: bool = False) -> None:
@@ -151,7 +151,7 @@ class Store:
                 ((bucket, *series, *sample) for series, sample in values.items()),
             )
 
-    def add_entries(self, entries: Iterable[Entry], checkpoint: Checkpoint) -> None:
+    def add_entries(self, entries: Iterable[Entry], checkpoint: MonitoringCheckpoint) -> None:
         """Add or extend entries of the event log, and make all earlier changes durable.
 
         After a power cut of all nodes, the last flush marks the beginning of the outage.
@@ -178,10 +178,14 @@ class Store:
         entries = (msgspec.json.decode(data, type=Entry) for (data,) in rows)
         return sorted(entries, key=lambda entry: entry.began)
 
-    def checkpoint(self) -> Checkpoint:
+    def checkpoint(self) -> MonitoringCheckpoint:
         """Return the checkpoint that was stored last, or an empty one."""
         row = self._db.execute("SELECT data FROM checkpoint").fetchone()
-        return msgspec.json.decode(row[0], type=Checkpoint) if row else Checkpoint()
+        return (
+            msgspec.json.decode(row[0], type=MonitoringCheckpoint)
+            if row
+            else MonitoringCheckpoint()
+        )
 
     def add_drills(self, results: Iterable[DrillResult]) -> None:
         """Add or update the results of drills."""

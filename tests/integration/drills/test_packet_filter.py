@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 
 from hamgr.adapters.drill import packet_filter
-from hamgr.admin.drill.traffic import Endpoint, sending
+from hamgr.admin.drill.traffic import TrafficTarget, sending
 from tests.integration.install.nodes import wait_for
 
 pytestmark = pytest.mark.affected
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.affected
 def check_outage(address, port):
     """Run in a new network namespace."""
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    host, endpoint = ip_address(address), Endpoint(address, port)
+    host, endpoint = ip_address(address), TrafficTarget(address, port)
     peers, servers = ([], [(host, port)]) if port else ([host], [])
     family = socket.AF_INET6 if host.version == 6 else socket.AF_INET
     with (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, check
+from hamgr.adapters.fence import Catalogue, Device, FenceAgentUnknownError, check
 from hamgr.adapters.fence.metadata import Metadata
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
@@ -144,7 +144,7 @@ def test_fabric_fencing_agent_is_rejected(agent: str) -> None:
 
 
 def test_error_for_a_misspelled_agent_suggests_the_name() -> None:
-    with pytest.raises(AgentUnknownError, match="did you mean fence_ipmilan"):
+    with pytest.raises(FenceAgentUnknownError, match="did you mean fence_ipmilan"):
         Catalogue().metadata("fence_ipmilam")
 
 

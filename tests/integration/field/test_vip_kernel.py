@@ -36,7 +36,10 @@ def ping(lan: Segment, address: str, source: str = "client") -> None:
 
 
 def act_as_deadman(messages: list[str]) -> None:
-    group, kernel = deadman.Group(0, b"g", bytes.fromhex("".join(messages))), deadman.Kernel()
+    group, kernel = (
+        deadman.GuardedGroup(0, b"g", bytes.fromhex("".join(messages))),
+        deadman.AddressSocket(),
+    )
     assert not kernel.withdraw(group.deletions, group.places)
     kernel.send(group.others)
 

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 
 from hamgr.config.load import cluster_spec, parse
 from hamgr.model.spec import FORBIDDEN, MANDATORY, GroupSpec
-from hamgr.placement.model import Ban, GroupState, NodeState, PlacementInput
+from hamgr.placement.model import Ban, GroupState, NodeInputs, PlacementInput
 from tests.integration.pacemaker.differences import hamgr_locations
 
 IDENTICAL = "identical"
@@ -50,7 +50,7 @@ def compare(cib: Path, text: str) -> str:
             scores=_promotion_scores(cib, before, ids[spec.name], spec),
             eligible_since=dict.fromkeys(spec.nodes, 0),
         )
-    nodes = {name: NodeState(ban=None if name in usable else Ban("down")) for name in config.node}
+    nodes = {name: NodeInputs(ban=None if name in usable else Ban("down")) for name in config.node}
     ours = hamgr_locations(PlacementInput(now=_FAR_FUTURE, specs=specs, nodes=nodes, groups=groups))
     theirs = {spec.name: _nodes(after, ids[spec.name], spec) for spec in specs}
     if ours == theirs:

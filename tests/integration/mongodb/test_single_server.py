@@ -17,7 +17,7 @@ from hamgr.databases.runtime.messages import Operate
 from hamgr.databases.runtime.store import SlotFile
 from hamgr.databases.self_electing.worker import RECORD_BYTES
 from hamgr.drivers.units.jobs import journal_command
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import TRANSACTIONS
 from tests.support.databases.mongodb import Mongodb
 from tests.support.databases.product import PASSWORD, SYSTEM_USER
@@ -56,7 +56,9 @@ def test_adopts_standalone_data_and_refuses_another_replica_set(server_host, mac
             await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
             with pytest.raises(Mongodb.errors):
                 insert()  # No replica set can reach the data either.
-            assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
+            assert not await machine.worker.call(
+                Operate(MemberOperation.ACCEPT_LOSS, "n1"), str, 30
+            )
             await machine.wait_primary()
             await machine.wait(lambda: machine.rows() == {7})
 
@@ -210,7 +212,7 @@ def test_set_without_authentication_is_reported_and_not_restarted(machine: Machi
         async with set_initiated_by_hand(machine), machine.running():
             await machine.act("start")
             await machine.wait(lambda: NO_AUTHENTICATION.remedy in machine.problem)
-            assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, 30)
+            assert await machine.worker.call(Operate(MemberOperation.RESTART, "n1"), str, 30)
 
     asyncio.run(scenario())
 

@@ -15,7 +15,7 @@ from hamgr.databases.mysql.settings import arguments
 from hamgr.databases.runtime.messages import Operate
 from hamgr.drivers.units.jobs import journal_command
 from hamgr.files import sync_directory
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import WRITE_ERROR
 from hamgr.model.types import ObservedState
 from tests.support.databases.mysql import Mysql, as_root
@@ -108,7 +108,9 @@ def test_adopts_a_running_standalone_server_once_the_missing_member_is_given_up(
             server.terminate()  # hamgr leaves it running, because it could not serve again.
             await machine.wait(lambda: machine.statuses and machine.statuses[-1].summary.obstacle)
             assert as_root(machine.data, "SELECT @@super_read_only") == [(1,)]
-            assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
+            assert not await machine.worker.call(
+                Operate(MemberOperation.ACCEPT_LOSS, "n1"), str, 30
+            )
             await machine.wait_primary()
             await machine.wait(lambda: as_root(machine.data, "SELECT @@gtid_executed") != [("",)])
             assert machine.rows() == {1}

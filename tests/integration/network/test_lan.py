@@ -11,7 +11,7 @@ import pytest
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
 from hamgr.adapters.net.neighbours import neighbours
 from hamgr.adapters.net.probe import probe_address
-from hamgr.adapters.net.vip import Vip
+from hamgr.adapters.net.vip import GroupVip
 from tests.integration.network.vips import V4, V6, VipHost
 from tests.support.netns import Segment, eventually
 
@@ -272,13 +272,13 @@ def test_probe_finds_every_host_with_the_address(lan, vip):
     assert lan.call("client", all_owners, vip[0]) == [lan.mac("b")]
     add_foreign_address(lan, "a", vip)
     assert lan.call("client", all_owners, vip[0]) == sorted([lan.mac("a"), lan.mac("b")])
-    assert lan.call("client", locate_vips, [Vip(*vip)]) == [VipLocation("eth0", False)]
-    assert lan.call("b", locate_vips, [Vip(*vip)]) == [VipLocation("eth0", True)]
+    assert lan.call("client", locate_vips, [GroupVip(*vip)]) == [VipLocation("eth0", False)]
+    assert lan.call("b", locate_vips, [GroupVip(*vip)]) == [VipLocation("eth0", True)]
 
 
 def test_locate_vips_returns_interface_and_lifetime(lan):
     lan.ip("a", "address add 10.0.0.100/32 dev eth0 valid_lft 7777 preferred_lft 7777")
-    vips = [Vip("10.0.0.100", 24), Vip("2001:db8::100", 64), Vip("192.0.2.9", 24)]
+    vips = [GroupVip("10.0.0.100", 24), GroupVip("2001:db8::100", 64), GroupVip("192.0.2.9", 24)]
     there, absent, elsewhere = lan.call("a", locate_vips, vips)
     assert there.present and there.interface == "eth0" and 7000 < there.lifetime_s <= 7777
     assert absent == VipLocation("eth0", False)

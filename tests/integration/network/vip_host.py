@@ -25,10 +25,10 @@ import msgspec
 from pyroute2.netlink.rtnl import RTM_NEWADDR
 
 from hamgr.adapters.net import lan, netlink
-from hamgr.adapters.net.addresses import Addresses
+from hamgr.adapters.net.addresses import KernelAddresses
 from hamgr.adapters.net.lan import PacketSockets
 from hamgr.adapters.net.rtnetlink import Rtnetlink
-from hamgr.adapters.net.vip import GroupNetwork, Vip
+from hamgr.adapters.net.vip import GroupNetwork, GroupVip
 from hamgr.model.events import Event
 from hamgr.model.types import ProbeMode
 from hamgr.options.convert import convert
@@ -85,7 +85,7 @@ def set_net_admin(wanted: bool) -> None:
 
 def network(settings: Any) -> GroupNetwork:
     if isinstance(settings, list):
-        return GroupNetwork(tuple(Vip(*vip) for vip in settings))
+        return GroupNetwork(tuple(GroupVip(*vip) for vip in settings))
     from hamgr.config import schema
     from hamgr.config.network import group_network
 
@@ -95,7 +95,7 @@ def network(settings: Any) -> GroupNetwork:
     return group_network(group, "here")
 
 
-async def execute(addresses: Addresses, method: str, *arguments: Any) -> Any:
+async def execute(addresses: KernelAddresses, method: str, *arguments: Any) -> Any:
     if method == "modules":
         return sorted(name for name in sys.modules if name.partition(".")[0] == "scapy")
     if method == "clean":
@@ -138,7 +138,7 @@ async def main() -> None:
     def interfaces_changed() -> None:
         reported.append(True)
 
-    addresses = Addresses(
+    addresses = KernelAddresses(
         groups,
         post,
         interfaces_changed=interfaces_changed,

@@ -10,7 +10,7 @@ import pytest
 
 from hamgr.adapters.attributes.store import Lifetime, parse_score
 from hamgr.drivers.ocf.agent import ResourceAgent
-from hamgr.drivers.ocf.options import Option, UsageError, read, table
+from hamgr.drivers.ocf.options import ShimOption, UsageError, read, table
 from hamgr.model.topology import ClusterTopology, ServiceLocations
 from tests.integration.ocf.ocf_service import GROUP, SERVICE, Service, serve, write_agent
 from tests.support.attributes import LocalAttributes
@@ -376,7 +376,10 @@ def test_options_are_parsed_like_glib() -> None:
         ("", "x"),
     ]
     assert given("-qD -qn v") == [("quiet", ""), ("delete", ""), ("quiet", ""), ("name", "v")]
-    assert list(read(known, ("--name=", "-n", "-1"))) == [Option("name"), Option("name", "-1")]
+    assert list(read(known, ("--name=", "-n", "-1"))) == [
+        ShimOption("name"),
+        ShimOption("name", "-1"),
+    ]
     for wrong in ("-x", "--nam a", "-n"):
         with pytest.raises(UsageError):
             given(wrong)

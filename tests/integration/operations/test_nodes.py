@@ -11,7 +11,7 @@ from hamgr.adapters.zookeeper_commands import Membership, membership, query
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.zookeeper import ELECTION_PORT
 from hamgr.options.secrets import client_context
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
@@ -38,7 +38,7 @@ def members(node: Node) -> set[str]:
     identity = str(node.file(files.NODE_IDENTITY))
     tls = client_context(str(node.file(files.CA_CERTIFICATE)), identity, identity)
     with netns.entered(node.site.switch):
-        answer, _ = query(tls, Server(node.address, zookeeper.CLIENT_PORT), "conf", 30)
+        answer, _ = query(tls, ZooKeeperAddress(node.address, zookeeper.CLIENT_PORT), "conf", 30)
     return {*(membership(answer) or Membership()).hosts.values()}
 
 

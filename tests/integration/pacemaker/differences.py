@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import Constraint, GroupSpec
+from hamgr.model.spec import ConstraintSpec, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.constraints import decision_order
 from hamgr.placement.model import UNPLACED, PlacementInput
@@ -133,7 +133,7 @@ def _with_bans(inputs: PlacementInput, name: GroupName, nodes: list[NodeName]) -
     return replace(inputs, groups={**inputs.groups, name: replace(state, bans=bans)})
 
 
-def _mandatory(constraints: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
+def _mandatory(constraints: tuple[ConstraintSpec, ...]) -> tuple[ConstraintSpec, ...]:
     return tuple(constraint for constraint in constraints if constraint.mandatory)
 
 
@@ -147,7 +147,7 @@ def _anti_colocated(inputs: PlacementInput, spec: GroupSpec) -> list[GroupName]:
         *(
             other.name
             for other in inputs.specs
-            if Constraint(spec.name) in other.anti_colocate_with
+            if ConstraintSpec(spec.name) in other.anti_colocate_with
         ),
     ]
 

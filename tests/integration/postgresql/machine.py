@@ -17,10 +17,10 @@ from hamgr.adapters.process.client import CommandRunner
 from hamgr.databases.postgresql.driver import PostgresqlDriver
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.databases.promotion.actions import Result
-from hamgr.databases.promotion.model import Branch, Policy, Report
+from hamgr.databases.promotion.model import Branch, Policy, PromotionReport
 from hamgr.databases.runtime.messages import Act, Configure, Status
 from hamgr.databases.runtime.store import StateFile
-from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.databases.runtime.transport import Envelope, ReportTransport
 from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers.units.processes import members, send_signal
 from hamgr.model.database.state import State
@@ -121,7 +121,7 @@ class Machine:
             stored = file.stored
         assert stored.sync_set is not None
         history = (*stored.history, *branches)
-        report = Report(
+        report = PromotionReport(
             node="n2",
             state=State.PRIMARY,
             promised=history[-1].ballot,
@@ -135,7 +135,7 @@ class Machine:
 
         async def send() -> None:
             configure = replace(self.configuration(), node="n2")
-            transport = Transport(configure, Report, Mock(), Mock(), Mock())
+            transport = ReportTransport(configure, PromotionReport, Mock(), Mock(), Mock())
             transport.configure(configure)
             try:
                 while True:

@@ -22,7 +22,7 @@ from hamgr.databases.runtime.messages import Operate
 from hamgr.databases.runtime.store import StateFile
 from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.files import sync_directory
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.database.summary import (
     ERROR,
@@ -68,7 +68,9 @@ def test_database_is_created_promoted_restarted_and_never_starts_writable(machin
             assert (await machine.act("monitor", 1)).ok
             await machine.wait(lambda own: own.details.get(PENDING_RESTART) == "max_connections")
             assert machine.sql("SHOW work_mem") == "7MB"
-            assert await machine.worker.call(Operate(Operation.RESTART, "n1"), str, WAIT_S) == ""
+            assert (
+                await machine.worker.call(Operate(MemberOperation.RESTART, "n1"), str, WAIT_S) == ""
+            )
             await machine.wait(lambda own: OPERATION in own.details)
             await machine.wait(lambda own: own.state == "primary" and not own.shown_details())
             assert machine.sql("SHOW max_connections") == "50"

@@ -11,7 +11,7 @@ import pytest
 from msgspec import msgpack
 
 from hamgr.adapters.datagram.channel import Topic
-from hamgr.databases.promotion.model import Report
+from hamgr.databases.promotion.model import PromotionReport
 from hamgr.databases.runtime.transport import Envelope
 from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.freshness import Packet
@@ -102,7 +102,7 @@ def capture_exclusion(primary: Node, replica: Node) -> bytes:
                 continue
             message = msgpack.decode(datagram[_HAMGR_HEADER:], type=Packet).message
             if message and message[0] == Topic.REPORT:
-                report = msgpack.decode(message[1:], type=Envelope[Report]).report
+                report = msgpack.decode(message[1:], type=Envelope[PromotionReport]).report
                 is_excluded = report.sync_set and replica.name not in report.sync_set.members
                 if (report.node, report.state) == (primary.name, "primary") and is_excluded:
                     return datagram

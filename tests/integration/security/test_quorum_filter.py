@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from hamgr.admin.provision import quorum_filter, zookeeper
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 from tests.unit.config.files import GOOD
 
 pytestmark = pytest.mark.nightly
@@ -21,7 +21,9 @@ def test_filter_loads_despite_an_invalid_configuration_and_an_unknown_source(
     prefix: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quorum_filter, "_source_addresses", lambda peers: [p + 9 for p in peers])
-    servers = [Server(f"{prefix}{number + 1}", zookeeper.CLIENT_PORT) for number in range(count)]
+    servers = [
+        ZooKeeperAddress(f"{prefix}{number + 1}", zookeeper.CLIENT_PORT) for number in range(count)
+    ]
     script = quorum_filter.script(
         "\n".join(zookeeper.address_settings(dict(enumerate(servers, 1)), 1)), [GOOD, "["], 0
     )

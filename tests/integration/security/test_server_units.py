@@ -12,7 +12,7 @@ from signal import SIGCONT, SIGKILL, SIGSTOP, Signals
 
 import pytest
 
-from hamgr.databases.promotion.model import Mode
+from hamgr.databases.promotion.model import CommitMode
 from hamgr.drivers.units.processes import members
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.writer import Writer, by_former_primaries
@@ -36,7 +36,7 @@ class Adopted(Postgresql):
         super().prepare(node)
         node.run("systemctl start postgresql@$(ls /etc/postgresql)-main")
 
-    def primary(self, mode: Mode = Mode.SYNCHRONOUS) -> Node:
+    def primary(self, mode: CommitMode = CommitMode.SYNCHRONOUS) -> Node:
         """Wait until the database is healthy in a mode, and return its primary."""
         first, line = self.nodes[0], f'replication = "{mode}"'
         if line not in (text := first.read(CONFIGURATION)):
@@ -185,7 +185,7 @@ def test_primary_outlives_the_handover_at_a_shutdown(database: Adopted) -> None:
 def test_deadman_kills_an_asynchronous_primary_without_systemd(
     database: Adopted, fault: Signals
 ) -> None:
-    old = database.primary(Mode.ASYNCHRONOUS)
+    old = database.primary(CommitMode.ASYNCHRONOUS)
     direct = database.write(old.address, per_second=50)
     database.wait_writing(direct)
     unit = cgroup_of(database.server(old))

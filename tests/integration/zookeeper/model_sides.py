@@ -13,7 +13,7 @@ from kazoo.client import KazooClient
 from hamgr.adapters.zookeeper import NotAnswered, NotSent
 from hamgr.adapters.zookeeper.coordinator import READ_AGAIN_S
 from hamgr.adapters.zookeeper.records import SESSIONS
-from hamgr.adapters.zookeeper.session import Session as RealSession
+from hamgr.adapters.zookeeper.session import ZooKeeperSession as RealSession
 from hamgr.model.effects import Op
 from hamgr.model.events import Event, WriteAnswered, ZooKeeperChanged
 from hamgr.model.types import SECOND

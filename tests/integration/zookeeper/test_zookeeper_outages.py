@@ -12,7 +12,7 @@ from kazoo.client import KazooClient
 
 from hamgr.adapters.zookeeper.coordinator import CONTRADICTIONS_MAX
 from hamgr.adapters.zookeeper.servers import ServerList
-from hamgr.adapters.zookeeper.session import IN_FLIGHT_MAX, Session
+from hamgr.adapters.zookeeper.session import IN_FLIGHT_MAX, ZooKeeperSession
 from hamgr.model.effects import Op
 from hamgr.model.events import WriteAnswered
 from hamgr.model.records import Leader, Request, Root
@@ -316,7 +316,7 @@ async def test_close_removes_session_record(server: Server) -> None:
 
 def test_close_leaves_no_thread_running() -> None:
     async def open_and_close() -> None:
-        session = Session(
+        session = ZooKeeperSession(
             ServerList(["127.0.0.1:1"]), timeout_s=1, changed=print, stalled=print, failed=print
         )
         session.start()

@@ -10,11 +10,11 @@ import pytest
 from kazoo.client import KazooClient
 
 from hamgr.admin.doctor.collect.zookeeper import _server
-from hamgr.admin.doctor.facts import Ensemble
-from hamgr.admin.doctor.finding import Severity
+from hamgr.admin.doctor.facts import EnsembleFacts
+from hamgr.admin.doctor.finding import FindingSeverity
 from hamgr.admin.doctor.zookeeper import server_versions
 from hamgr.admin.provision.zookeeper import JAVA_PROPERTIES, UNIT
-from hamgr.options.values import Server as Address
+from hamgr.options.values import ZooKeeperAddress as Address
 from tests.integration.install.images import ROOT, private_apt
 from tests.lab.netns import run
 from tests.support import zookeeper
@@ -76,9 +76,11 @@ def lost_writes(servers: list[Server]) -> set[str]:
 @pytest.mark.parametrize(
     ("options", "lines", "lost", "severity"),
     [
-        pytest.param(SHIPPED, [], set(), Severity.NOTE, id="unit", marks=pytest.mark.affected),
-        pytest.param([], ["forceSnapshotSync=true"], set(), Severity.NOTE, id="remedy"),
-        pytest.param([], [], {"during"}, Severity.WARNING, id="defaults"),
+        pytest.param(
+            SHIPPED, [], set(), FindingSeverity.NOTE, id="unit", marks=pytest.mark.affected
+        ),
+        pytest.param([], ["forceSnapshotSync=true"], set(), FindingSeverity.NOTE, id="remedy"),
+        pytest.param([], [], {"during"}, FindingSeverity.WARNING, id="defaults"),
     ],
 )
 def test_write_is_lost_exactly_if_doctor_warns(jars, monkeypatch, options, lines, lost, severity):
@@ -88,7 +90,7 @@ def test_write_is_lost_exactly_if_doctor_warns(jars, monkeypatch, options, lines
     monkeypatch.setattr(zookeeper, "JAVA", [*java, *options, "-cp", class_path])
     with zookeeper.ensemble(3, tick_ms=2000, lines=lines) as servers:
         answers = tuple(_server(None, START_S, Address(s.address, s.port)) for s in servers)
-        (finding,) = server_versions(here(), Ensemble(servers=answers))
+        (finding,) = server_versions(here(), EnsembleFacts(servers=answers))
         assert "3.9.3" in finding.what
         assert (lost_writes(servers), finding.severity) == (lost, severity)
 

@@ -15,8 +15,8 @@ from dataclasses import replace as replace_fields
 from msgspec.structs import replace
 
 from hamgr.databases.promotion import election, restore, scoring
+from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.databases.promotion.model import Data as DataState
-from hamgr.databases.promotion.model import Mode, Policy
 from hamgr.databases.promotion.stages import Goal
 from hamgr.model.types import NEVER, SECOND, NodeName
 from tests.simulator.database.server import Data, Violation
@@ -35,7 +35,7 @@ SHAPES = (
 
 def policy_for(seed: int) -> Policy:
     """Return one of the shapes, in synchronous or strict mode."""
-    mode = Mode.STRICT if seed % 4 == 3 else Mode.SYNCHRONOUS
+    mode = CommitMode.STRICT if seed % 4 == 3 else CommitMode.SYNCHRONOUS
     return replace(SHAPES[seed % len(SHAPES)], mode=mode, replica_timeout=SECOND * (1 + seed % 3))
 
 

@@ -15,9 +15,9 @@ from hamgr.databases.promotion.model import (
     NO_POSITION,
     Branch,
     History,
-    Observation,
     Position,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     Stored,
     SyncSet,
 )
@@ -34,7 +34,7 @@ def position_read_before_detach(stack: ExitStack) -> None:
     flushed_positions_forgotten(stack)  # Rule R10 would raise an alarm before a commit is lost.
     observe = LocalState.observe
 
-    def mutated(self: LocalState, seen: Observation) -> None:
+    def mutated(self: LocalState, seen: PromotionObservation) -> None:
         observe(self, replace(seen, settled=True))
 
     stack.enter_context(patch.object(LocalState, "observe", mutated))
@@ -49,7 +49,7 @@ def backlog_ignored(stack: ExitStack) -> None:
     """A lagging member reports what it has replayed as its final position."""
     observe = LocalState.observe
 
-    def mutated(self: LocalState, seen: Observation) -> None:
+    def mutated(self: LocalState, seen: PromotionObservation) -> None:
         observe(self, replace(seen, end=seen.end and seen.offset))
 
     stack.enter_context(patch.object(LocalState, "observe", mutated))
@@ -74,7 +74,7 @@ def detach_forgotten_at_restart(stack: ExitStack) -> None:
 def offset_compared_without_epoch(stack: ExitStack) -> None:
     """The longest log wins, even if it ends on an abandoned branch."""
 
-    def mutated(report: Report) -> Position:
+    def mutated(report: PromotionReport) -> Position:
         return Position(NO_BALLOT, report.offset)
 
     stack.enter_context(patch.object(election, "rank", mutated))
@@ -158,7 +158,7 @@ def interrupted_rewind_trusted(stack: ExitStack) -> None:
     """A member uses its data after a failed rewind, without evidence that it is unchanged."""
     observe = Follower.observe
 
-    def mutated(self: Follower, seen: Observation) -> None:
+    def mutated(self: Follower, seen: PromotionObservation) -> None:
         observe(self, replace(seen, is_changed_by_rewind=False))
 
     stack.enter_context(patch.object(Follower, "observe", mutated))
@@ -168,7 +168,7 @@ def copied_without_diagnosis(stack: ExitStack) -> None:
     """A replica is copied only because it does not stream."""
     observe = LocalState.observe
 
-    def mutated(self: LocalState, seen: Observation) -> None:
+    def mutated(self: LocalState, seen: PromotionObservation) -> None:
         is_stalled = self.source and self.position and not seen.streaming
         observe(self, replace(seen, copy_reason="no streaming") if is_stalled else seen)
 

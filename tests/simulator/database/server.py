@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from hamgr.databases.promotion import model
-from hamgr.databases.promotion.model import Action, Observation, SyncReplicas
+from hamgr.databases.promotion.model import Action, PromotionObservation, SyncReplicas
 from hamgr.model.types import NodeName
 
 
@@ -153,11 +153,11 @@ class Server:
         is_shown = self.primary and self.shows_record_ends
         return frozenset((*own, *self._flushed.values()) if is_shown else ())
 
-    def observe(self) -> Observation:
+    def observe(self) -> PromotionObservation:
         data = self.data
         if data is None:
-            return Observation()
-        return Observation(
+            return PromotionObservation()
+        return PromotionObservation(
             system=data.system,
             running=self.running,
             ready=self.ready,

@@ -7,8 +7,16 @@ from typing import NamedTuple
 
 from hamgr.databases.promotion.local import REPORT_INTERVAL, without_offsets
 from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
+from hamgr.databases.promotion.model import (
+    CommitMode,
+    Fetch,
+    Policy,
+    Position,
+    PromotionReport,
+    Rewind,
+    Stored,
+)
 from hamgr.databases.promotion.model import Data as DataState
-from hamgr.databases.promotion.model import Fetch, Mode, Policy, Position, Report, Rewind, Stored
 from hamgr.model.database.state import State
 from hamgr.model.types import MILLISECOND, Duration, Instant, NodeName
 from tests.simulator.database.hold import Hold
@@ -37,10 +45,10 @@ class Node:
         """The saved value of `LocalState.reached`."""
         self.member: Member | None = None
         """None while no worker runs."""
-        self.inbox: list[tuple[Instant, Report]] = []
+        self.inbox: list[tuple[Instant, PromotionReport]] = []
         self.busy_ticks = 0
         self.hold: Hold | None = None
-        self.sent: tuple[Report | None, Instant] = None, 0
+        self.sent: tuple[PromotionReport | None, Instant] = None, 0
 
 
 class Site:
@@ -158,7 +166,7 @@ class Site:
             server.begin(action)
             node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, Fetch | Rewind) else 1)
 
-    def _send(self, node: Node, report: Report, now: Instant) -> None:
+    def _send(self, node: Node, report: PromotionReport, now: Instant) -> None:
         if without_offsets(report) == node.sent[0] and now - node.sent[1] < REPORT_INTERVAL:
             return
         node.sent = without_offsets(report), now
@@ -176,7 +184,7 @@ class Site:
             return f"the states are {states}"
         record = self.nodes[primaries[0]].disk.sync_set
         expected = {*self.policy.members} - {*self.policy.never_promote}
-        if self.policy.mode is Mode.ASYNCHRONOUS:
+        if self.policy.mode is CommitMode.ASYNCHRONOUS:
             expected = {*primaries}
         if record is None or set(record.members) != expected:
             return f"the sync set is {record}"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from hamgr.databases.promotion import actions, scoring
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.member import Member
-from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.databases.promotion.stages import Goal
 from hamgr.model.effects import RunService
 from hamgr.model.events import Event, ServiceChanged, ServiceScored
@@ -202,7 +202,7 @@ class DatabaseWorld(World):
     def __init__(
         self,
         scenario: Scenario,
-        mode: Mode = Mode.SYNCHRONOUS,
+        mode: CommitMode = CommitMode.SYNCHRONOUS,
         stop_within: Duration = 0,
         record: bool = False,
     ) -> None:

@@ -5,7 +5,12 @@ A change of the members is a transaction. Only the writer and a donor are certai
 
 from msgspec.structs import replace
 
-from hamgr.databases.bootstrap.membership import Action, Observation, SelfElectingMember, Step
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    BootstrapObservation,
+    BootstrapStep,
+    SelfElectingMember,
+)
 from tests.simulator.following.membership import NODES, Model
 
 
@@ -40,11 +45,11 @@ class GaleraModel(Model):
             self._commit(working[0], *(node for node in working if self.rng.random() < 0.3))
             self.acknowledged = self.servers[working[0]].executed
 
-    def _observe(self, node: str) -> Observation:
+    def _observe(self, node: str) -> BootstrapObservation:
         component = self._components[self.servers[node].executed]
         return replace(super()._observe(node), component=component)
 
-    def _perform(self, node: str, step: Step) -> str:
+    def _perform(self, node: str, step: BootstrapStep) -> str:
         donors = self.working()
         if step.action is Action.COPY:
             step = step._replace(action=Action.JOIN)

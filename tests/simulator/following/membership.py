@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
 from hamgr.databases.bootstrap.membership import (
     Action,
-    Observation,
-    Phase,
-    Report,
+    BootstrapObservation,
+    BootstrapReport,
+    BootstrapStep,
     SelfElectingMember,
-    Step,
+    ServerPhase,
 )
 from hamgr.model.types import MILLISECOND, SECOND, Instant
 
@@ -47,8 +47,8 @@ class Model:
         self.saved = dict.fromkeys(NODES, DataRecord())
         self._numbers = itertools.count()
         self.members = {node: self._new_member(node) for node in NODES}
-        self._steps: dict[str, tuple[Step, Instant]] = {}
-        self._in_flight: list[tuple[Instant, int, str, Report]] = []
+        self._steps: dict[str, tuple[BootstrapStep, Instant]] = {}
+        self._in_flight: list[tuple[Instant, int, str, BootstrapReport]] = []
         self._cut: set[tuple[str, str]] = set()
 
     def _new_member(self, node: str) -> SelfElectingMember:
@@ -108,15 +108,15 @@ class Model:
             for node in working:
                 self.servers[node].executed = self.acknowledged
 
-    def _observe(self, node: str) -> Observation:
+    def _observe(self, node: str) -> BootstrapObservation:
         server = self.servers[node]
         if not server.is_running:
-            return Observation(phase=Phase.STOPPED)
-        phase = Phase.OUTSIDE
+            return BootstrapObservation(phase=ServerPhase.STOPPED)
+        phase = ServerPhase.OUTSIDE
         if server.group:
-            phase = Phase.PRIMARY if node == self.working()[0] else Phase.REPLICA
+            phase = ServerPhase.PRIMARY if node == self.working()[0] else ServerPhase.REPLICA
         executed = f"g:1-{server.executed}" if server.executed else ""
-        return Observation(phase=phase, transactions=executed, system="g")
+        return BootstrapObservation(phase=phase, transactions=executed, system="g")
 
     def _compare(self, node: str) -> Comparison:
         record, executed = self.members[node].keeper.record, self.servers[node].executed
@@ -140,7 +140,7 @@ class Model:
                 at = self.now + int(self.rng.uniform(0, 20) * SECOND) * is_late
                 heapq.heappush(self._in_flight, (at, next(self._numbers), peer, member.report))
 
-    def _perform(self, node: str, step: Step) -> str:
+    def _perform(self, node: str, step: BootstrapStep) -> str:
         server, working = self.servers[node], self.working()
         if step.action is Action.START:
             server.is_running = True

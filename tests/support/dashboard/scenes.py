@@ -13,7 +13,7 @@ from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus, Timeline
 from hamgr.drivers.checks.prober import jobs
-from hamgr.drivers.checks.reachability import Placement
+from hamgr.drivers.checks.reachability import ProbedGroup
 from hamgr.drivers.checks.settings import ProbePlan
 from hamgr.model.database import backups
 from hamgr.model.database.state import State
@@ -101,16 +101,16 @@ class Scene:
         return replace(cluster.plan(), groups=groups, voters=voters)
 
     @cached_property
-    def placed(self) -> dict[str, Placement]:
+    def placed(self) -> dict[str, ProbedGroup]:
         placed = {}
         for spec in self.spec.groups:
             nodes = tuple(each for each in spec.nodes if each in self.up)
             if spec.name in (*self.crashed, *self.waiting):
-                placed[spec.name] = Placement("", 0, nodes)
+                placed[spec.name] = ProbedGroup("", 0, nodes)
             elif not spec.clone and (grant := self.plan.groups[spec.name].holder):
-                placed[spec.name] = Placement(grant.node, grant.epoch, nodes[1:], nodes[:1])
+                placed[spec.name] = ProbedGroup(grant.node, grant.epoch, nodes[1:], nodes[:1])
             else:
-                placed[spec.name] = Placement("", 0, nodes, nodes)
+                placed[spec.name] = ProbedGroup("", 0, nodes, nodes)
         return placed
 
     def status(self, now: float, lasted_s: float, timeline: Timeline) -> AgentStatus:

@@ -22,9 +22,9 @@ from hamgr.control import (
     ActionCommand,
     AgentStatus,
     ErrorCode,
+    MonotonicPeriod,
     Outage,
     OutageCause,
-    Period,
     Timeline,
 )
 from hamgr.engine.inspect import Explanation
@@ -36,7 +36,7 @@ from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.event_log import describe, new_entry
 from hamgr.web.monitoring.samples import Metric, Sample, Series
 from hamgr.web.monitoring.source import AgentSource
-from hamgr.web.monitoring.store import Checkpoint, Store
+from hamgr.web.monitoring.store import MonitoringCheckpoint, MonitoringStore
 from hamgr.web.server import WebServer
 from tests.support.dashboard.scenes import VIEWER, Scene
 
@@ -81,7 +81,7 @@ class ScriptedAgent(AgentSource):
         match command:
             case {"do": "status"}:
                 now = self.clock()
-                seen = (Period(int(self.started_at * SECOND), int(now * SECOND)),)
+                seen = (MonotonicPeriod(int(self.started_at * SECOND), int(now * SECOND)),)
                 timeline = Timeline(
                     run=VIEWER,
                     now=seen[0].end,
@@ -189,8 +189,8 @@ def _store_past(agent: ScriptedAgent, directory: Path) -> None:
             EntryKind.CONFIGURATION, "12", start + 12000, "configuration 12 was applied by ana@n1"
         ),
     )
-    with closing(Store(directory)) as store:
-        store.add_entries(entries, Checkpoint())
+    with closing(MonitoringStore(directory)) as store:
+        store.add_entries(entries, MonitoringCheckpoint())
         store.add_samples(start, agent.scene.config.group, {})
         for at in range(0, RECORDED_S, 60):
             load = 3 + math.sin(at / 3000) + math.sin(at / 170) / 4

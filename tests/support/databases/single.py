@@ -23,7 +23,7 @@ from hamgr.databases.runtime.messages import Act, Configure, Operate, Status
 from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers import registry
 from hamgr.drivers.units.definition import Unit
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import ERROR, TRANSACTIONS, WARNING, MemberSummary
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
@@ -251,7 +251,9 @@ class SingleMember:
                 await machine.wait(lambda: machine.statuses[-1].summary.obstacle)
                 assert all(s.summary.members[0].state != "primary" for s in machine.statuses)
                 assert all(status.score < 0 for status in machine.statuses)
-                assert not await machine.worker.call(Operate(Operation.ACCEPT_LOSS, "n1"), str, 30)
+                assert not await machine.worker.call(
+                    Operate(MemberOperation.ACCEPT_LOSS, "n1"), str, 30
+                )
                 await machine.wait_primary()
                 await machine.insert(3)
                 assert machine.rows() == {1, 3}

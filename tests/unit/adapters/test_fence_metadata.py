@@ -4,14 +4,14 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.fence import AgentUnknownError, Catalogue
-from hamgr.adapters.fence.metadata import MetadataError, parse
+from hamgr.adapters.fence import Catalogue, FenceAgentUnknownError
+from hamgr.adapters.fence.metadata import FenceMetadataError, parse
 
 pytestmark = pytest.mark.quick
 
 
 def test_error_for_a_missing_agent_names_the_package() -> None:
-    with pytest.raises(AgentUnknownError, match=r"fence_zzzzzz.*fence-agents"):
+    with pytest.raises(FenceAgentUnknownError, match=r"fence_zzzzzz.*fence-agents"):
         Catalogue().metadata("fence_zzzzzz")
 
 
@@ -27,7 +27,7 @@ def test_unusable_metadata_is_reported(tmp_path: Path, script: str, reason: str)
     agent = tmp_path / "fence_x"
     agent.write_text(f"#!/bin/sh\n{script}\n")
     agent.chmod(0o755)
-    with pytest.raises(AgentUnknownError, match=reason):
+    with pytest.raises(FenceAgentUnknownError, match=reason):
         Catalogue(tmp_path, within_s=0.5).metadata("fence_x")
 
 
@@ -37,5 +37,5 @@ def test_text_around_the_metadata_is_ignored() -> None:
         "</resource-agent>"
     )
     assert parse(f"warning: odd\n{text}\nbye") == parse(text)
-    with pytest.raises(MetadataError):
+    with pytest.raises(FenceMetadataError):
         parse(text[1:])

@@ -9,7 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.store import Configuration, DirectoryStore, StoreError, current_boot_id, salvage
+from hamgr.adapters.store import (
+    DirectoryStore,
+    StoredConfiguration,
+    StoreError,
+    current_boot_id,
+    salvage,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -152,7 +158,7 @@ def test_boot_id_is_stable():
 def test_salvage_keeps_every_file_but_the_damaged_one(tmp_path: Path, name: str) -> None:
     store = DirectoryStore(tmp_path / "state")
     store.save_maintenance("crm", 7, True)
-    store.save_configuration(Configuration(3, "text"))
+    store.save_configuration(StoredConfiguration(3, "text"))
     (tmp_path / "state" / f"{name}.json").write_text("{")
     salvaged = DirectoryStore(salvage(tmp_path / "state", tmp_path / "run"))
     assert salvaged.maintenance() == ({} if name == "maintenance" else {"crm": 7})

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.watchdog import KernelWatchdog, device
-from hamgr.adapters.watchdog.feeder import Settings
+from hamgr.adapters.watchdog.feeder import FeederSettings
 from hamgr.adapters.watchdog.orphan import EVERY, MARKER, Leftover
 from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
@@ -65,7 +65,7 @@ class WatchdogSetup:
         self.configure(**stop_limits)
 
     def configure(self, timeout: int = TIMEOUT, device: str = "/dog", **stop_limits: int) -> None:
-        self.watchdog.configure(Settings(device=device, timeout=timeout), stop_limits)
+        self.watchdog.configure(FeederSettings(device=device, timeout=timeout), stop_limits)
 
     def settled(self) -> list[str]:
         """Wait until the feeder thread is idle, and return the recorded operations."""

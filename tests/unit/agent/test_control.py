@@ -15,7 +15,7 @@ from hamgr.agent import control as module
 from hamgr.agent.control import CLIENTS_MAX, LINE_BYTES_MAX, ControlServer, StatusServer
 from hamgr.control import SOCKET, STATUS_SOCKET, CommandError, ErrorCode
 from hamgr.model.database.backups import Task, TaskKind, TaskState
-from hamgr.model.database.requests import Operation, PausePoolers, RequestRefusedError
+from hamgr.model.database.requests import MemberOperation, PausePoolers, RequestRefusedError
 from hamgr.model.records import Request
 from tests.unit.agent.fake_handlers import handlers
 
@@ -70,8 +70,8 @@ def run_with_server(
 @pytest.mark.parametrize(
     ("operation", "expected", "result", "answer"),
     [
-        ("restart", Operation.RESTART, None, ""),
-        ("reinit", Operation.REINITIALIZE, RequestRefusedError("no"), "no"),
+        ("restart", MemberOperation.RESTART, None, ""),
+        ("reinit", MemberOperation.REINITIALIZE, RequestRefusedError("no"), "no"),
         ("pause-poolers", PausePoolers(), None, ""),
         (
             '{"kind":"poll","id":"7"}',

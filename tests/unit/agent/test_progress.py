@@ -16,7 +16,7 @@ from hamgr.agent.disk import DiskWorker
 from hamgr.agent.dispatch import Dispatcher
 from hamgr.agent.loop import EngineLoop
 from hamgr.drivers.base import ActionResult, AsyncDriver
-from hamgr.drivers.checks.settings import Check, ChecksConfig, Sample
+from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig
 from hamgr.drivers.settings import DriversConfig, ServiceConfig
 from hamgr.drivers.supervisor.manager import PROGRESS_INTERVAL_S, DriverManager
 from hamgr.engine.deadlines import GRACE
@@ -136,11 +136,11 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Work], Nod
     monkeypatch.setattr("hamgr.drivers.registry.resolve", lambda name: SlowDriver)
     monkeypatch.setattr("hamgr.adapters.process.cgroup.mount_point", lambda: None)
 
-    async def sample(*_: object) -> Sample:
-        return Sample("recovering" if time.monotonic() * SECOND < WORK else "", 0.001)
+    async def sample(*_: object) -> CheckSample:
+        return CheckSample("recovering" if time.monotonic() * SECOND < WORK else "", 0.001)
 
     sampler = SimpleNamespace(prepare=lambda checks: None, sample=sample)
-    monkeypatch.setattr("hamgr.drivers.checks.manager.Sampler", lambda node: sampler)
+    monkeypatch.setattr("hamgr.drivers.checks.manager.CheckSampler", lambda node: sampler)
 
     async def scenario(work: Work) -> Node:
         node = Node(work, tmp_path)

@@ -36,7 +36,7 @@ INTERRUPTED, SUCCEEDED, FAILED = (
 def test_only_an_interrupted_backup_is_repeated(monkeypatch, replies, wait_s, status):
     start = Mock(side_effect=chain(replies, repeat(replies[-1])))
     job = SimpleNamespace(group="crm", name="db-backup")
-    monkeypatch.setattr(backup.Database, "find", lambda *_: Mock(group="crm", service="db"))
+    monkeypatch.setattr(backup.DatabaseClient, "find", lambda *_: Mock(group="crm", service="db"))
     monkeypatch.setattr(backup.agent, "status", lambda _: Mock(jobs=[job]))
     monkeypatch.setattr(jobs, "start", start)
     monkeypatch.setattr(jobs, "POLL_S", 0.001)

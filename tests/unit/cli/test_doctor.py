@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.admin.doctor.facts import Clock, Disk, Facts, Missing
-from hamgr.admin.doctor.finding import Finding, Severity
+from hamgr.admin.doctor.finding import Finding, FindingSeverity
 from hamgr.admin.doctor.registry import examine
 from hamgr.cli import doctor
 from hamgr.cli.main import main
@@ -43,18 +43,23 @@ def run(monkeypatch: pytest.MonkeyPatch, collected: Facts, *args: str) -> Result
 
 def test_findings_are_listed_worst_first_with_their_remedies() -> None:
     findings = [
-        Finding(severity=Severity.OK, check="key file", where="/K", what="valid"),
-        Finding(severity=Severity.NOTE, check="clock rate", where="clock", what="not synchronised"),
+        Finding(severity=FindingSeverity.OK, check="key file", where="/K", what="valid"),
         Finding(
-            severity=Severity.FAULT,
+            severity=FindingSeverity.NOTE,
+            check="clock rate",
+            where="clock",
+            what="not synchronised",
+        ),
+        Finding(
+            severity=FindingSeverity.FAULT,
             check="state directory",
             where="/S",
             what="only 4 KiB are free, so the agent cannot restart",
             remedy="free some space",
         ),
     ]
-    assert doctor.render(facts(), findings, Severity.FAULT, False, width=50).plain == TEXT
-    full = doctor.render(facts(), findings, Severity.FAULT, True).plain
+    assert doctor.render(facts(), findings, FindingSeverity.FAULT, False, width=50).plain == TEXT
+    full = doctor.render(facts(), findings, FindingSeverity.FAULT, True).plain
     assert full.index("FAULT") < full.index("NOTE") < full.index("OK  key file: /K: valid")
 
 
@@ -86,7 +91,7 @@ def test_exit_status_and_json(
     assert payload["agent"] is ("agent" not in changes)
     assert payload["findings"] == msgspec.to_builtins(examine(collected))
     assert run(monkeypatch, collected).output.splitlines()[-1].startswith(f"{overall}: ")
-    assert {*doctor.EXIT} == {*Severity}
+    assert {*doctor.EXIT} == {*FindingSeverity}
 
 
 def test_agents_configuration_file_overrides_the_option(

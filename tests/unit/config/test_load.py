@@ -13,7 +13,7 @@ from hamgr.config.load import ParseResult, cluster_spec, digest, load, parse, re
 from hamgr.config.schema import Config
 from hamgr.model.types import MILLISECOND, SECOND
 from hamgr.options.issues import ConfigError
-from hamgr.options.values import Command, Server, TimeSpan
+from hamgr.options.values import Command, TimeSpan, ZooKeeperAddress
 from tests.unit.config.files import GOOD, changed
 
 pytestmark = pytest.mark.quick
@@ -32,7 +32,7 @@ def test_values_have_their_types() -> None:
             'vips = ["10.0.0.100/24", { address = "2001:db8::9/64", interface = "x" }]',
         )
     )
-    assert found.cluster.zookeeper[0] == Server("10.0.0.11", 2181)
+    assert found.cluster.zookeeper[0] == ZooKeeperAddress("10.0.0.11", 2181)
     assert found.node["n1"].addresses == (ip_address("10.0.0.11"), ip_address("10.1.0.11"))
     assert [(vip.address, vip.interface.on("n1") or "") for vip in found.group["crm"].vips] == [
         (ip_interface("10.0.0.100/24"), ""),
@@ -80,9 +80,9 @@ def test_formatted_duration_parses_to_the_same_value(nanoseconds: int) -> None:
     ],
 )
 def test_servers(text: str, host: str, port: int) -> None:
-    server = Server.parse(text)
-    assert server == Server(host, port)
-    assert Server.parse(str(server)) == server
+    server = ZooKeeperAddress.parse(text)
+    assert server == ZooKeeperAddress(host, port)
+    assert ZooKeeperAddress.parse(str(server)) == server
 
 
 def test_command_string_is_split_and_list_is_kept() -> None:

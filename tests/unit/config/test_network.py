@@ -4,7 +4,7 @@ import pytest
 
 from hamgr import deadman
 from hamgr.adapters.net import desired, messages
-from hamgr.adapters.net.vip import Route, Rule, Subnet
+from hamgr.adapters.net.vip import GroupRoute, GroupRule, Subnet
 from hamgr.config import validate_network
 from hamgr.config.diff import merge_configs
 from hamgr.config.load import FILE_BYTES_MAX, digest, parse, to_tables
@@ -108,8 +108,8 @@ def test_size_limits_are_enforced() -> None:
 def test_largest_valid_group_fits_into_a_message_to_the_deadman() -> None:
     address = bytes(range(16))
     subnet = Subnet(address, 128)
-    route = messages.remove_route(Route(subnet, address, metric=desired.subnet_metric("g")))
-    rule = messages.remove_rule(Rule(1, 1, subnet, subnet, 1))
+    route = messages.remove_route(GroupRoute(subnet, address, metric=desired.subnet_metric("g")))
+    rule = messages.remove_rule(GroupRule(1, 1, subnet, subnet, 1))
     size = validate_network.VIPS_PER_GROUP_MAX * len(messages.remove_address(address, 1) + route)
     size += validate_network.ROUTES_PER_GROUP_MAX * len(route + rule)
     assert size < deadman.LARGEST - 16 * 1024

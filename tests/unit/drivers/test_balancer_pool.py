@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from hamgr.drivers import draining
-from hamgr.drivers.balancer.pool import Observation, desired_backends, replica_lags
+from hamgr.drivers.balancer.pool import BackendGroupState, desired_backends, replica_lags
 from hamgr.drivers.balancer.settings import Backends
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
@@ -30,7 +30,7 @@ IDLE = {name: Instance(node=name) for name in NODES}
 def desired(role, instances, previous=NODES, *, limit=None, quorate=True, **observed):
     group = BackendGroup(name="app", addresses=ADDRESSES, clone=role == "instances")
     backends = Backends(group="app", role=role, port=80, max_lag_bytes=limit)
-    observation = Observation(is_quorate=quorate, instances=tuple(instances), **observed)
+    observation = BackendGroupState(is_quorate=quorate, instances=tuple(instances), **observed)
     return " ".join(
         each.desired for each in desired_backends(backends, group, observation, previous)
     )
@@ -112,8 +112,12 @@ def test_lags_are_known_only_for_streaming_replicas_of_a_primary():
 
 def test_backends_use_the_chosen_ring_or_fixed_addresses():
     group = BackendGroup(name="app", addresses=ADDRESSES, clone=True)
-    first, *_ = desired_backends(Backends(group="app", port=80, ring=2), group, Observation(), None)
-    (fixed,) = desired_backends(Backends(addresses=("[fd00::1]:81",)), None, Observation(), ())
+    first, *_ = desired_backends(
+        Backends(group="app", port=80, ring=2), group, BackendGroupState(), None
+    )
+    (fixed,) = desired_backends(
+        Backends(addresses=("[fd00::1]:81",)), None, BackendGroupState(), ()
+    )
     assert (first.endpoint, fixed.host, fixed.is_active) == ("10.1.0.1:80", "fd00::1", True)
 
 

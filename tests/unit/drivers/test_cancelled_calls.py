@@ -9,14 +9,19 @@ from unittest.mock import AsyncMock, Mock, create_autospec
 import pytest
 
 from hamgr.adapters.process.worker_server import abandonable, interrupt, run_blocking
-from hamgr.databases.bootstrap.membership import Action, Observation, Phase, Step
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    BootstrapObservation,
+    BootstrapStep,
+    ServerPhase,
+)
 from hamgr.databases.postgresql import server as postgresql
 from hamgr.databases.promotion import model
 from hamgr.databases.runtime import runtime as base_runtime
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.self_electing import worker as self_electing
 from hamgr.drivers.balancer import worker as balancer
-from hamgr.drivers.balancer.messages import Act, Drain
+from hamgr.drivers.balancer.messages import BalancerAction, Drain
 
 pytestmark = pytest.mark.quick
 
@@ -91,10 +96,10 @@ def test_lock_is_held_until_the_thread_has_ended(call, ending):
     run(scenario(), call)
 
 
-def open_runtime(directory: Path, monkeypatch) -> self_electing.Runtime:
+def open_runtime(directory: Path, monkeypatch) -> self_electing.SelfElectingRuntime:
     """Return a runtime without a network, whose server the test passes to each method."""
-    monkeypatch.setattr(base_runtime, "Transport", Mock())
-    monkeypatch.setattr(self_electing.Runtime, "_current_status", Mock())
+    monkeypatch.setattr(base_runtime, "ReportTransport", Mock())
+    monkeypatch.setattr(self_electing.SelfElectingRuntime, "_current_status", Mock())
     monkeypatch.setattr(base_runtime, "exit_worker", pytest.fail)
     configure = Configure(
         cluster="crm",
@@ -109,7 +114,7 @@ def open_runtime(directory: Path, monkeypatch) -> self_electing.Runtime:
         paused=False,
         settings={},
     )
-    return self_electing.Runtime(configure, Mock())
+    return self_electing.SelfElectingRuntime(configure, Mock())
 
 
 def test_promotion_leaves_no_second_thread_on_the_observers_connection(call, tmp_path, monkeypatch):
@@ -122,7 +127,7 @@ def test_promotion_leaves_no_second_thread_on_the_observers_connection(call, tmp
         users.append(None)
         next(queries, lambda: None)()
         users.pop()
-        return Observation(phase=Phase.PRIMARY, transactions="a:1", term=1)
+        return BootstrapObservation(phase=ServerPhase.PRIMARY, transactions="a:1", term=1)
 
     server = Mock(observe=observe, data=tmp_path, outside_pid=lambda: 0, compare=lambda *_: None)
 
@@ -152,15 +157,15 @@ def test_hung_join_delays_the_next_start_but_not_the_stop(call, tmp_path, monkey
     async def scenario():
         runtime = open_runtime(tmp_path, monkeypatch)
         await runtime._observe(server)
-        join = asyncio.create_task(runtime._run_step(server, Step(Action.JOIN)))
+        join = asyncio.create_task(runtime._run_step(server, BootstrapStep(Action.JOIN)))
         await until(call.entered.is_set)
         with monkeypatch.context() as patch:
             patch.setattr(self_electing.SelfElectingMember, "must_interrupt", True)
             runtime._publish()
         await join
-        await runtime._run_step(server, Step(Action.STOP))
+        await runtime._run_step(server, BootstrapStep(Action.STOP))
         server.stop.assert_awaited()
-        start = asyncio.create_task(runtime._run_step(server, Step(Action.START)))
+        start = asyncio.create_task(runtime._run_step(server, BootstrapStep(Action.START)))
         await settle()
         server.start.assert_not_awaited()
         call.may_return.set()
@@ -211,11 +216,11 @@ def test_stop_of_a_balancer_follows_its_cancelled_start(call):
 
     async def scenario():
         handler = open_balancer(Mock(act=act))
-        start = asyncio.create_task(handler.handle(Act(Mock(), "start", 1)))
+        start = asyncio.create_task(handler.handle(BalancerAction(Mock(), "start", 1)))
         await until(call.entered.is_set)
         start.cancel()
-        stop = asyncio.create_task(handler.handle(Act(Mock(), "stop", 1)))
-        await handler.handle(Act(Mock(), "probe", 1))
+        stop = asyncio.create_task(handler.handle(BalancerAction(Mock(), "stop", 1)))
+        await handler.handle(BalancerAction(Mock(), "probe", 1))
         await settle()
         call.may_return.set()
         await stop

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from hamgr.drivers.ocf.agent import ResourceAgent
-from hamgr.drivers.ocf.catalogue import AgentCatalogue, AgentUnknownError
+from hamgr.drivers.ocf.catalogue import AgentCatalogue, ResourceAgentUnknownError
 from hamgr.drivers.ocf.checks import check, uniqueness_conflicts
-from hamgr.drivers.ocf.metadata import AgentMetadata, MetadataError, duration, parse
+from hamgr.drivers.ocf.metadata import AgentMetadata, OcfMetadataError, duration, parse
 from hamgr.model.types import MILLISECOND, SECOND
 from tests.integration.ocf.ocf_service import write_agent
 
@@ -111,7 +111,7 @@ def test_text_around_the_metadata_is_ignored(before: str, after: str) -> None:
     ],
 )
 def test_invalid_metadata_is_rejected(text: str, reason: str) -> None:
-    with pytest.raises(MetadataError) as error:
+    with pytest.raises(OcfMetadataError) as error:
         parse(text)
     assert str(error.value) == reason
 
@@ -230,6 +230,6 @@ def test_metadata_is_cached_until_the_agent_changes(tmp_path: Path) -> None:
 )
 def test_unusable_agent_raises(tmp_path: Path, name: str, script: str, reason: str) -> None:
     root = write_agent(tmp_path, script)
-    with pytest.raises(AgentUnknownError) as error:
+    with pytest.raises(ResourceAgentUnknownError) as error:
         AgentCatalogue(root, timeout_s=2).metadata(name)
     assert reason in str(error.value)

@@ -15,7 +15,7 @@ import pytest
 from hamgr.adapters.attributes.persistence import AttributeFile
 from hamgr.adapters.attributes.replication import SharedAttributes
 from hamgr.adapters.attributes.store import Lifetime
-from hamgr.adapters.store import Configuration, DirectoryStore
+from hamgr.adapters.store import DirectoryStore, StoredConfiguration
 from hamgr.admin.doctor.collect.services import check_services
 from hamgr.agent.startup.startup import load_startup_config
 from hamgr.config.load import cluster_spec, parse
@@ -25,7 +25,7 @@ from hamgr.drivers import registry
 from hamgr.drivers.protocols import as_change_test, as_proxy, undeclared
 from hamgr.drivers.settings import QuiesceUse
 from hamgr.drivers.supervisor.manager import DriverManager
-from hamgr.model.database.requests import Operation, RequestRefusedError
+from hamgr.model.database.requests import MemberOperation, RequestRefusedError
 from hamgr.model.effects import NotifyReplicas, RunService
 from hamgr.model.events import (
     AttributeChanged,
@@ -271,7 +271,7 @@ def test_driver_without_a_database_refuses_its_requests(install: Install, tmp_pa
         async with running(load_config(tmp_path), tmp_path) as node:
             assert not node.manager.databases()
             with pytest.raises(RequestRefusedError):
-                await node.manager.operate("web", "shop", Operation.RESTART, "n1")
+                await node.manager.operate("web", "shop", MemberOperation.RESTART, "n1")
 
     asyncio.run(scenario())
 
@@ -431,7 +431,11 @@ def test_startup_replaces_an_unusable_driver_with_a_placeholder(
         install(source)
     text, file = f"{GOOD}\n{SERVICE}", tmp_path / "hamgr.toml"
     file.write_text(text if named_by == "both" else GOOD)
-    saved = Configuration(3, GOOD, (text,)) if named_by == "former" else Configuration(3, text, ())
+    saved = (
+        StoredConfiguration(3, GOOD, (text,))
+        if named_by == "former"
+        else StoredConfiguration(3, text, ())
+    )
     DirectoryStore(tmp_path, {}, boot="boot").save_configuration(saved)
     startup = load_startup_config(file, lambda config: "n1", tmp_path, tmp_path, files=False)
     assert startup.revision == 3

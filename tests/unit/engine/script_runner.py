@@ -19,7 +19,7 @@ from hamgr.model.records import LEADER, PLAN, MemberRecord, Plan, Record, Reques
 from hamgr.model.spec import (
     CheckSpec,
     ClusterSpec,
-    Constraint,
+    ConstraintSpec,
     DeviceSpec,
     GroupSpec,
     NodeSpec,
@@ -545,9 +545,9 @@ def _group_settings(group: str, per_group: dict[str, str]) -> dict[str, Any]:
 
 GROUP_SETTINGS: dict[str, Any] = {
     "order": lambda text: {"nodes": tuple(text.split("."))},
-    "colocate_with": lambda text: {"colocate_with": tuple(map(Constraint, text.split(".")))},
+    "colocate_with": lambda text: {"colocate_with": tuple(map(ConstraintSpec, text.split(".")))},
     "anti_colocate_with": lambda text: {
-        "anti_colocate_with": tuple(map(Constraint, text.split(".")))
+        "anti_colocate_with": tuple(map(ConstraintSpec, text.split(".")))
     },
     "start_after": lambda text: {"start_after": tuple(text.split("."))},
     "node_attributes": lambda text: {"node_attributes": dict([text.split(".")])},

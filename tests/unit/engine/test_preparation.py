@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamgr.engine.leader.preparation import Preparations
 from hamgr.engine.preparation import RETRY_PAUSE
 from hamgr.model.records import REQUESTS, Request
-from hamgr.model.spec import Constraint, GroupSpec, ServiceSpec
+from hamgr.model.spec import ConstraintSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.quick
 DATABASE = GroupSpec(
     name="crm", nodes=NODES, services=(ServiceSpec(name="db", prepare_timeout=3 * SECOND),)
 )
-APPLICATION = GroupSpec(name="app", nodes=NODES, colocate_with=(Constraint("crm"),))
+APPLICATION = GroupSpec(name="app", nodes=NODES, colocate_with=(ConstraintSpec("crm"),))
 Step = Callable[[Cluster], None]
 
 
@@ -193,7 +193,7 @@ def test_clients_are_released_if_the_move_is_withdrawn() -> None:
 
 
 def test_clients_wait_for_no_indirectly_colocated_group() -> None:
-    web = replace(PROXIED, name="web", colocate_with=(Constraint("app"),))
+    web = replace(PROXIED, name="web", colocate_with=(ConstraintSpec("app"),))
     cluster = start(DATABASE, APPLICATION, web)
     cluster.failing["n1", "prepare:db"] = 1
     standby(cluster)

@@ -13,10 +13,10 @@ from hamgr.engine.group import (
     LIFECYCLE_TRANSITIONS,
     AddressEvent,
     AddressState,
+    HostingMode,
     Lifecycle,
     LifecycleEvent,
     LocalGroup,
-    Mode,
 )
 from hamgr.engine.maintenance import MAINTENANCE_TRANSITIONS, MaintenanceEvent, MaintenanceState
 from hamgr.engine.service import (
@@ -24,11 +24,11 @@ from hamgr.engine.service import (
     REQUIREMENT_TRANSITIONS,
     SERVICE_TRANSITIONS,
     LocalService,
-    Observation,
     ObservationEvent,
-    Requirement,
+    ProbeProgress,
     RequirementEvent,
     ServiceEvent,
+    ServiceRequirement,
     ServiceState,
 )
 from hamgr.model.spec import GroupSpec, ServiceSpec
@@ -44,8 +44,8 @@ MACHINES = pytest.mark.parametrize(
     ("table", "initial", "events"),
     [
         (SERVICE_TRANSITIONS, ServiceState.STOPPED, ServiceEvent),
-        (OBSERVATION_TRANSITIONS, Observation.UNPROBED, ObservationEvent),
-        (REQUIREMENT_TRANSITIONS, Requirement.REQUIRED, RequirementEvent),
+        (OBSERVATION_TRANSITIONS, ProbeProgress.UNPROBED, ObservationEvent),
+        (REQUIREMENT_TRANSITIONS, ServiceRequirement.REQUIRED, RequirementEvent),
         (LIFECYCLE_TRANSITIONS, Lifecycle.INACTIVE, LifecycleEvent),
         (ADDRESS_TRANSITIONS, AddressState.ABSENT, AddressEvent),
         (MAINTENANCE_TRANSITIONS, MaintenanceState.OFF, MaintenanceEvent),
@@ -114,13 +114,13 @@ def test_unconfirmed_service_cannot_be_started_or_promoted() -> None:
 
 
 def test_monitor_does_not_replace_probe() -> None:
-    row = OBSERVATION_TRANSITIONS[Observation.UNPROBED]
-    assert row[ObservationEvent.MONITOR_RETURNED] is Observation.UNPROBED
+    row = OBSERVATION_TRANSITIONS[ProbeProgress.UNPROBED]
+    assert row[ObservationEvent.MONITOR_RETURNED] is ProbeProgress.UNPROBED
 
 
 def test_only_configuration_change_ends_orphan_state() -> None:
-    row = REQUIREMENT_TRANSITIONS[Requirement.ORPHAN]
-    exits = {event for event, target in row.items() if target is not Requirement.ORPHAN}
+    row = REQUIREMENT_TRANSITIONS[ServiceRequirement.ORPHAN]
+    exits = {event for event, target in row.items() if target is not ServiceRequirement.ORPHAN}
     assert exits == {RequirementEvent.ADDED, RequirementEvent.ADDED_TO_RUNNING_GROUP}
 
 
@@ -200,16 +200,16 @@ def test_service_queries_do_not_change_state(state: ServiceState) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "needs_probe"),
     [
-        (Mode.MANAGED, Mode.FROZEN, False),
-        (Mode.FROZEN, Mode.VERIFYING, True),
-        (Mode.FROZEN, Mode.MANAGED, True),
-        (Mode.VERIFYING, Mode.VERIFYING, False),
-        (Mode.VERIFYING, Mode.FROZEN, False),
-        (Mode.VERIFYING, Mode.MANAGED, True),
+        (HostingMode.MANAGED, HostingMode.FROZEN, False),
+        (HostingMode.FROZEN, HostingMode.VERIFYING, True),
+        (HostingMode.FROZEN, HostingMode.MANAGED, True),
+        (HostingMode.VERIFYING, HostingMode.VERIFYING, False),
+        (HostingMode.VERIFYING, HostingMode.FROZEN, False),
+        (HostingMode.VERIFYING, HostingMode.MANAGED, True),
     ],
 )
 def test_services_are_probed_when_maintenance_ends(
-    before: Mode, after: Mode, needs_probe: bool
+    before: HostingMode, after: HostingMode, needs_probe: bool
 ) -> None:
     group = LocalGroup(GroupSpec(name="crm", nodes=("n1",), services=(DATABASE,)), count().__next__)
     group.set_mode(before, hosting=True)

@@ -6,9 +6,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
+from hamgr.model.spec import FORBIDDEN, MANDATORY, ConstraintSpec, GroupSpec
 from hamgr.model.types import GroupName, NodeName
-from hamgr.placement.model import UNPLACED, Ban, GroupState, NodeState, PlacementInput
+from hamgr.placement.model import UNPLACED, Ban, GroupState, NodeInputs, PlacementInput
 from hamgr.placement.scheduler import place
 from hamgr.placement.validate import find_errors
 from tests.unit.placement.interpreter import FAILED, NOW, UNREACHABLE, apply_placement
@@ -60,9 +60,9 @@ def _random_spec(
     for other in others:
         kind, score = rng.random(), MANDATORY if rng.random() < 0.7 else rng.choice((20, 60))
         if kind < 0.25:
-            colocations.append(Constraint(other.name, score))
+            colocations.append(ConstraintSpec(other.name, score))
         elif kind < 0.4:
-            anti_colocations.append(Constraint(other.name, score))
+            anti_colocations.append(ConstraintSpec(other.name, score))
     return GroupSpec(
         name=name,
         nodes=tuple(listed),
@@ -78,8 +78,8 @@ def _random_spec(
     )
 
 
-def _random_node(rng: Random) -> NodeState:
-    return NodeState(ban=rng.choice((None, None, None, None, None, UNREACHABLE, STRICT_STANDBY)))
+def _random_node(rng: Random) -> NodeInputs:
+    return NodeInputs(ban=rng.choice((None, None, None, None, None, UNREACHABLE, STRICT_STANDBY)))
 
 
 def _random_state(
@@ -181,13 +181,13 @@ def _smaller_inputs(inputs: PlacementInput) -> Iterator[PlacementInput]:
                 yield replace(inputs, groups={**inputs.groups, name: simpler_state})
     for node, node_state in inputs.nodes.items():
         if node_state.ban is not None:
-            yield replace(inputs, nodes={**inputs.nodes, node: NodeState()})
+            yield replace(inputs, nodes={**inputs.nodes, node: NodeInputs()})
 
 
 def without_group(inputs: PlacementInput, name: GroupName) -> PlacementInput:
     """Return the input without the group and the constraints that refer to it."""
 
-    def remaining(constraints: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
+    def remaining(constraints: tuple[ConstraintSpec, ...]) -> tuple[ConstraintSpec, ...]:
         return tuple(constraint for constraint in constraints if constraint.group != name)
 
     specs = tuple(

@@ -32,10 +32,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
+from hamgr.model.spec import FORBIDDEN, MANDATORY, ConstraintSpec, GroupSpec
 from hamgr.model.types import NEVER, SECOND, Duration, NodeName
 from hamgr.placement.explain import explain, why_not
-from hamgr.placement.model import UNPLACED, Ban, GroupState, NodeState, Placement, PlacementInput
+from hamgr.placement.model import (
+    UNPLACED,
+    Ban,
+    GroupState,
+    NodeInputs,
+    PlacementInput,
+    PlacementResult,
+)
 from hamgr.placement.scheduler import place
 from hamgr.placement.validate import find_errors
 
@@ -71,7 +78,9 @@ class Case:
         return getattr(self, f"do_{name.replace('-', '_')}")(*arguments) or []
 
     def do_nodes(self, *names: NodeName) -> None:
-        self.inputs = PlacementInput(now=NOW, specs=(), nodes={name: NodeState() for name in names})
+        self.inputs = PlacementInput(
+            now=NOW, specs=(), nodes={name: NodeInputs() for name in names}
+        )
 
     def do_group(self, name: str, *arguments: str) -> None:
         settings = dict(argument.partition("=")[::2] for argument in arguments)
@@ -172,7 +181,7 @@ class Case:
         self.inputs = replace(self.inputs, nodes={**self.inputs.nodes, **states})
 
 
-def apply_placement(inputs: PlacementInput, placement: Placement) -> PlacementInput:
+def apply_placement(inputs: PlacementInput, placement: PlacementResult) -> PlacementInput:
     """Return the state after all groups have moved, and have started unless they must wait."""
     groups = dict(inputs.groups)
     for spec in inputs.specs:
@@ -184,7 +193,7 @@ def apply_placement(inputs: PlacementInput, placement: Placement) -> PlacementIn
     return replace(inputs, groups=groups)
 
 
-def _format_placement(inputs: PlacementInput, placement: Placement) -> list[str]:
+def _format_placement(inputs: PlacementInput, placement: PlacementResult) -> list[str]:
     """Return a line per group with its old and new nodes, successors and wait reason."""
     lines = []
     for spec in sorted(inputs.specs, key=lambda spec: spec.name):
@@ -231,7 +240,8 @@ def _score(text: str) -> int:
     return FORBIDDEN if text == "never" else int(text)
 
 
-def _constraints(items: tuple[str, ...]) -> tuple[Constraint, ...]:
+def _constraints(items: tuple[str, ...]) -> tuple[ConstraintSpec, ...]:
     return tuple(
-        Constraint(group, int(score) if score else MANDATORY) for group, score in map(_pair, items)
+        ConstraintSpec(group, int(score) if score else MANDATORY)
+        for group, score in map(_pair, items)
     )

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from hamgr.model.spec import FORBIDDEN, Constraint, GroupSpec
+from hamgr.model.spec import FORBIDDEN, ConstraintSpec, GroupSpec
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.explain import explain, why_not
-from hamgr.placement.model import UNPLACED, GroupState, NodeState, Placement, PlacementInput
+from hamgr.placement.model import UNPLACED, GroupState, NodeInputs, PlacementInput, PlacementResult
 from hamgr.placement.scheduler import place
 from hamgr.placement.validate import CHAIN_MAX, find_errors
 from tests.unit.placement.generator import CONDITION_FAILED, random_input
@@ -28,7 +28,7 @@ STEPS_MAX = 2
 because the priorities of its constrained groups conflict."""
 
 
-def after_starting(inputs: PlacementInput, placement: Placement) -> PlacementInput:
+def after_starting(inputs: PlacementInput, placement: PlacementResult) -> PlacementInput:
     """Return the state after every group has started on its assigned nodes."""
     return replace(
         inputs,
@@ -43,7 +43,7 @@ def after_starting(inputs: PlacementInput, placement: Placement) -> PlacementInp
     )
 
 
-def nodes_of(placement: Placement) -> dict[GroupName, tuple[NodeName, ...]]:
+def nodes_of(placement: PlacementResult) -> dict[GroupName, tuple[NodeName, ...]]:
     return {name: assignment.nodes for name, assignment in placement.assignments.items()}
 
 
@@ -106,7 +106,7 @@ def separated_groups(rng: Random) -> PlacementInput:
         GroupSpec(
             name=name,
             nodes=tuple(rng.sample(nodes, rng.randint(1, 3))),
-            anti_colocate_with=tuple(Constraint(other) for other in names if other < name),
+            anti_colocate_with=tuple(ConstraintSpec(other) for other in names if other < name),
         )
         for name in names
     )
@@ -191,7 +191,7 @@ def test_new_node_moves_no_group_without_failback(inputs: PlacementInput, number
         )
         for spec in before.specs
     )
-    after = replace(before, specs=specs, nodes={**before.nodes, "new": NodeState()})
+    after = replace(before, specs=specs, nodes={**before.nodes, "new": NodeInputs()})
     uses_last_resort = any(
         decision.candidates and decision.candidates[0].ban is not None
         for decision in place(before, [spec.name for spec in specs]).decisions.values()
@@ -206,7 +206,7 @@ def test_node_failure_moves_only_affected_groups(inputs: PlacementInput, number:
     """The affected groups are those on the node and those connected to them by constraints."""
     before = settled(inputs)
     lost = list(before.nodes)[number % len(before.nodes)]
-    after = replace(before, nodes={**before.nodes, lost: NodeState(ban=UNREACHABLE)})
+    after = replace(before, nodes={**before.nodes, lost: NodeInputs(ban=UNREACHABLE)})
     affected = {spec.name for spec in before.specs if lost in before.groups[spec.name].up}
     for _ in before.specs:
         for spec in before.specs:
@@ -274,12 +274,12 @@ def test_explanations_render_and_do_not_change_result(inputs: PlacementInput) ->
 @pytest.mark.parametrize(
     "specs",
     [
-        (GroupSpec(name="a", nodes=("n1",), colocate_with=(Constraint("a"),)),),
+        (GroupSpec(name="a", nodes=("n1",), colocate_with=(ConstraintSpec("a"),)),),
         tuple(
             GroupSpec(
                 name=f"g{number}",
                 nodes=("n1",),
-                colocate_with=(Constraint(f"g{(number + 1) % 5}"),),
+                colocate_with=(ConstraintSpec(f"g{(number + 1) % 5}"),),
                 start_after=(f"g{(number + 1) % 5}",),
             )
             for number in range(5)
@@ -288,13 +288,13 @@ def test_explanations_render_and_do_not_change_result(inputs: PlacementInput) ->
             GroupSpec(
                 name="a",
                 nodes=(),
-                colocate_with=(Constraint("b"),),
-                anti_colocate_with=(Constraint("b"), Constraint("a")),
+                colocate_with=(ConstraintSpec("b"),),
+                anti_colocate_with=(ConstraintSpec("b"), ConstraintSpec("a")),
             ),
             GroupSpec(
                 name="b",
                 nodes=("n1", "n1"),
-                anti_colocate_with=(Constraint("c"),),
+                anti_colocate_with=(ConstraintSpec("c"),),
                 start_after=("c",),
             ),
         ),
@@ -319,7 +319,7 @@ def test_colocation_chain_of_maximum_length_is_placed() -> None:
         GroupSpec(
             name=f"g{number}",
             nodes=("n1", "n2"),
-            colocate_with=(Constraint(f"g{number - 1}"),) if number else (),
+            colocate_with=(ConstraintSpec(f"g{number - 1}"),) if number else (),
         )
         for number in range(100)
     )
@@ -334,7 +334,7 @@ def test_only_colocation_chain_above_limit_is_rejected(length: int) -> None:
         GroupSpec(
             name=f"g{number}",
             nodes=("n1",),
-            colocate_with=(Constraint(f"g{number - 1}"),) if number else (),
+            colocate_with=(ConstraintSpec(f"g{number - 1}"),) if number else (),
         )
         for number in range(length)
     ]
@@ -357,7 +357,7 @@ def test_thousand_groups_are_placed_within_time_limit() -> None:
         for number in range(1000)
     }
     inputs = PlacementInput(
-        now=0, specs=specs, groups=groups, nodes={"n1": NodeState(ban=UNREACHABLE)}
+        now=0, specs=specs, groups=groups, nodes={"n1": NodeInputs(ban=UNREACHABLE)}
     )
     times = []
     for _ in range(5):

@@ -10,7 +10,7 @@ from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan
 from hamgr.model.snapshot import GroupView, ServiceView
-from hamgr.model.spec import MANDATORY, Constraint, GroupSpec
+from hamgr.model.spec import MANDATORY, ConstraintSpec, GroupSpec
 from hamgr.status.model import ProblemCode
 from tests.unit.status import cluster
 from tests.unit.status.cluster import codes, from_agent, group, peer, plan, snapshot, texts
@@ -142,13 +142,13 @@ def test_missing_successor_is_accepted_if_the_group_can_displace_another(
         name="crm",
         nodes=("n1", "n2"),
         priority=10,
-        colocate_with=(Constraint(group="lb", score=MANDATORY),),
+        colocate_with=(ConstraintSpec(group="lb", score=MANDATORY),),
     )
     other = GroupSpec(
         name="test",
         nodes=("n2", "n1"),
         priority=other_priority,
-        anti_colocate_with=(Constraint(group="crm", score=MANDATORY),),
+        anti_colocate_with=(ConstraintSpec(group="crm", score=MANDATORY),),
     )
     planned = plan(successor=None)
     view = snapshot(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from hamgr.cli import render
 from hamgr.model.spec import ClusterSpec, DeviceSpec
 from hamgr.ports import FenceTestRecord
-from hamgr.status.inputs import FenceTestHistory
+from hamgr.status.inputs import LastFenceTests
 from hamgr.status.model import ClusterStatus, ProblemCode
 from tests.unit.status import cluster
 
@@ -51,7 +51,7 @@ def from_agent(
 def from_zookeeper(
     tests: LastTests, config: ClusterSpec | None = None, interval_s: float = MONTH_S
 ) -> ClusterStatus:
-    history = FenceTestHistory(last=tests, interval_s=interval_s, now=NOW)
+    history = LastFenceTests(last=tests, interval_s=interval_s, now=NOW)
     return cluster.without_agent(spec=config or spec(), fence_tests=history)
 
 

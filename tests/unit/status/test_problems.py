@@ -15,7 +15,7 @@ from hamgr.model.snapshot import ServiceView
 from hamgr.model.timing import timing_for_interval
 from hamgr.model.types import MILLISECOND, SECOND, Maintenance, MemberState, Rejection
 from hamgr.ports import Protection, RejectedRecord
-from hamgr.status.inputs import LocalState
+from hamgr.status.inputs import LocalVips
 from hamgr.status.model import ClusterStatus, ProbeResult
 from hamgr.status.model import ProblemCode as P
 from tests.unit.status import cluster
@@ -77,10 +77,10 @@ def change_vips(agent: AgentStatus, **changes: Any) -> AgentStatus:
     return replace(agent, addresses=tuple(replace(vip, **changes) for vip in agent.addresses))
 
 
-def local(present: bool, *hosts: tuple[str, str], lifetime_s: int | None = 2) -> LocalState:
+def local(present: bool, *hosts: tuple[str, str], lifetime_s: int | None = 2) -> LocalVips:
     """Return the state of the first VIP on n2, with probe replies from `hosts`."""
     vip = replace(cluster.VIPS[0], present=present, lifetime_s=lifetime_s)
-    return LocalState(node="n2", addresses=(vip,), probes=replies(*hosts))
+    return LocalVips(node="n2", addresses=(vip,), probes=replies(*hosts))
 
 
 FAILED = [

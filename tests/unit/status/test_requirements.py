@@ -15,7 +15,7 @@ from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
 from hamgr.control import Outage, OutageCause, Timeline, WebState
 from hamgr.drivers.checks.prober import jobs
-from hamgr.drivers.checks.reachability import Placement
+from hamgr.drivers.checks.reachability import ProbedGroup
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.heartbeat import GroupReport
@@ -91,7 +91,7 @@ def agent(node):
         if peer != node
     )
     plan = replace(cluster.plan(), groups=dict.fromkeys(("crm", "scheduler", "web"), cluster.GROUP))
-    placed = dict.fromkeys(plan.groups, Placement("n1", 7, NODES[1:]))
+    placed = dict.fromkeys(plan.groups, ProbedGroup("n1", 7, NODES[1:]))
     return cluster.status(
         cluster.snapshot(node=node, peers=peers, plan=plan, groups=tuple(views(node))),
         node=node,
@@ -324,7 +324,7 @@ def test_proxy_without_a_vip_must_answer_at_each_node():
     ports = [f"port 10.0.0.1{number}:80" for number in (1, 2, 3)]
 
     def sent(node, active):
-        duties = jobs(node, plan, {"lb": Placement("", 0, NODES, active)}, NODES)
+        duties = jobs(node, plan, {"lb": ProbedGroup("", 0, NODES, active)}, NODES)
         return [each.target.name for job in duties for each in job if each.target.group]
 
     def probed(each):

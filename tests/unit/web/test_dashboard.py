@@ -20,10 +20,10 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
 from hamgr.web.dashboard import previews
-from hamgr.web.dashboard.cluster import STALE_AFTER_S, ClusterView
+from hamgr.web.dashboard.cluster import STALE_AFTER_S, DashboardView
 from hamgr.web.dashboard.rendering import environment
 from hamgr.web.monitoring.availability import Interval
-from hamgr.web.monitoring.collector import Collector, Observation
+from hamgr.web.monitoring.collector import Collector, PollResult
 from hamgr.web.monitoring.event_log import new_entry
 from hamgr.web.monitoring.incidents import incidents
 from hamgr.web.monitoring.plots import plot_image
@@ -43,7 +43,7 @@ def view_of(scene, age_s=0, *, is_strict=False):
     agent = scene.status(NOW, 30, Timeline())
     agent.databases["crm"]["db"] = replace(agent.databases["crm"]["db"], is_strict=is_strict)
     status = build_status(StatusInputs.from_agent(agent))
-    return ClusterView(Observation(time=NOW, status=status, agent=agent, samples={}), NOW + age_s)
+    return DashboardView(PollResult(time=NOW, status=status, agent=agent, samples={}), NOW + age_s)
 
 
 def worst_effects(scene, **options):

@@ -20,7 +20,7 @@ def test_only_a_new_incident_replaces_a_cached_report(tmp_path, monkeypatch):
     monkeypatch.setattr(history, "_PAUSE_FACTOR", 1e9)  # As for a large database.
     monkeypatch.setattr(history, "_WAIT_S", 60)
     collector = Collector(Agent(), tmp_path, 1)
-    pages = history.History(collector, SimpleNamespace(read=asyncio.to_thread))
+    pages = history.ExcerptCache(collector, SimpleNamespace(read=asyncio.to_thread))
 
     async def shown():
         await collector.poll()

@@ -17,7 +17,7 @@ from pathlib import Path
 from msgspec import MsgspecError, json
 
 from hamgr.adapters import encryption
-from hamgr.adapters.store import Configuration
+from hamgr.adapters.store import StoredConfiguration
 from hamgr.admin.doctor.archive.redaction import Redaction
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -106,7 +106,7 @@ def _configurations(paths: NodePaths) -> dict[str, str]:
     if "applied.toml" not in texts:
         with suppress(OSError, MsgspecError):
             saved = Path(paths.state_dir, "configuration.json").read_bytes()
-            texts["applied.toml"] = json.decode(saved, type=Configuration).document
+            texts["applied.toml"] = json.decode(saved, type=StoredConfiguration).document
     return texts
 
 

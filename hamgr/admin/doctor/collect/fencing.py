@@ -4,8 +4,8 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
 
-from hamgr.adapters.fence import AgentUnknownError, Catalogue, Device, Devices, check
-from hamgr.admin.doctor.facts import FenceDevice, FenceDevices, SettingMismatch
+from hamgr.adapters.fence import Catalogue, Device, Devices, FenceAgentUnknownError, check
+from hamgr.admin.doctor.facts import FenceDevice, FenceDevicesFacts, SettingMismatch
 from hamgr.config.schema import Config, Fence
 from hamgr.config.wiring import CredentialUnavailableError, configured_devices
 from hamgr.model.effects import RunDevice
@@ -28,7 +28,7 @@ Answers = dict[tuple[str, NodeName], DeviceAnswered]
 
 def fence_devices(
     config: Config, node: NodeName, catalogue: Catalogue | None = None
-) -> FenceDevices:
+) -> FenceDevicesFacts:
     """Validate all fence devices, query them concurrently, and wait for their answers.
 
     A device that fences only this node is not queried. This node never uses it, and a BMC that
@@ -47,7 +47,7 @@ def fence_devices(
         for device, result in zip(configured_devices(config), found, strict=True)
         if result.name in answers
     }
-    return FenceDevices(devices=tuple(answered.get(result.name, result) for result in found))
+    return FenceDevicesFacts(devices=tuple(answered.get(result.name, result) for result in found))
 
 
 def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevice:
@@ -59,7 +59,7 @@ def _validate(device: Device, node: NodeName, catalogue: Catalogue) -> FenceDevi
                 SettingMismatch(key=result.key, text=result.text, severe=result.severe)
                 for result in check(device, catalogue.metadata(device.agent))
             )
-        except AgentUnknownError as error:
+        except FenceAgentUnknownError as error:
             mismatches, absent = (SettingMismatch(key="agent", text=str(error)),), True
     errors, unseen = [], []
     for key, read in device.secrets.items():

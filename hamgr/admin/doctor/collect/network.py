@@ -11,7 +11,7 @@ from pathlib import Path
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import Nic
-from hamgr.admin.doctor.facts import Link, LocalNode, Network, VipInterface
+from hamgr.admin.doctor.facts import Link, LocalNode, NetworkFacts, VipInterface
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from hamgr.config.network import local_vip
 
@@ -22,7 +22,7 @@ _SIOCGIFMTU = 0x8921
 _SETTINGS = ("arp_ignore", "arp_announce", "arp_filter", "rp_filter")
 
 
-def network(here: LocalNode) -> Network:
+def network(here: LocalNode) -> NetworkFacts:
     """Return this node's interfaces, VIP locations and source addresses. Raises OSError."""
     config = here.config
     peers = [
@@ -38,7 +38,7 @@ def network(here: LocalNode) -> Network:
         for vip in group.vips
     }
     seen = interfaces.locate_vips(list(vips.values()))
-    return Network(
+    return NetworkFacts(
         links=tuple(_links()),
         vips=tuple(
             VipInterface(address=address, interface=location.interface)

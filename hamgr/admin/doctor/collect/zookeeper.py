@@ -7,20 +7,20 @@ from functools import partial
 from pathlib import Path
 
 from hamgr.adapters.zookeeper_commands import FORBIDDEN, NOT_SERVING, ClosedError, parsed, query
-from hamgr.admin.doctor.facts import Ensemble, Server
+from hamgr.admin.doctor.facts import EnsembleFacts, ZooKeeperServerFacts
 from hamgr.admin.provision.files import ZOO_CFG
 from hamgr.admin.provision.zookeeper import is_managed, weak_settings
 from hamgr.config.schema import Config, ZooKeeperSettings
 from hamgr.model.types import SECOND
 from hamgr.options.secrets import SecretFileError, client_context
-from hamgr.options.values import Server as Address
+from hamgr.options.values import ZooKeeperAddress as Address
 
 COMMANDS = ("srvr", "mntr", "conf")
 WITHIN_S = 8.0
 """A server that has just started on a busy machine needs seconds for its first TLS handshake."""
 
 
-def ensemble(config: Config) -> Ensemble:
+def ensemble(config: Config) -> EnsembleFacts:
     """Query all servers, waiting a few seconds at most.
 
     Raises OSError if a TLS certificate or key file cannot be used.
@@ -30,7 +30,7 @@ def ensemble(config: Config) -> Ensemble:
         within_s = max(WITHIN_S, config.timing.failure_timeout / SECOND)
         servers = tuple(threads.map(partial(_server, _tls(config.zookeeper), within_s), addresses))
     is_serving = any(server.serves and not server.fault + server.refusal for server in servers)
-    return Ensemble(
+    return EnsembleFacts(
         servers=servers,
         open_znodes=_open_znodes(config) if is_serving and config.zookeeper.set_acls else None,
         weak_settings=_weak_settings() if is_managed(config) else (),
@@ -62,7 +62,7 @@ def _tls(access: ZooKeeperSettings) -> ssl.SSLContext | None:
         raise OSError(str(error)) from error
 
 
-def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Server:
+def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> ZooKeeperServerFacts:
     answers, forbidden, serves, took = {}, [], True, 0.0
     expires = ""
     try:
@@ -77,7 +77,7 @@ def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Se
             elif answer:
                 answers[command] = parsed(answer.decode(errors="replace"))
     except ClosedError:
-        return Server(
+        return ZooKeeperServerFacts(
             name=str(address),
             refusal="closed the connection without answering; it probably rejects this "
             "node's certificate (cert_file), or it is shutting down",
@@ -87,10 +87,10 @@ def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> Se
             describe_tls_error,  # Imported here because it loads kazoo.
         )
 
-        return Server(name=str(address), refusal=describe_tls_error(error))
+        return ZooKeeperServerFacts(name=str(address), refusal=describe_tls_error(error))
     except OSError as error:
-        return Server(name=str(address), fault=error.strerror or str(error))
-    return Server(
+        return ZooKeeperServerFacts(name=str(address), fault=error.strerror or str(error))
+    return ZooKeeperServerFacts(
         name=str(address),
         answer_ms=round(took, 1),
         answers=answers,

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from typing import Any
 
 from hamgr.admin.importer.directives import Directive
-from hamgr.admin.importer.draft import Draft, Table, duration, unique_name
+from hamgr.admin.importer.draft import ConfigDraft, Table, duration, unique_name
 from hamgr.admin.importer.notes import Kind
 from hamgr.drivers.balancer.settings import Algorithm, format_endpoint, parse_endpoint
 
@@ -20,7 +20,7 @@ _LISTENERS_MAX = 32
 _RANGE = re.compile(r"(\d+\.\d+\.\d+\.)(\d{1,3})-(\d{1,3})")
 
 
-def add_balancers(draft: Draft, roots: Mapping[str, Directive]) -> None:
+def add_balancers(draft: ConfigDraft, roots: Mapping[str, Directive]) -> None:
     """Add clone groups with the proxies, and colocate the groups of their VIPs with them."""
     services: dict[str, Table] = {}
     for root in roots.values():
@@ -48,7 +48,7 @@ def add_balancers(draft: Draft, roots: Mapping[str, Directive]) -> None:
         clones[owner].services.append(service)
 
 
-def _add_clone(draft: Draft, owner: str) -> Table:
+def _add_clone(draft: ConfigDraft, owner: str) -> Table:
     name = unique_name(f"{owner}-proxy" if owner else "proxy", draft.groups)
     clone = draft.groups[name] = Table(f"The proxies for the VIPs of {owner}.")
     if owner:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from hamgr.admin.importer.directives import Directive
-from hamgr.admin.importer.draft import Draft, Table, duration
+from hamgr.admin.importer.draft import ConfigDraft, Table, duration
 from hamgr.admin.importer.notes import InputError, Kind
 from hamgr.options.secrets import is_secret
 
@@ -32,7 +32,7 @@ class TrackedCheck(NamedTuple):
 class Scripts:
     """The scripts that one node's configuration defines."""
 
-    def __init__(self, root: Directive, default_user: list[str], draft: Draft) -> None:
+    def __init__(self, root: Directive, default_user: list[str], draft: ConfigDraft) -> None:
         self._default_user, self._draft = default_user, draft
         self._definitions = {
             (block.keyword, block.value): block

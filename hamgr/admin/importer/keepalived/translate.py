@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.admin.importer.directives import Directive, report_unhandled
-from hamgr.admin.importer.draft import Draft, Options, Result, Table, duration, unique_name
+from hamgr.admin.importer.draft import (
+    ConfigDraft,
+    ImportResult,
+    Options,
+    Table,
+    duration,
+    unique_name,
+)
 from hamgr.admin.importer.keepalived.balancers import add_balancers
 from hamgr.admin.importer.keepalived.instances import NodeGroup, node_groups
 from hamgr.admin.importer.keepalived.scripts import Scripts
@@ -42,12 +49,12 @@ _REASONS = {
 }
 
 
-def translate(paths: Sequence[Path], options: Options) -> Result:
+def translate(paths: Sequence[Path], options: Options) -> ImportResult:
     """Import one file per node. Nodes beyond the last file also use that file.
 
     Raises InputError.
     """
-    draft = Draft("keepalived", options)
+    draft = ConfigDraft("keepalived", options)
     reader = Reader(draft.notes)
     hosts = [entry for entry in options.nodes if not entry.witness] or _nodes_in_files(paths)
     if len(hosts) < len(paths):
@@ -107,7 +114,7 @@ def _addresses(tokens: list[str]) -> list[str]:
     return found
 
 
-def _node_groups(draft: Draft, node: str, root: Directive) -> list[NodeGroup]:
+def _node_groups(draft: ConfigDraft, node: str, root: Directive) -> list[NodeGroup]:
     user: list[str] = []
     for block in root.take_all("global_defs"):
         if line := block.take("script_user"):
@@ -117,7 +124,7 @@ def _node_groups(draft: Draft, node: str, root: Directive) -> list[NodeGroup]:
     return node_groups(node, root, Scripts(root, user, draft))
 
 
-def _transport(draft: Draft, roots: list[Directive]) -> None:
+def _transport(draft: ConfigDraft, roots: list[Directive]) -> None:
     """Set the heartbeat interval, and note the unicast addresses that no ring uses."""
     instances = [block for root in roots for block in root.take_all("vrrp_instance")]
     lines = [block.take("advert_int") for block in instances]
@@ -149,7 +156,7 @@ def _matched(groups: list[NodeGroup]) -> list[list[NodeGroup]]:
     return matched
 
 
-def _add_group(draft: Draft, copies: list[NodeGroup]) -> None:
+def _add_group(draft: ConfigDraft, copies: list[NodeGroup]) -> None:
     """Add a group with the settings of the first copy, which has the highest priority."""
     first = copies[0]
     table = Table(f"{first.block.keyword} {first.name} ({first.block.location})")
@@ -235,7 +242,7 @@ def _routes(copies: list[NodeGroup]) -> Iterator[dict[str, Any]]:
         )
 
 
-def _rules(draft: Draft, rules: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _rules(draft: ConfigDraft, rules: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Number the rules without a priority downwards, so that later ones take precedence."""
     others = [rule for group in draft.groups.values() for rule in group.values.get("rules", ())]
     taken = {rule.get("priority") for rule in (*others, *rules)}
@@ -257,7 +264,7 @@ def _tracked_interfaces(copies: list[NodeGroup]) -> list[str | dict[str, str]]:
     ]
 
 
-def _add_check(draft: Draft, original: str, keys: dict[str, Any], entry: Directive) -> str:
+def _add_check(draft: ConfigDraft, original: str, keys: dict[str, Any], entry: Directive) -> str:
     """Return the name of a check with these keys, which is added unless it exists."""
     name = next((name for name, check in draft.checks.items() if check.values == keys), "")
     if not name:

@@ -101,7 +101,7 @@ class Element:
         raise InputError(self.location, f'"{text[:40]}" is not a score; write a number or INFINITY')
 
 
-class Settings:
+class NameValuePairs:
     """The name-value pairs of several sets, in which the first pair with a name applies."""
 
     def __init__(self, tag: str, *owners: Element) -> None:

@@ -8,12 +8,12 @@ from functools import reduce
 from itertools import combinations, pairwise, product
 from typing import NamedTuple
 
-from hamgr.admin.importer.draft import Draft
+from hamgr.admin.importer.draft import ConfigDraft
 from hamgr.admin.importer.notes import Kind
 from hamgr.admin.importer.pacemaker.cib import Element, is_true
 from hamgr.admin.importer.pacemaker.locations import PROMOTED, Locations, add_scores
 from hamgr.admin.importer.pacemaker.resources import Resource, Resources
-from hamgr.model.spec import FORBIDDEN, MANDATORY, Constraint, GroupSpec
+from hamgr.model.spec import FORBIDDEN, MANDATORY, ConstraintSpec, GroupSpec
 from hamgr.placement.validate import find_errors
 
 
@@ -41,7 +41,12 @@ class Constraints:
     """The constraints of a CIB. The constructor raises InputError."""
 
     def __init__(
-        self, configuration: Element, resources: Resources, draft: Draft, *, is_symmetric: bool
+        self,
+        configuration: Element,
+        resources: Resources,
+        draft: ConfigDraft,
+        *,
+        is_symmetric: bool,
     ) -> None:
         self._draft, self._resources = draft, resources
         self._locations = Locations(draft.hosts, is_symmetric=is_symmetric)
@@ -299,8 +304,10 @@ class Constraints:
                 clone=group.is_clone,
                 has_addresses=bool(group.vips),
                 prefer={n: FORBIDDEN if isinstance(s, str) else s for n, s in prefer.items()},
-                colocate_with=tuple(Constraint(name, score) for name, score in pairs if score > 0),
-                anti_colocate_with=tuple(Constraint(name, -s) for name, s in pairs if s < 0),
+                colocate_with=tuple(
+                    ConstraintSpec(name, score) for name, score in pairs if score > 0
+                ),
+                anti_colocate_with=tuple(ConstraintSpec(name, -s) for name, s in pairs if s < 0),
                 start_after=tuple(orders[group]),
             )
             specs.append(spec)
@@ -312,7 +319,7 @@ def _precedes(group: Resource, first: str, then: str) -> bool:
     return first in members and then in members and members.index(first) < members.index(then)
 
 
-def _entry(constraint: Constraint) -> str | dict[str, object]:
+def _entry(constraint: ConstraintSpec) -> str | dict[str, object]:
     if constraint.mandatory:
         return constraint.group
     return {"group": constraint.group, "score": constraint.score}

@@ -7,9 +7,9 @@ import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from hamgr.admin.importer.draft import Draft, Table, duration, unique_name
+from hamgr.admin.importer.draft import ConfigDraft, Table, duration, unique_name
 from hamgr.admin.importer.notes import Kind
-from hamgr.admin.importer.pacemaker.cib import Element, Settings
+from hamgr.admin.importer.pacemaker.cib import Element, NameValuePairs
 
 _UNSUPPORTED = re.compile(
     r"fence_(scsi|mpath|sbd|kdump|watchdog|heuristics_\w+|compute|evacuate"
@@ -33,9 +33,9 @@ class _Device(NamedTuple):
 
 def add_devices(
     configuration: Element,
-    primitives: Sequence[tuple[Element, str, Settings]],
-    properties: Settings,
-    draft: Draft,
+    primitives: Sequence[tuple[Element, str, NameValuePairs]],
+    properties: NameValuePairs,
+    draft: ConfigDraft,
 ) -> set[str]:
     """Add the fence devices to the draft, and return the nodes that they cover."""
     action = properties.text("stonith-action") or "reboot"
@@ -84,7 +84,7 @@ def _drop_ambiguous(devices: dict[str, _Device], users: dict[tuple[str, int], li
 
 
 def _levels(
-    node: str, levels: Sequence[Element], devices: dict[str, _Device], draft: Draft
+    node: str, levels: Sequence[Element], devices: dict[str, _Device], draft: ConfigDraft
 ) -> list[list[str]]:
     """Return the devices of each level of a node."""
     attributes = draft.nodes[node].values.get("attributes", {})
@@ -112,7 +112,7 @@ def _levels(
 
 
 def _plugs(
-    element: Element, agent: str, parameters: Settings, nodes: Sequence[str]
+    element: Element, agent: str, parameters: NameValuePairs, nodes: Sequence[str]
 ) -> dict[str, str]:
     pairs = re.findall(r"([^\s;:=]+)[:=]([^\s;]+)", parameters.text("pcmk_host_map"))
     mapped = {node: plug for node, plug in pairs if node in nodes}
@@ -133,7 +133,7 @@ def _plugs(
 
 
 def _keys(
-    element: Element, parameters: Settings, draft: Draft, defaults: tuple[str, float]
+    element: Element, parameters: NameValuePairs, draft: ConfigDraft, defaults: tuple[str, float]
 ) -> dict[str, Any]:
     action, timeout_s = defaults
     action = parameters.text("pcmk_reboot_action", "action") or action

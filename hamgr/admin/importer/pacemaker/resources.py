@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from ipaddress import ip_interface
 from typing import Any
 
-from hamgr.admin.importer.draft import Draft, Table, duration, unique_name
+from hamgr.admin.importer.draft import ConfigDraft, Table, duration, unique_name
 from hamgr.admin.importer.notes import InputError, Kind
-from hamgr.admin.importer.pacemaker.cib import Element, Settings, is_true
+from hamgr.admin.importer.pacemaker.cib import Element, NameValuePairs, is_true
 from hamgr.model.spec import MANDATORY
 
 RESOURCES = ("primitive", "group", "clone", "master")
@@ -65,11 +65,11 @@ class Resource:
 class Resources:
     """The resources of a CIB. The constructor raises InputError."""
 
-    def __init__(self, configuration: Element, draft: Draft) -> None:
+    def __init__(self, configuration: Element, draft: ConfigDraft) -> None:
         self.groups: list[Resource] = []
         self.by_id: dict[str, Resource] = {}
         """The group for the ID of each imported primitive, group and clone."""
-        self.devices: list[tuple[Element, str, Settings]] = []
+        self.devices: list[tuple[Element, str, NameValuePairs]] = []
         """Each fence device with its agent and parameters."""
         self.disabled: set[str] = set()
         """The IDs of the primitives that Pacemaker does not start, and of their containers."""
@@ -85,7 +85,7 @@ class Resources:
     def _add(self, element: Element) -> None:
         name = unique_name(element.id.removesuffix("-clone"), [group.name for group in self.groups])
         table = Table(f"{element.tag} {element.id} ({element.location})")
-        resource, meta = Resource(element, name, table), Settings("meta_attributes", element)
+        resource, meta = Resource(element, name, table), NameValuePairs("meta_attributes", element)
         if element.tag in ("clone", "master"):
             resource.is_promotable = meta.boolean("promotable", element.tag == "master")
             resource.is_clone = not resource.is_promotable
@@ -95,7 +95,9 @@ class Resources:
             return
         if element.tag in ("clone", "master"):
             _clone_limits(resource, meta)
-        resource.priority = Settings("meta_attributes", element, *self._defaults).score("priority")
+        resource.priority = NameValuePairs("meta_attributes", element, *self._defaults).score(
+            "priority"
+        )
         self.groups.append(resource)
         self.by_id |= dict.fromkeys(ids, resource)
 
@@ -122,8 +124,8 @@ class Resources:
             definitions.append(self._templates[reference])
         standard, provider, agent = map(definitions[-1].get, ("class", "provider", "type"))
         owners = [*definitions, *path[1:]]
-        parameters = Settings("instance_attributes", *owners)
-        meta = Settings("meta_attributes", *owners, *self._defaults)
+        parameters = NameValuePairs("instance_attributes", *owners)
+        meta = NameValuePairs("meta_attributes", *owners, *self._defaults)
         earlier = resource.disabled_member
         cause = f"it follows the dropped {earlier}" if earlier else _exclusion(standard, meta)
         if cause:
@@ -153,7 +155,7 @@ class Resources:
         return is_added
 
     def _add_vip(
-        self, resource: Resource, definitions: list[Element], key: str, parameters: Settings
+        self, resource: Resource, definitions: list[Element], key: str, parameters: NameValuePairs
     ) -> bool:
         primitive = definitions[0]
         if resource.is_clone or resource.is_promotable:
@@ -177,7 +179,11 @@ class Resources:
         return True
 
     def _service(
-        self, resource: Resource, primitive: Element, agent: tuple[str, ...], parameters: Settings
+        self,
+        resource: Resource,
+        primitive: Element,
+        agent: tuple[str, ...],
+        parameters: NameValuePairs,
     ) -> Table | None:
         standard, provider, kind = agent
         name = unique_name(primitive.id, [item.values["name"] for item in resource.table.services])
@@ -217,7 +223,7 @@ class Resources:
                 operations.append(operation)
             else:
                 element.discard(Kind.UNNEEDED, "it is disabled")
-        defaults = Settings("meta_attributes", *self._operation_defaults)
+        defaults = NameValuePairs("meta_attributes", *self._operation_defaults)
         default_s = defaults.seconds("timeout") or _DEFAULT_TIMEOUT_S
         actions = ("start", "stop", *(("promote", "demote") if is_promotable else ()))
         timeouts = dict.fromkeys(actions, default_s)
@@ -245,7 +251,7 @@ class _Operation:
 
     def __init__(self, element: Element, defaults: list[Element]) -> None:
         self.element, self.name = element, element.get("name")
-        self._meta = Settings("meta_attributes", element, *defaults)
+        self._meta = NameValuePairs("meta_attributes", element, *defaults)
         element.get("role")
         if self.seconds("start-delay"):
             element.note(Kind.DROPPED, "hamgr has no start-delay; use ready_checks")
@@ -265,7 +271,7 @@ class _Operation:
             self.element.note(Kind.CHANGED, "hamgr retries a failed stop, and fences if it can")
 
 
-def _exclusion(standard: str, meta: Settings) -> str:
+def _exclusion(standard: str, meta: NameValuePairs) -> str:
     """Return why Pacemaker does not start a primitive, or ""."""
     if meta.text("target-role").lower() == "stopped":
         return "it is disabled"
@@ -276,13 +282,13 @@ def _exclusion(standard: str, meta: Settings) -> str:
     return "it has maintenance=true" if meta.boolean("maintenance", False) else ""
 
 
-def _clone_limits(resource: Resource, meta: Settings) -> None:
+def _clone_limits(resource: Resource, meta: NameValuePairs) -> None:
     resource.clone_max = meta.pair("clone-max")
     if (pair := meta.pair("promoted-max", "master-max")) and pair.get("value") != "1":
         pair.note(Kind.DROPPED, "hamgr promotes exactly one instance")
 
 
-def _discard_resource_settings(definitions: list[Element], meta: Settings) -> None:
+def _discard_resource_settings(definitions: list[Element], meta: NameValuePairs) -> None:
     """Note the settings of a fence device that concern only its life as a resource."""
     for name in ("migration-threshold", "failure-timeout", "resource-stickiness"):
         if (pair := meta.pair(name)) and pair in definitions[0].descendants():
@@ -302,7 +308,7 @@ def _monitor(service: Table, monitors: list[_Operation], default_timeout_s: floa
     keys["interval"] = duration(first.seconds("interval"))
     keys["timeout"] = duration(first.seconds("timeout") or default_timeout_s)
     service.set("monitor", keys)
-    level = Settings("instance_attributes", first.element).score("OCF_CHECK_LEVEL")
+    level = NameValuePairs("instance_attributes", first.element).score("OCF_CHECK_LEVEL")
     service.set("check_level", level if level and "agent" in service.values else None)
     policy = first.text("on-fail") or "restart"
     if policy not in _ON_FAIL:
@@ -314,7 +320,7 @@ def _monitor(service: Table, monitors: list[_Operation], default_timeout_s: floa
         other.element.discard(Kind.CHANGED, "only the most frequent monitor runs, in all roles")
 
 
-def _failure_policy(service: Table, meta: Settings) -> None:
+def _failure_policy(service: Table, meta: NameValuePairs) -> None:
     threshold = meta.score("migration-threshold")
     if 0 < threshold < MANDATORY and "on_failure" not in service.values:
         service.set("max_restarts", threshold - 1, f"migration-threshold={threshold}")

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
-from hamgr.admin.importer.draft import Draft, Options, Result, duration
+from hamgr.admin.importer.draft import ConfigDraft, ImportResult, Options, duration
 from hamgr.admin.importer.notes import InputError, Kind, Location
 from hamgr.admin.importer.pacemaker.cib import (
     Element,
-    Settings,
+    NameValuePairs,
     is_true,
     read_configuration,
     report_unhandled,
@@ -61,12 +61,12 @@ _REMEDIES = {
 }
 
 
-def translate(cib: Path, corosync_file: Path | None, options: Options) -> Result:
+def translate(cib: Path, corosync_file: Path | None, options: Options) -> ImportResult:
     """Import a CIB. Raises InputError."""
-    draft = Draft("pacemaker", options)
+    draft = ConfigDraft("pacemaker", options)
     configuration = read_configuration(cib, draft.notes)
     corosync = read_corosync(corosync_file, draft.notes) if corosync_file else Corosync()
-    properties = Settings("cluster_property_set", *configuration.take("crm_config"))
+    properties = NameValuePairs("cluster_property_set", *configuration.take("crm_config"))
     draft.name = properties.text("cluster-name") or corosync.name
     draft.interval_s = round(corosync.token_s / _INTERVALS_PER_TIMEOUT, 1)
     _add_nodes(configuration, corosync, draft)
@@ -92,7 +92,7 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Result
     return draft.finish(Location(str(cib)))
 
 
-def _add_nodes(configuration: Element, corosync: Corosync, draft: Draft) -> None:
+def _add_nodes(configuration: Element, corosync: Corosync, draft: ConfigDraft) -> None:
     given = {entry.name: entry for entry in draft.options.nodes}
     for element in configuration.take_below("nodes", "node"):
         name, kind = element.get("uname"), element.get("type")
@@ -104,7 +104,7 @@ def _add_nodes(configuration: Element, corosync: Corosync, draft: Draft) -> None
         members = sorted(corosync.nodes, key=lambda node: node.name != name)
         known = (node.addresses for node in members if name == node.name or element.id == node.id)
         entry = given.pop(name, None) or NodeEntry(name, next(known, ()), witness=kind == "ping")
-        attributes = Settings("instance_attributes", element).remaining(
+        attributes = NameValuePairs("instance_attributes", element).remaining(
             lambda key: key in ("standby", "maintenance")
         )
         plain = {key: value for key, value in attributes.items() if not is_secret(key, value)}

@@ -3,7 +3,7 @@
 import asyncio
 
 from hamgr.databases.postgresql.backup.monitor import RETRY_S, BackupMonitor
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import ProgramError, execute
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.types import SECOND
@@ -12,7 +12,7 @@ from hamgr.model.types import SECOND
 class AccessCheck:
     """Runs while the server is a replica. It never changes the repository."""
 
-    def __init__(self, files: Configuration, monitor: BackupMonitor) -> None:
+    def __init__(self, files: ServerFiles, monitor: BackupMonitor) -> None:
         self.warning = ""
         self._files, self._monitor = files, monitor
         self._settings = files.settings.backup

@@ -9,7 +9,7 @@ import secrets
 import time
 from ipaddress import ip_address
 
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import (
     Progress,
     execute,
@@ -24,7 +24,7 @@ _POLL_S = 1.0
 
 
 async def request_backup(
-    files: Configuration, kind: str, progress: Progress, *, expire_first: bool
+    files: ServerFiles, kind: str, progress: Progress, *, expire_first: bool
 ) -> None:
     """Wait for a backup of the type "full" or "diff". Raises ServerError or OSError."""
     repository, layout, service = files.repository(), files.layout, files.service

@@ -17,8 +17,8 @@ from hamgr.databases.postgresql.archive_state import GAP, ArchiveState
 from hamgr.databases.postgresql.backup import host, scratch
 from hamgr.databases.postgresql.backup.catalog import Catalog
 from hamgr.databases.postgresql.backup.monitor import FINISHED_FILE, archive_commit
-from hamgr.databases.postgresql.backup.recovery import Recovery
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.backup.recovery import BackupRecovery
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import LayoutError
 from hamgr.databases.postgresql.pgbackrest.repository import (
     WRONG_HOST,
@@ -29,7 +29,7 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     percentage,
 )
 from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.databases.postgresql.volumes import WAL
 from hamgr.databases.runtime.system import ServerError
@@ -45,7 +45,7 @@ FULL_MARGIN_S = 600
 
 
 async def back_up(
-    files: Configuration, state: ArchiveState, arguments: Sequence[str], progress: Progress
+    files: ServerFiles, state: ArchiveState, arguments: Sequence[str], progress: Progress
 ) -> str:
     """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
     repository, gap = files.repository(), state[GAP]
@@ -89,27 +89,27 @@ async def back_up(
     return f"backup {stanza.backup[-1].label} is complete"
 
 
-async def _is_outdated(files: Configuration, full: BackupInfo) -> bool:
+async def _is_outdated(files: ServerFiles, full: BackupInfo) -> bool:
     """Return whether a full backup has page errors, is too old, or precedes the last restore."""
-    with closing(Session(files.local_conninfo)) as session:
+    with closing(PostgresqlSession(files.local_conninfo)) as session:
         [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
     restored = Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore
     due = full.timestamp.start + files.repository().settings.full_interval / SECOND - FULL_MARGIN_S
     return time.time() > due or bool(full.error) or timeline_of(full.archive.stop or "0") < restored
 
 
-async def drill(files: Configuration, state: ArchiveState, progress: Progress) -> str:
+async def drill(files: ServerFiles, state: ArchiveState, progress: Progress) -> str:
     """Commit, restore that commit, and return a line that says so. Raises like `back_up`."""
     layout, began = files.layout, time.monotonic()
     progress("archiving a new commit")
-    with closing(Session(files.local_conninfo)) as session:
+    with closing(PostgresqlSession(files.local_conninfo)) as session:
         [(transaction,)] = await session.query("SELECT pg_current_xact_id()::text")
         target = math.ceil(time.time())
         await asyncio.sleep(target - time.time() + 0.01)
         if not await archive_commit(session, layout.data / WAL, ARCHIVE_WAIT_S):
             raise ServerError("a new commit does not reach the repository; see `hamgr status`")
 
-    async def examine(restored: Session) -> None:
+    async def examine(restored: PostgresqlSession) -> None:
         rows = await restored.query("SELECT pg_xact_status(%s::xid8)", [transaction], 60)
         if rows != [("committed",)]:
             raise ServerError("the restored database lacks a new commit; take a full backup")
@@ -117,7 +117,7 @@ async def drill(files: Configuration, state: ArchiveState, progress: Progress) -
     catalog = await Catalog.read(files.repository(), layout.bin)
     chain = await catalog.choose(state, target)
     with scratch.directory(files) as directory:
-        await Recovery(files, catalog, chain, target).run_within(directory, progress, examine)
+        await BackupRecovery(files, catalog, chain, target).run_within(directory, progress, examine)
     return (
         f"restored the commit of {format_time(target)} from backup {chain.backup.label} in "
         f"{time.monotonic() - began:.0f} s"
@@ -147,7 +147,7 @@ async def main(directory: str, command: str, *arguments: str) -> int:
             shown = line
 
     try:
-        files = Configuration.load(Path(directory))
+        files = ServerFiles.load(Path(directory))
         state = ArchiveState(files.layout, files.service.name)
         state.load()
         if command == "drill":

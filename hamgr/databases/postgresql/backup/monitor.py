@@ -18,11 +18,11 @@ from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, merge_periods
 from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import OTHER_CONTENT, ProgramError, Repository
 from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
 from hamgr.databases.postgresql.programs import WAL_FILE, wal_file_offset
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
@@ -54,7 +54,7 @@ class Primary(NamedTuple):
     segment_bytes: int
 
 
-async def archive_commit(session: Session, wal: Path, within_s: float) -> bool:
+async def archive_commit(session: PostgresqlSession, wal: Path, within_s: float) -> bool:
     """Commit an empty transaction, complete its WAL file, and wait for the archiver.
 
     Return whether it is archived. Raises ServerError or OSError.
@@ -72,7 +72,7 @@ async def archive_commit(session: Session, wal: Path, within_s: float) -> bool:
 class BackupMonitor:
     """Runs while the server is the primary."""
 
-    def __init__(self, files: Configuration, archiver: Archiver) -> None:
+    def __init__(self, files: ServerFiles, archiver: Archiver) -> None:
         self._files, self._spool, self._state = files, archiver.spool, archiver.state
         self._wal = files.layout.data / "pg_wal"
         self._task: asyncio.Task[None] | None = None
@@ -130,7 +130,7 @@ class BackupMonitor:
             try:
                 if has_finished:
                     self._state.merge({keys.CLOSED_GAP: int(finished.read_text())})
-                with closing(Session(self._files.local_conninfo)) as session:
+                with closing(PostgresqlSession(self._files.local_conninfo)) as session:
                     await self._round(session)
             except Exception as error:  # Nothing in a repository may end the worker of a primary.
                 self._error, self._needs_backup = str(error) or repr(error), False
@@ -146,7 +146,7 @@ class BackupMonitor:
                     break
                 await asyncio.sleep(5 * _POLL_S)
 
-    async def _round(self, session: Session) -> None:
+    async def _round(self, session: PostgresqlSession) -> None:
         files, repository = self._files, self._files.repository()
         await self._wait_for_replica(session)
         primary = await self.read_primary(session)
@@ -201,7 +201,7 @@ class BackupMonitor:
                     "switch over, run `hamgr database reinit` for this node, and back up again"
                 )
 
-    async def _wait_for_replica(self, session: Session) -> None:
+    async def _wait_for_replica(self, session: PostgresqlSession) -> None:
         while time.monotonic() - self._began < REPLICA_WAIT_S:
             if await session.query(
                 "SELECT 1 WHERE current_setting('synchronous_standby_names') = '' OR EXISTS "
@@ -210,7 +210,7 @@ class BackupMonitor:
                 return
             await asyncio.sleep(5 * _POLL_S)
 
-    async def read_primary(self, session: Session) -> Primary:
+    async def read_primary(self, session: PostgresqlSession) -> Primary:
         """Return the state of the primary. Raises ServerError or OSError."""
         [(system, name, offset, size)] = await session.query(
             "SELECT system_identifier, pg_walfile_name(pg_current_wal_lsn()), "
@@ -280,7 +280,7 @@ class BackupMonitor:
         return any(map(Path.exists, files))
 
     async def _unblock_archiver(
-        self, session: Session, repository: Repository, primary: Primary
+        self, session: PostgresqlSession, repository: Repository, primary: Primary
     ) -> None:
         """Raise the error of a failing archiver. Skip the files that it could never archive."""
         if not await session.query(

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import volumes
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain
-from hamgr.databases.postgresql.configuration import Configuration, parameter_lines
+from hamgr.databases.postgresql.configuration import ServerFiles, parameter_lines
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
     ProgramError,
@@ -30,7 +30,7 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     percentage,
 )
 from hamgr.databases.postgresql.programs import LIMITS, ControlData, format_lsn
-from hamgr.databases.postgresql.session import SUPERUSER_OPTIONS, Session
+from hamgr.databases.postgresql.session import SUPERUSER_OPTIONS, PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.postgresql.volumes import MB, WAL
 from hamgr.databases.runtime.system import ServerError, run
@@ -74,11 +74,11 @@ class _Outcome(NamedTuple):
     """A DROP DATABASE has begun, but not committed."""
 
 
-class Recovery:
+class BackupRecovery:
     """One restore. All coroutines raise ServerError or OSError."""
 
     def __init__(
-        self, files: Configuration, catalog: Catalog, chain: Chain, target: float | None
+        self, files: ServerFiles, catalog: Catalog, chain: Chain, target: float | None
     ) -> None:
         self.catalog, self.chain = catalog, chain
         self.parameters: dict[str, object] = dict(ISOLATED)
@@ -105,7 +105,7 @@ class Recovery:
         self,
         directory: Path,
         progress: Progress,
-        examine: Callable[[Session], Awaitable[None]] | None = None,
+        examine: Callable[[PostgresqlSession], Awaitable[None]] | None = None,
     ) -> Path:
         """Restore with all tablespaces below one directory. Return the data directory."""
         links = {link: directory / link.replace("/", "-") for link in await self.tablespaces()}
@@ -124,7 +124,7 @@ class Recovery:
         *,
         used_timeline: int = 0,
         reserve: int = FREE_BYTES_MIN,
-        examine: Callable[[Session], Awaitable[None]] | None = None,
+        examine: Callable[[PostgresqlSession], Awaitable[None]] | None = None,
     ) -> None:
         """Leave a cleanly stopped database in `data`, on a timeline above `used_timeline`.
 
@@ -168,7 +168,7 @@ class Recovery:
         links: Mapping[str, Path],
         progress: Progress,
         used_timeline: int,
-        examine: Callable[[Session], Awaitable[None]] | None,
+        examine: Callable[[PostgresqlSession], Awaitable[None]] | None,
         target: Mapping[str, object],
     ) -> _Outcome:
         await self._restore_files(data, links, progress)
@@ -281,7 +281,7 @@ class Recovery:
     @asynccontextmanager
     async def _server(
         self, data: Path, target: Mapping[str, object], progress: Progress
-    ) -> AsyncIterator[Session]:
+    ) -> AsyncIterator[PostgresqlSession]:
         """Run the recovery, yield a session, and shut the server down."""
         files, count = self._files, 0
 
@@ -304,7 +304,9 @@ class Recovery:
                     if (await asyncio.wait([server], timeout=_POLL_S))[0]:
                         raise ServerError(_explain(server.exception()))
                 conninfo = f"host={name} port={files.settings.port} dbname=postgres"
-                with closing(Session(f"{conninfo} options='{SUPERUSER_OPTIONS}'")) as session:
+                with closing(
+                    PostgresqlSession(f"{conninfo} options='{SUPERUSER_OPTIONS}'")
+                ) as session:
                     yield session
                 os.kill(status[0], signal.SIGINT)
                 await asyncio.shield(server)
@@ -317,7 +319,7 @@ class Recovery:
 
 
 def configure_server(
-    files: Configuration, directory: Path, data: Path, parameters: Mapping[str, object]
+    files: ServerFiles, directory: Path, data: Path, parameters: Mapping[str, object]
 ) -> tuple[str, ...]:
     """Write a configuration that admits only the server's user. Return the server's command."""
     (directory / "pg_hba.conf").write_text(f"local all {files.settings.user} peer\n")
@@ -328,7 +330,7 @@ def configure_server(
 
 
 def remove_tree(directory: Path) -> None:
-    """Remove what `Recovery.run_within` has created, even if it was killed. Blocks."""
+    """Remove what `BackupRecovery.run_within` has created, even if it was killed. Blocks."""
     with suppress(OSError):
         (directory / "data/pg_tblspc").chmod(0o700)
     shutil.rmtree(directory, ignore_errors=True)

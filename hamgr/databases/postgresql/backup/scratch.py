@@ -6,10 +6,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamgr.databases.postgresql.backup.recovery import remove_tree
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.configuration import ServerFiles
 
 
-def _path(files: Configuration) -> Path:
+def _path(files: ServerFiles) -> Path:
     backup = files.settings.backup
     if backup is not None and backup.drill_directory:
         return Path(backup.drill_directory, f"hamgr-drill-{files.service.name}")
@@ -17,7 +17,7 @@ def _path(files: Configuration) -> Path:
 
 
 @contextmanager
-def directory(files: Configuration, *, wait: bool = True) -> Iterator[Path]:
+def directory(files: ServerFiles, *, wait: bool = True) -> Iterator[Path]:
     """Yield the empty directory, and remove it afterwards. Raises OSError."""
     path = _path(files)
     with open(files.directory / "drill-lock", "w") as lock:
@@ -30,7 +30,7 @@ def directory(files: Configuration, *, wait: bool = True) -> Iterator[Path]:
             remove_tree(path)
 
 
-def discard_leftover(files: Configuration) -> None:
+def discard_leftover(files: ServerFiles) -> None:
     """Free the space of a drill that was killed, unless it is outside the database's disk."""
     backup = files.settings.backup
     if not (backup and backup.drill_directory) and _path(files).exists():

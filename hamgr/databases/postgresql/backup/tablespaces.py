@@ -1,4 +1,4 @@
-"""Notices CREATE TABLESPACE, which `recovery.Recovery` does not replay."""
+"""Notices CREATE TABLESPACE, which `recovery.BackupRecovery` does not replay."""
 
 import asyncio
 import time
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql.archive_state import CHECKED, CREATION, TABLESPACE, ArchiveState
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 
 
 class TablespaceWatch:
@@ -16,7 +16,7 @@ class TablespaceWatch:
         self._directory, self._state = data / "pg_tblspc", state
         self._seen: tuple[int, set[int]] | None = None
 
-    async def check(self, session: Session) -> None:
+    async def check(self, session: PostgresqlSession) -> None:
         """Record a creation since the last check on any primary. Raises ServerError or OSError."""
         state, began = self._state, int(time.time())
         # A recovery to `began` stops at this commit, and so before any later creation.

@@ -12,11 +12,11 @@ from hamgr.databases.postgresql.archive_state import HAS_COPIED, ArchiveState
 from hamgr.databases.postgresql.backup import recovery as recoveries
 from hamgr.databases.postgresql.backup.catalog import Catalog, describe, merge_periods
 from hamgr.databases.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
-from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, Recovery
-from hamgr.databases.postgresql.configuration import Configuration
+from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, BackupRecovery
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import Progress
 from hamgr.databases.postgresql.repairs import Repairs
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.databases.postgresql.volumes import WAL, Inventory
 from hamgr.databases.runtime.server_thread import ServerThread
@@ -33,7 +33,7 @@ class PostgresBackups:
     """Implements `replicated.backup_tasks.Backups`."""
 
     def __init__(
-        self, files: Configuration, state: ArchiveState, monitor: BackupMonitor, repairs: Repairs
+        self, files: ServerFiles, state: ArchiveState, monitor: BackupMonitor, repairs: Repairs
     ) -> None:
         self._files, self._layout, self._state = files, files.layout, state
         self._monitor, self._repairs = monitor, repairs
@@ -89,7 +89,10 @@ class PostgresBackups:
 
     async def _archive_latest(self) -> None:
         if self._state.own.get(HAS_COPIED):
-            with suppress(ServerError), closing(Session(self._files.local_conninfo)) as session:
+            with (
+                suppress(ServerError),
+                closing(PostgresqlSession(self._files.local_conninfo)) as session,
+            ):
                 await archive_commit(session, self._layout.data / WAL, ARCHIVE_WAIT_S)
                 await self._monitor.tablespaces.check(session)
 
@@ -101,11 +104,11 @@ class PostgresBackups:
             await self._archive_latest()
         return await Catalog.read(repository, self._layout.bin)
 
-    async def _prepare(self, task: Task) -> Recovery:
+    async def _prepare(self, task: Task) -> BackupRecovery:
         catalog = await self._read_catalog(task)
         restored = await run_blocking(self._last_restore)
         chain = await catalog.choose(self._state, task.target, task.backup, restored)
-        return Recovery(self._files, catalog, chain, task.target)
+        return BackupRecovery(self._files, catalog, chain, task.target)
 
     def _last_restore(self) -> int:
         """The local data may come from a restore that has not reached the repository yet."""
@@ -116,7 +119,7 @@ class PostgresBackups:
 
     async def _is_foreign(self, catalog: Catalog) -> bool:
         try:
-            with closing(Session(self._files.local_conninfo)) as session:
+            with closing(PostgresqlSession(self._files.local_conninfo)) as session:
                 primary = await self._monitor.read_primary(session)
         except ServerError:
             return not self._monitor.has_used(catalog.repository)
@@ -128,7 +131,7 @@ class PostgresBackups:
         if catalog.segments.keys() - before.keys():
             raise ServerError("the old site still archives to the repository; shut it down")
 
-    async def _plan(self, recovery: Recovery) -> dict[str, Path]:
+    async def _plan(self, recovery: BackupRecovery) -> dict[str, Path]:
         """Return the location of each link, and check the space."""
         layout, tablespaces = self._layout, await recovery.tablespaces()
         version = int(recovery.catalog.stanza.db[-1].version)

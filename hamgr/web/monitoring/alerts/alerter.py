@@ -9,7 +9,7 @@ from hamgr.control import DeliveryRecord, ReceiverState
 from hamgr.model.types import SECOND
 from hamgr.web.monitoring.alerts.delivery import Outbox, receivers
 from hamgr.web.monitoring.alerts.policy import AlertPolicy
-from hamgr.web.monitoring.collector import Collector, Observation
+from hamgr.web.monitoring.collector import Collector, PollResult
 from hamgr.web.monitoring.event_log import is_in_contact
 
 
@@ -40,7 +40,7 @@ class Alerter:
                 policy.can_send = policy.is_failing = False
             self._publish()
 
-    def _observe(self, observation: Observation) -> None:
+    def _observe(self, observation: PollResult) -> None:
         now_s = time.monotonic()
         # Only in contact does the collector know whether its checkpoint is of this cluster.
         if not self._is_restored and is_in_contact(observation.agent, observation.status):

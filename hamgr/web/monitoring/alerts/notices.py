@@ -14,7 +14,7 @@ from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import Health, ProblemCode
 from hamgr.status.subject import Subject, split_key
-from hamgr.web.monitoring.collector import Observation
+from hamgr.web.monitoring.collector import PollResult
 
 Severity = Literal["info", "warning", "critical"]
 TROUBLESHOOTING = "file:///usr/share/doc/hamgr/manual/reference/troubleshooting.md"
@@ -46,7 +46,7 @@ class Notice(Struct, frozen=True, kw_only=True):
         return f"[hamgr {self.cluster}] {label}: {self.key}"
 
 
-class Condition(NamedTuple):
+class AlertCondition(NamedTuple):
     """A state of the cluster that needs attention."""
 
     severity: Severity
@@ -56,22 +56,22 @@ class Condition(NamedTuple):
     """For how long clients have not been served, whether for this reason or for earlier ones."""
 
 
-def conditions(observation: Observation) -> dict[str, Condition]:
+def conditions(observation: PollResult) -> dict[str, AlertCondition]:
     """Return the current conditions by key. All nodes use the same key for the same condition."""
-    found: dict[str, Condition] = {}
+    found: dict[str, AlertCondition] = {}
     for name, condition in _conditions(observation):
         key = _shortened(name)
         if earlier := found.get(key):
             severity = "critical" if earlier.severity == "critical" else condition.severity
-            found[key] = Condition(severity, f"{earlier.text}\n{condition.text}")
+            found[key] = AlertCondition(severity, f"{earlier.text}\n{condition.text}")
         else:
             found[key] = condition
     return found
 
 
 def ended_problems(
-    observation: Observation, since: float, minimum_s: float, known: Collection[str]
-) -> Condition | None:
+    observation: PollResult, since: float, minimum_s: float, known: Collection[str]
+) -> AlertCondition | None:
     """Summarize the problems and outages of at least `minimum_s` that ended after `since`.
 
     The conditions with the `known` keys have their own notices, and are omitted.
@@ -87,7 +87,7 @@ def ended_problems(
         return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)
 
     found = {
-        (entry.kind, entry.subject): Condition(
+        (entry.kind, entry.subject): AlertCondition(
             "critical" if entry.kind is EntryKind.OUTAGE else "warning",
             f"{entry.kind} at {time.strftime('%H:%M:%S %Z', time.localtime(entry.began))} "
             f"for {format_duration(entry.ended - entry.began)}: {entry.text}",
@@ -100,13 +100,13 @@ def ended_problems(
     return combined(heading, list(found.values())) if found else None
 
 
-def combined(heading: str, several: Sequence[Condition]) -> Condition:
+def combined(heading: str, several: Sequence[AlertCondition]) -> AlertCondition:
     """Return one condition that lists the most severe of one or more."""
     ordered = sorted(several, key=lambda each: each.severity != "critical")
     lines = [heading, *(each.text for each in ordered[:_LISTED_MAX])]
     if len(ordered) > _LISTED_MAX:
         lines.append(f"and {len(ordered) - _LISTED_MAX} more")
-    return Condition(ordered[0].severity, "\n".join(lines))
+    return AlertCondition(ordered[0].severity, "\n".join(lines))
 
 
 def digest(notices: Sequence[Notice]) -> Notice:
@@ -139,7 +139,7 @@ def _shortened(key: str) -> str:
     return f"{key[: KEY_MAX - 9]}~{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
 
-def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
+def _conditions(observation: PollResult) -> Iterator[tuple[str, AlertCondition]]:
     outages = {
         entry.subject: entry.ended - entry.began
         for entry in observation.entries
@@ -150,7 +150,7 @@ def _conditions(observation: Observation) -> Iterator[tuple[str, Condition]]:
             severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
             link = f"{TROUBLESHOOTING}#{problem.code}"
             outage_s = outages.get(problem.about.group, 0) if problem.is_outage else 0
-            yield problem.key, Condition(severity, problem.message, link, outage_s)
+            yield problem.key, AlertCondition(severity, problem.message, link, outage_s)
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:
-            yield f"anomaly/{anomaly.signal}", Condition("warning", f"{name}: {anomaly.text}")
+            yield f"anomaly/{anomaly.signal}", AlertCondition("warning", f"{name}: {anomaly.text}")

@@ -17,14 +17,14 @@ from hamgr.model.event_log import EntryKind
 from hamgr.model.types import NodeName
 from hamgr.web.monitoring.alerts.notices import (
     OVERFLOW,
-    Condition,
+    AlertCondition,
     Notice,
     combined,
     conditions,
     ended_problems,
     recovery_text,
 )
-from hamgr.web.monitoring.collector import Observation
+from hamgr.web.monitoring.collector import PollResult
 from hamgr.web.monitoring.event_log import is_in_contact
 
 TAKEOVER_S = 3.0
@@ -93,7 +93,7 @@ class AlertPolicy:
         """Make the notices that no receiver has accepted due again. None may be queued."""
         self._record = self.published
 
-    def update(self, observation: Observation, now_s: float) -> list[Due]:
+    def update(self, observation: PollResult, now_s: float) -> list[Due]:
         """Return the notices that have become due at the monotonic time `now_s`."""
         self._node = observation.status.node or self._node
         self._started_at = self._started_at or observation.time
@@ -126,13 +126,13 @@ class AlertPolicy:
             due += self._condition_notices(observation, current, now_s)
         return due
 
-    def recovery_notice(self, observation: Observation) -> Notice:
+    def recovery_notice(self, observation: PollResult) -> Notice:
         """Return the notice with which this node tests a receiver that it could not reach."""
         node = self._node or observation.host
         key, text = f"delivery_restored/{node}", f"{node} can deliver alerts again"
         return self._notice(observation, state="event", key=key, severity="info", text=text)
 
-    def _repeat_for_new_receiver(self, current: dict[str, Condition]) -> None:
+    def _repeat_for_new_receiver(self, current: dict[str, AlertCondition]) -> None:
         """A receiver that has taken another's place in the list has not had the firing alerts."""
         record = self._record
         unsent = current if record.receiver not in ("", self._fingerprint) else ()
@@ -148,13 +148,13 @@ class AlertPolicy:
             return ReceiverState(record=web.record, is_failing=web.is_failing)
         return web.receivers[self._receiver] if self._receiver < len(web.receivers) else None
 
-    def _adopt_record(self, observation: Observation) -> None:
+    def _adopt_record(self, observation: PollResult) -> None:
         for agent in observation.agents.values():
             if state := self._state_of(agent.web):
                 self.delivered(state.record)
         self._record = max(self._record, self.published, key=_rank)
 
-    def _elect(self, observation: Observation, now_s: float) -> None:
+    def _elect(self, observation: PollResult, now_s: float) -> None:
         for name, agent in observation.peers.items():
             if agent.web.can_send and (state := self._state_of(agent.web)):
                 self._able_at[name] = now_s, state.is_failing
@@ -182,7 +182,7 @@ class AlertPolicy:
             self._record = self.published = taken
             self._send_from = now_s + TAKEOVER_S
 
-    def _event_notices(self, observation: Observation) -> Iterator[Due]:
+    def _event_notices(self, observation: PollResult) -> Iterator[Due]:
         groups = {group.name for group in observation.status.groups}
         for entry in sorted(observation.entries, key=lambda each: (each.epoch, each.ended)):
             group, record = entry.subject, self._record
@@ -209,7 +209,7 @@ class AlertPolicy:
             )
 
     def _late_notices(
-        self, observation: Observation, current: dict[str, Condition]
+        self, observation: PollResult, current: dict[str, AlertCondition]
     ) -> Iterator[Due]:
         record, now = self._record, observation.time
         since = max(record.complete_until or self._started_at, now - EVENT_AGE_MAX_S)
@@ -224,14 +224,14 @@ class AlertPolicy:
             )
             yield self._due(notice, complete_until=now)
 
-    def _has_room(self, key: str, condition: Condition) -> bool:
+    def _has_room(self, key: str, condition: AlertCondition) -> bool:
         """Warnings leave room for critical alerts, and those for the notice of the overflow."""
         firing = self._record.firing
         limit = FIRING_MAX - 1 if condition.severity == "critical" else FIRING_MAX // 2
         return len(firing) < (FIRING_MAX if key == OVERFLOW else limit) or key in firing
 
     def _condition_notices(
-        self, observation: Observation, current: dict[str, Condition], now_s: float
+        self, observation: PollResult, current: dict[str, AlertCondition], now_s: float
     ) -> Iterator[Due]:
         for key, since in self._present_since.items():
             firing, critical = self._record.firing, self._record.critical
@@ -260,7 +260,7 @@ class AlertPolicy:
                     notice, firing=remaining, critical=critical, complete_until=observation.time
                 )
 
-    def _contact_notices(self, observation: Observation, unchanged_s: float) -> Iterator[Due]:
+    def _contact_notices(self, observation: PollResult, unchanged_s: float) -> Iterator[Due]:
         node = self._node or observation.host
         fields: dict[str, Any]
         if self.can_send and self._has_reported_no_contact and unchanged_s >= self._delay_s:
@@ -279,7 +279,7 @@ class AlertPolicy:
         self._has_reported_no_contact = not self.can_send
         yield Due(self._notice(observation, key=f"no_contact/{node}", **fields))
 
-    def _notice(self, observation: Observation, **fields: Any) -> Notice:
+    def _notice(self, observation: PollResult, **fields: Any) -> Notice:
         sender = self._node or observation.host
         return Notice(cluster=self._cluster, sender=sender, time=observation.time, **fields)
 

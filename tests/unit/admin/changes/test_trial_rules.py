@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from hamgr.admin.changes.trial_rules import Assessment, new_trial
+from hamgr.admin.changes.trial_rules import TrialAssessment, new_trial
 from hamgr.config.diff import guarded_removals, rollback_obstacle
 from hamgr.config.load import parse
 from hamgr.status.model import (
@@ -44,7 +44,7 @@ def status(*problems, dead="", moving=()):
 
 def outcome(before, *after, old=OLD, new=NEW):
     """Judge one status per second, and healthy ones after those."""
-    assessment = Assessment(old, new, new_trial(before, NODES))
+    assessment = TrialAssessment(old, new, new_trial(before, NODES))
     for second, each in enumerate((*after, *[status()] * 20)):
         assessment.observe(each, second, second)
         if assessment.has_failed or assessment.has_passed:

@@ -10,22 +10,22 @@ from hamgr.admin.doctor.facts import (
     ConfigFile,
     Disk,
     DriverChecks,
-    Ensemble,
+    EnsembleFacts,
     Facts,
     FenceDevice,
-    FenceDevices,
+    FenceDevicesFacts,
     KeyFile,
     Link,
     LocalNode,
     Managers,
-    Network,
+    NetworkFacts,
     Platform,
-    Server,
     ServiceCheck,
     Units,
     VipInterface,
     WallClocks,
     WatchdogDevice,
+    ZooKeeperServerFacts,
 )
 from hamgr.admin.doctor.finding import Finding
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
@@ -75,7 +75,7 @@ def link(name: str, *addresses: str, **changes: Any) -> Link:
     )
 
 
-def network(**changes: Any) -> Network:
+def network(**changes: Any) -> NetworkFacts:
     """Return two rings on two interfaces, each in its own subnet."""
     links = (link("lo", "127.0.0.1/8"), link(NET, "10.0.0.12/24"), link(RING2, "10.1.0.12/24"))
     sources = {
@@ -83,7 +83,7 @@ def network(**changes: Any) -> Network:
         **{f"10.{ring}.0.{host}": f"10.{ring}.0.12" for ring in (0, 1) for host in (11, 13)},
     }
     return replace(
-        Network(
+        NetworkFacts(
             links=links,
             sources=sources,
             vips=(VipInterface(address="10.0.0.100/24", interface=NET),),
@@ -93,7 +93,7 @@ def network(**changes: Any) -> Network:
     )
 
 
-def shared(**settings: int) -> Network:
+def shared(**settings: int) -> NetworkFacts:
     """Return two interfaces in one subnet, with these sysctl settings on the VIP's interface."""
     return network(
         links=(
@@ -103,7 +103,7 @@ def shared(**settings: int) -> Network:
     )
 
 
-def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> Server:
+def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> ZooKeeperServerFacts:
     """Return a server that answers every four-letter command."""
     answers = {
         "srvr": {"Mode": mode, "Latency min/avg/max": "0/2.5/40", "Zookeeper version": "3.9.6-2"},
@@ -117,13 +117,13 @@ def server(name: str = SERVERS[0], mode: str = "follower", **changes: Any) -> Se
     }
     for command, values in changes.pop("answers", {}).items():
         answers[command] = {**answers[command], **values}
-    return Server(**{"name": name, "answer_ms": 2.0, "answers": answers, **changes})
+    return ZooKeeperServerFacts(**{"name": name, "answer_ms": 2.0, "answers": answers, **changes})
 
 
-def ensemble(*servers: Server) -> Ensemble:
+def ensemble(*servers: ZooKeeperServerFacts) -> EnsembleFacts:
     """Return an ensemble of three servers that begins with the given ones."""
     rest = (server(SERVERS[0], "leader"), server(SERVERS[1]), server(SERVERS[2]))
-    return Ensemble(servers=(*servers, *rest[len(servers) :]))
+    return EnsembleFacts(servers=(*servers, *rest[len(servers) :]))
 
 
 def service_check(**changes: Any) -> dict[str, Any]:
@@ -138,8 +138,8 @@ def diagnosis(*, is_error: bool) -> dict[str, Any]:
     return service_check(diagnoses=(problem,))
 
 
-def fence_devices(**changes: Any) -> FenceDevices:
-    return FenceDevices(
+def fence_devices(**changes: Any) -> FenceDevicesFacts:
+    return FenceDevicesFacts(
         devices=(
             FenceDevice(
                 **{"name": "ipmi-n1", "agent": "fence_ipmilan", "powers": {"n1": "on"}, **changes}

@@ -13,21 +13,21 @@ from hamgr.admin.doctor.facts import (
     ConfigFile,
     Disk,
     DriverChecks,
-    Ensemble,
+    EnsembleFacts,
     Facts,
     KeyFile,
     Managers,
     Missing,
-    Network,
+    NetworkFacts,
     Platform,
-    Server,
     SettingMismatch,
     Units,
     VipInterface,
     WallClocks,
     WatchdogDevice,
+    ZooKeeperServerFacts,
 )
-from hamgr.admin.doctor.finding import Severity, ok, unknown, warning
+from hamgr.admin.doctor.finding import FindingSeverity, ok, unknown, warning
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from hamgr.admin.doctor.registry import CHECKS, examine, highest_severity, name_of
 from hamgr.model.records import Voters
@@ -56,7 +56,7 @@ from tests.unit.status.cluster import peer, plan, snapshot
 pytestmark = pytest.mark.quick
 
 
-OK, NOTE, WARNING, UNKNOWN, FAULT = Severity
+OK, NOTE, WARNING, UNKNOWN, FAULT = FindingSeverity
 KEY, NEW = cluster.KEY, "9d00aa31"
 
 
@@ -83,7 +83,7 @@ def keys(n1: tuple[str, ...], n2: tuple[str, ...], n3: tuple[str, ...], **change
     return agent(keys={"n1": n1, "n2": n2, "n3": n3}, **changes)
 
 
-def links(*changed: Any) -> Network:
+def links(*changed: Any) -> NetworkFacts:
     return network(
         links=(
             *changed,
@@ -124,7 +124,7 @@ command = "/bin/true"
 end_to_end_check = 'login'""",
 )
 
-CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
+CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
     # check, changed facts, severity, location, part of the description
     ("virtual machine", {"here": here(EXCLUSIVE), "platform": VIRTUAL}, WARNING, "crm", "kvm"),
     ("machine identity", {"here": here(*FENCED), "platform": VIRTUAL}, WARNING, "n2", "UUID"),
@@ -389,28 +389,28 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "servers",
-        {"ensemble": ensemble(Server(name="a:1", fault="Connection refused"))},
+        {"ensemble": ensemble(ZooKeeperServerFacts(name="a:1", fault="Connection refused"))},
         FAULT,
         "a:1",
         "cannot be reached from here: Connection refused",
     ),
     (
         "servers",
-        {"ensemble": ensemble(Server(name="a:1"))},
+        {"ensemble": ensemble(ZooKeeperServerFacts(name="a:1"))},
         FAULT,
         "a:1",
         "accepts connections but does not answer",
     ),
     (
         "servers",
-        {"ensemble": ensemble(Server(name="a:1", serves=False))},
+        {"ensemble": ensemble(ZooKeeperServerFacts(name="a:1", serves=False))},
         FAULT,
         "a:1",
         "accepts connections but serves no requests",
     ),
     (
         "servers",
-        {"ensemble": ensemble(Server(name="a:1", forbidden=("srvr",)))},
+        {"ensemble": ensemble(ZooKeeperServerFacts(name="a:1", forbidden=("srvr",)))},
         NOTE,
         "a:1",
         "srvr",
@@ -431,7 +431,11 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ),
     (
         "leader",
-        {"ensemble": ensemble(*(Server(name=name, serves=False) for name in SERVERS))},
+        {
+            "ensemble": ensemble(
+                *(ZooKeeperServerFacts(name=name, serves=False) for name in SERVERS)
+            )
+        },
         FAULT,
         "ensemble",
         "none of the servers that answer",
@@ -740,7 +744,7 @@ CASES: list[tuple[str, dict[str, Any], Severity, str, str]] = [
     ids=[f"{case[0]}: {case[4][:40]}" for case in CASES],
 )
 def test_problem_is_reported_with_location_and_remedy(
-    check: str, changes: dict[str, Any], severity: Severity, where: str, fragment: str
+    check: str, changes: dict[str, Any], severity: FindingSeverity, where: str, fragment: str
 ) -> None:
     bad = [item for item in found(changes, check) if item.severity is not OK]
     matching = [
@@ -765,7 +769,7 @@ def test_problem_is_reported_with_location_and_remedy(
     ],
 )
 def test_defective_zookeeper_is_a_warning_unless_it_sends_only_snapshots(
-    version: str, snapshots: int, differences: int, severity: Severity
+    version: str, snapshots: int, differences: int, severity: FindingSeverity
 ) -> None:
     answers = {
         "srvr": {"Zookeeper version": f"{version}-1, built on 2025-01-01"},
@@ -798,7 +802,7 @@ def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
         {"managers": Managers(networkd={NET: "static", "eth7": ""}, networkmanager=("eth7",))},
         {"network": shared(arp_ignore=1, arp_announce=2)},
         {"network": shared(arp_filter=1, arp_announce=2)},
-        {"ensemble": Ensemble(servers=(server("a:1", "standalone"),))},
+        {"ensemble": EnsembleFacts(servers=(server("a:1", "standalone"),))},
         {
             "network": network(settings={}),
             "here": here(

@@ -17,7 +17,7 @@ from hamgr.adapters.net.vip import Nic
 from hamgr.admin.doctor.collect import clocks, gather, machine, network, zookeeper
 from hamgr.admin.doctor.facts import LocalNode, Missing
 from hamgr.options import secrets
-from hamgr.options.values import Server as Address
+from hamgr.options.values import ZooKeeperAddress as Address
 from tests.unit.admin.doctor.local_configuration import DOCUMENT, HERE
 from tests.unit.admin.doctor.tcp_server import HOST, listening
 from tests.unit.config.files import GOOD

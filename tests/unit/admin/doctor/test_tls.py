@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from hamgr.admin.doctor import zookeeper as checks
 from hamgr.admin.doctor.collect import zookeeper
-from hamgr.admin.doctor.facts import Ensemble, Server
-from hamgr.admin.doctor.finding import Severity
-from hamgr.options.values import Server as Address
+from hamgr.admin.doctor.facts import EnsembleFacts, ZooKeeperServerFacts
+from hamgr.admin.doctor.finding import FindingSeverity
+from hamgr.options.values import ZooKeeperAddress as Address
 from tests.support import certificates
 from tests.unit.admin.doctor.healthy_facts import here
 from tests.unit.admin.doctor.tcp_server import HOST, listening
@@ -45,7 +45,7 @@ def serving(context: ssl.SSLContext | None) -> AbstractContextManager[int]:
 
 def query(
     folder: Path, certificate: str = "server", client: str = "client", plain: bool = False
-) -> Server:
+) -> ZooKeeperServerFacts:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / f"{certificate}.pem", folder / f"{certificate}.key")
     context.load_verify_locations(folder / "ca.pem")
@@ -86,8 +86,8 @@ def test_tls_failure_names_the_certificate_to_correct(
     """A TLS failure must not be attributed to a firewall."""
     server = query(folder, **how)  # type: ignore[arg-type]
     assert fragment in server.refusal
-    (found,) = checks.servers(Ensemble(servers=(server,)))
-    assert found.severity is Severity.FAULT and found.what == server.refusal
+    (found,) = checks.servers(EnsembleFacts(servers=(server,)))
+    assert found.severity is FindingSeverity.FAULT and found.what == server.refusal
     assert "docs/how-to/secure-zookeeper.md" in found.remedy and "firewall" not in found.remedy
 
 

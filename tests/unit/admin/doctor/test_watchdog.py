@@ -7,7 +7,7 @@ import pytest
 
 from hamgr.admin.doctor.collect.watchdog import watchdog
 from hamgr.admin.doctor.facts import Missing, WatchdogDevice
-from hamgr.admin.doctor.finding import Severity
+from hamgr.admin.doctor.finding import FindingSeverity
 from hamgr.admin.doctor.watchdog import watchdog as check
 from hamgr.config.schema import WatchdogSettings
 from tests.unit.admin.doctor import healthy_facts
@@ -61,10 +61,10 @@ def test_process_that_holds_the_device_is_named(device: str) -> None:
 )
 def test_a_timeout_that_is_not_granted_is_a_fault(limits: dict[str, int], fragment: str) -> None:
     (finding,) = check(healthy_facts.watchdog(**limits))
-    assert (finding.severity, finding.what) == (Severity.FAULT, fragment)
+    assert (finding.severity, finding.what) == (FindingSeverity.FAULT, fragment)
 
 
 def test_closed_device_on_an_idle_node_is_ok() -> None:
     seen = healthy_facts.watchdog(holder="", holder_pid=0, ours=False, is_running=False)
     (finding,) = check(seen)
-    assert finding.severity is Severity.OK and "closed" in finding.what
+    assert finding.severity is FindingSeverity.OK and "closed" in finding.what

@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamgr.admin.drill.planning import (
+    DrillOrder,
     DrillRefused,
-    Observation,
-    Request,
+    ObservedCluster,
     choose_kind,
     plan_drill,
     warnings,
@@ -66,7 +66,7 @@ demote = "/bin/b"
 monitor = { command = "/bin/c", interval = "20s" }
 on_failure = "move"
 """
-REQUEST = Request(group="crm", port=5432)
+REQUEST = DrillOrder(group="crm", port=5432)
 
 
 def observation(old="", new="", observer="n3", problems=(), text=TEXT, **places):
@@ -102,7 +102,7 @@ def observation(old="", new="", observer="n3", problems=(), text=TEXT, **places)
         health=Health.HEALTHY,
     )
     voters = tuple(each.name for each in spec.nodes if each.voter)
-    return Observation(config, status, agents.status(agents.snapshot(voters=voters), spec=spec))
+    return ObservedCluster(config, status, agents.status(agents.snapshot(voters=voters), spec=spec))
 
 
 @pytest.mark.parametrize("kind", DrillKind)
@@ -272,7 +272,7 @@ def test_service_that_has_its_node_fenced_counts_as_the_loss_of_the_node():
 def test_random_choice_is_repeatable_and_avoids_refused_drills():
     def choices(cluster):
         rng = Random(7)
-        return [choose_kind([*DrillKind], Request("crm"), cluster, rng) for _ in range(40)]
+        return [choose_kind([*DrillKind], DrillOrder("crm"), cluster, rng) for _ in range(40)]
 
     assert choices(observation()) == choices(observation())
     assert {*choices(observation())} == {*DrillKind} - {DrillKind.KILL_SERVICE}
@@ -306,7 +306,7 @@ service = [{ name = "server", driver = "systemd", unit = "app.service" }]
 
 def test_group_behind_a_balancer_is_probed_through_the_vip_of_the_balancer():
     cluster = observation("[group.crm]\n", BALANCER)
-    plan = plan_drill(DrillKind.KILL_SERVICE, Request("app", port=80), cluster)
+    plan = plan_drill(DrillKind.KILL_SERVICE, DrillOrder("app", port=80), cluster)
     assert (plan.endpoint.address, plan.fault.node) == ("10.0.0.101", "n2")
 
 

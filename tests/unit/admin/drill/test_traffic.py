@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from hamgr.admin.drill import traffic
-from hamgr.admin.drill.traffic import Endpoint, Traffic
+from hamgr.admin.drill.traffic import DrillTraffic, TrafficTarget
 from hamgr.model.types import SECOND
 
 pytestmark = pytest.mark.quick
@@ -31,7 +31,7 @@ def port(monkeypatch):
 
 
 def load(port, path):
-    sender = Traffic(Endpoint("127.0.0.1", port, path), rate=20, limit_s=0.2)
+    sender = DrillTraffic(TrafficTarget("127.0.0.1", port, path), rate=20, limit_s=0.2)
     asyncio.run(sender.run())
     return sender
 
@@ -66,6 +66,6 @@ def delayed(method):
 @pytest.mark.parametrize(("rate", "is_reset"), [(20, False), (1000, True)])
 def test_high_load_resets_its_connections_to_free_their_ports(rate, is_reset):
     with socket.create_server(("127.0.0.1", 0)) as server:
-        asyncio.run(Traffic(Endpoint(*server.getsockname()), rate, limit_s=0.001).run())
+        asyncio.run(DrillTraffic(TrafficTarget(*server.getsockname()), rate, limit_s=0.001).run())
         with server.accept()[0] as connection:
             assert bool(connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)) is is_reset

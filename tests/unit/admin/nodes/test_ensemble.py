@@ -9,13 +9,13 @@ from hamgr.adapters.zookeeper_commands import Membership, membership
 from hamgr.admin.changes.configuration import ChangeRefused
 from hamgr.admin.nodes import ensemble
 from hamgr.config.schema import Cluster, Config
-from hamgr.options.values import Server
+from hamgr.options.values import ZooKeeperAddress
 
 pytestmark = pytest.mark.quick
 
 
 def config(*ids: int) -> Config:
-    servers = tuple(Server(f"10.0.0.{n}") for n in ids)
+    servers = tuple(ZooKeeperAddress(f"10.0.0.{n}") for n in ids)
     return Config(cluster=Cluster(name="crm", key_file="/k", zookeeper=servers, zookeeper_ids=ids))
 
 

@@ -16,7 +16,7 @@ from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.standby import checked_standby
-from hamgr.client.database import Database, DatabaseError
+from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.config.load import parse
 from hamgr.config.probes import probe_plan
 from hamgr.control import ChangeStatus
@@ -188,7 +188,7 @@ def test_restart_pauses_the_poolers_first_and_survives_their_refusal(start, monk
         cluster.amend_status = lambda status: status
         raise DatabaseError("refused")
 
-    monkeypatch.setattr(Database, "operate", operate)
+    monkeypatch.setattr(DatabaseClient, "operate", operate)
     expected = Expectations(databases=(("crm", "sql"),))
     cluster.amend_status = lambda status: replace(status, expected=expected)
     done(cluster, RestartGroup("crm"))
@@ -251,7 +251,9 @@ def test_each_member_restarts_once_although_every_step_is_repeated(start, monkey
             status, expected=expected, databases={"crm": {"sql": Summary(members=members)}}
         )
 
-    monkeypatch.setattr(Database, "operate", lambda database, operation, node: orders.append(node))
+    monkeypatch.setattr(
+        DatabaseClient, "operate", lambda database, operation, node: orders.append(node)
+    )
     monkeypatch.setattr("hamgr.admin.operations.database.SETTLE_S", 0)
     cluster.amend_status, cluster.on_save = amend, lambda: cluster.saved % 2
     done(cluster, RestartDatabase("crm"))

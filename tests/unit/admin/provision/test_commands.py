@@ -15,7 +15,7 @@ from hamgr.adapters import certificates
 from hamgr.adapters.store import DirectoryStore
 from hamgr.admin.nodes.config_editor import NodeEditor
 from hamgr.admin.provision import bundle, config_text, files, initial_members, zookeeper
-from hamgr.admin.provision.bundle import Admission
+from hamgr.admin.provision.bundle import PendingJoin
 from hamgr.admin.provision.files import Changes
 from hamgr.cli import screen
 from hamgr.cli.main import main
@@ -421,7 +421,7 @@ def readdressed(revision: int, address: str) -> None:
     save_applied("n1", revision, editor.text)
     config, admission = (
         config_text.validated(editor.text, None),
-        Admission("n3", revision, False, False),
+        PendingJoin("n3", revision, False, False),
     )
     bundle.save(bundle.collect(Changes(Path("n1")), editor.text, config, admission), Path(address))
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.process import capabilities
-from hamgr.agent.reconfigure.reload import NodeState, check_config
+from hamgr.agent.reconfigure.reload import ReloadState, check_config
 from hamgr.config.load import parse
 from hamgr.model.records import ConfigRecord
 from hamgr.ports import ConfigRefusedError, RefusalCode
@@ -22,7 +22,7 @@ def refusal(record: ConfigRecord, merged_text: str = GOOD) -> tuple[RefusalCode 
     """Return the code and message with which n1 refuses the record, or (None, "")."""
     config, merged = parse(GOOD).config, parse(merged_text).config
     assert config is not None and merged is not None
-    state = NodeState(
+    state = ReloadState(
         node="n1",
         config=config,
         merged=merged,

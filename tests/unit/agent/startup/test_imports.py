@@ -19,11 +19,11 @@ hamgr.drivers.registry.preload()
 """
 ENCODE = """
 from hamgr.adapters.net import messages
-from hamgr.adapters.net.vip import Nic, Route, Rule, Subnet
+from hamgr.adapters.net.vip import Nic, GroupRoute, GroupRule, Subnet
 before = set(sys.modules)
 subnet = Subnet(bytes([10, 0, 0, 0]), 8)
-messages.add_route(Route(subnet), 1)
-messages.add_rule(Rule(100, 7, subnet, subnet))
+messages.add_route(GroupRoute(subnet), 1)
+messages.add_rule(GroupRule(100, 7, subnet, subnet))
 messages.add_macvlan("vmac", Nic(1, "eth0", bytes(6), True), bytes(6))
 print(*set(sys.modules) - before)
 """

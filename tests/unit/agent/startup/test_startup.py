@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.store import Configuration, DirectoryStore
+from hamgr.adapters.store import DirectoryStore, StoredConfiguration
 from hamgr.agent.startup import startup
 from tests.unit.config.files import GOOD
 
@@ -38,7 +38,9 @@ def test_local_file_is_used_only_for_changes_that_need_a_cluster_restart(
     """A node that restarts with an outdated file must not add a VIP that another group holds."""
     config = tmp_path / "hamgr.toml"
     config.write_text(file)
-    DirectoryStore(tmp_path, {}, boot="monday").save_configuration(Configuration(3, APPLIED, ()))
+    DirectoryStore(tmp_path, {}, boot="monday").save_configuration(
+        StoredConfiguration(3, APPLIED, ())
+    )
     chosen = startup.load_startup_config(
         config, lambda document: "n1", tmp_path, tmp_path, files=False
     )

@@ -10,9 +10,9 @@ from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, Data
 from hamgr.databases.bootstrap.membership import (
     WORKING,
     Action,
-    Observation,
-    Phase,
+    BootstrapObservation,
     SelfElectingMember,
+    ServerPhase,
     choose,
 )
 from hamgr.model.types import SECOND
@@ -24,7 +24,9 @@ pytestmark = pytest.mark.quick
 
 NODES = ("n1", "n2", "n3")
 RECORD = DataRecord(0, DataPosition((5,), "5"))
-PRIMARY, REPLICA, STOPPED = (Observation(phase=Phase(p)) for p in ("primary", "replica", "stopped"))
+PRIMARY, REPLICA, STOPPED = (
+    BootstrapObservation(phase=ServerPhase(p)) for p in ("primary", "replica", "stopped")
+)
 
 
 class Group:
@@ -54,18 +56,20 @@ class Group:
     def _elect(self):
         working = [node for node in NODES if self.servers[node].phase in WORKING]
         self.fewest = min(self.fewest, len(working))
-        if any(server.phase is Phase.PRIMARY for server in self.servers.values()):
+        if any(server.phase is ServerPhase.PRIMARY for server in self.servers.values()):
             self.restored -= set(working)
         elif len(working) >= 2 and self.random.random() < 0.2:
             stale = [node for node in working if node in self.restored]
             winner = stale[0] if len(stale) >= 2 else min(set(working) - self.restored)
-            self.servers[winner] = replace(self.servers[winner], phase=Phase.PRIMARY)
+            self.servers[winner] = replace(self.servers[winner], phase=ServerPhase.PRIMARY)
             self.elected.add(winner)
 
     def _step(self, node, member):
         if node in self.steps and self.random.random() < 0.3:
             step = self.steps.pop(node)
-            self.servers[node] = Observation(phase=Phase.ISOLATED) if step.is_isolated else REPLICA
+            self.servers[node] = (
+                BootstrapObservation(phase=ServerPhase.ISOLATED) if step.is_isolated else REPLICA
+            )
             if step.action is Action.STOP:
                 self.servers[node] = STOPPED
                 self.stopped.append(node)
@@ -95,7 +99,7 @@ def test_server_with_a_hung_disk_is_killed_and_starts_when_the_disk_works(node):
 @pytest.mark.parametrize(("is_silent", "killed"), [(True, ["n2"]), (False, [])])
 def test_silent_server_is_killed_but_not_one_that_refuses_hamgr(is_silent, killed):
     group = Group().run(1)
-    group.servers["n2"] = Observation(is_silent=is_silent)
+    group.servers["n2"] = BootstrapObservation(is_silent=is_silent)
     assert not group.run(30).killed
     assert group.run(5).killed == killed
 
@@ -158,8 +162,10 @@ def one_of_two_restored_members_gets_its_network(seed):
         now = tick * SECOND // 2
         for member, start in zip(members, starts, strict=True):
             if tick == start:
-                member.observe(Observation(phase=Phase.ISOLATED), Comparison(RECORD, False))
-            member.receive(replace(report("n1", Phase.REPLICA), is_verified=True), now)
+                member.observe(
+                    BootstrapObservation(phase=ServerPhase.ISOLATED), Comparison(RECORD, False)
+                )
+            member.receive(replace(report("n1", ServerPhase.REPLICA), is_verified=True), now)
             member.decide(now)
         sent.append([member.report for member in reversed(members)])
         for member, peer in zip(members, sent[max(tick - delay, 0)], strict=True):
@@ -202,7 +208,7 @@ def test_reinit_needs_a_donor_and_a_majority():
     assert not refusal(Group())
     assert "no plugin" in refusal(Group(donor_problem="no plugin"))
     group = Group()
-    group.servers["n3"] = Observation()
+    group.servers["n3"] = BootstrapObservation()
     assert refusal(group)
 
 
@@ -210,16 +216,16 @@ def test_reinit_needs_a_donor_and_a_majority():
     ("third", "restarts"),
     [
         ([report("n3")], True),
-        ([report("n3", Phase.FAILED, "own:1")], True),
+        ([report("n3", ServerPhase.FAILED, "own:1")], True),
         ([], False),
-        ([report("n3", Phase.STOPPED)], False),
-        ([report("n3", Phase.FAILED, "other:1")], False),
-        ([report("n3", Phase.PRIMARY, "other:1")], False),
+        ([report("n3", ServerPhase.STOPPED)], False),
+        ([report("n3", ServerPhase.FAILED, "other:1")], False),
+        ([report("n3", ServerPhase.PRIMARY, "other:1")], False),
     ],
 )
 @pytest.mark.parametrize("is_adopted", [False, True])
 def test_standalone_server_is_stopped_only_if_it_can_serve_again(third, restarts, is_adopted):
-    own = report("n1", Phase.FAILED, "own:1-2", is_outside_unit=True)
+    own = report("n1", ServerPhase.FAILED, "own:1-2", is_outside_unit=True)
     member = member_reports.member(own, report("n2"), *third)
     member.is_adoptable, member.is_adopted = True, is_adopted
     assert bool(member.decide(0)) == (restarts or is_adopted) != bool(member.report.problem)
@@ -227,7 +233,7 @@ def test_standalone_server_is_stopped_only_if_it_can_serve_again(third, restarts
 
 @pytest.mark.parametrize(("listed", "joins"), [(("a", "b"), False), (("b",), True)])
 def test_member_joins_only_after_its_expulsion(listed, joins):
-    own = report("n1", Phase.OUTSIDE, "g:1", server_id="a")
-    peers = {"n2": report("n2", Phase.PRIMARY, "g:1-2", listed_ids=listed)}
+    own = report("n1", ServerPhase.OUTSIDE, "g:1", server_id="a")
+    peers = {"n2": report("n2", ServerPhase.PRIMARY, "g:1-2", listed_ids=listed)}
     choice = choose(NODES, own, peers)
     assert bool(choice.step) == joins != bool(choice.problem)

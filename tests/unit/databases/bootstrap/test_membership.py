@@ -11,10 +11,10 @@ from hamgr.databases.bootstrap import membership, transactions
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord, RecordKeeper
 from hamgr.databases.bootstrap.membership import (
     Action,
-    Observation,
-    Phase,
-    Report,
+    BootstrapObservation,
+    BootstrapReport,
     SelfElectingMember,
+    ServerPhase,
 )
 from hamgr.model.types import SECOND
 from tests.simulator.following.membership import NODES, Model, Violation
@@ -45,7 +45,7 @@ def test_member_with_all_transactions_is_the_founder():
 
 
 @pytest.mark.parametrize(
-    "third", [(), (report("n3", Phase.STOPPED),), (report("n3", has="other:1"),)]
+    "third", [(), (report("n3", ServerPhase.STOPPED),), (report("n3", has="other:1"),)]
 )
 def test_missing_or_diverged_member_needs_an_operator(third):
     result = choice(report("n1", has="g:1-5"), report("n2", has="g:1-5"), *third)
@@ -56,7 +56,7 @@ def test_missing_or_diverged_member_needs_an_operator(third):
     ("has", "action"), [("", Action.COPY), ("g:1-3", Action.JOIN), ("g:1-3,own:1", None)]
 )
 def test_member_joins_unless_it_has_errant_transactions(has, action):
-    result = choice(report("n1", has=has), report("n2", Phase.PRIMARY, "g:1-9"))
+    result = choice(report("n1", has=has), report("n2", ServerPhase.PRIMARY, "g:1-9"))
     assert (result.step and result.step.action) == action
     assert ("own:1" in (result.problem or "")) == (action is None)
 
@@ -77,96 +77,101 @@ def test_operator_lets_the_running_members_bootstrap():
 
 
 def test_loss_cannot_be_accepted_while_a_group_runs():
-    waiting = member(report("n1", has="own:1"), report("n2", Phase.PRIMARY, "g:1"))
+    waiting = member(report("n1", has="own:1"), report("n2", ServerPhase.PRIMARY, "g:1"))
     waiting.decide(0)
     assert waiting.accept_loss(0)
 
 
 def test_reinit_needs_another_primary_and_stops_the_server_first():
     assert member(report("n1", has="own:1")).reinitialize(0)
-    replica = member(report("n1", has="own:1"), report("n2", Phase.PRIMARY, "g:1"))
+    replica = member(report("n1", has="own:1"), report("n2", ServerPhase.PRIMARY, "g:1"))
     assert not replica.reinitialize(0)
     for action in (Action.STOP, Action.SET_ASIDE, Action.START):
         assert replica.decide(0).action is action
-        replica.completed(None, Observation(phase=Phase.STOPPED), 0)
+        replica.completed(None, BootstrapObservation(phase=ServerPhase.STOPPED), 0)
 
 
 def test_maintenance_prevents_every_action():
-    paused = member(report("n1", Phase.STOPPED))
+    paused = member(report("n1", ServerPhase.STOPPED))
     paused.paused = True
     assert paused.decide(0) is None
 
 
 def test_primary_of_a_smaller_group_is_ineligible():
-    peers = (report(node, Phase.REPLICA, "g:1", system="g") for node in ("n2", "n3"))
-    assert member(report("n1", Phase.PRIMARY, "h:1", system="h"), *peers).score(0)[0] < 0
+    peers = (report(node, ServerPhase.REPLICA, "g:1", system="g") for node in ("n2", "n3"))
+    assert member(report("n1", ServerPhase.PRIMARY, "h:1", system="h"), *peers).score(0)[0] < 0
 
 
 @pytest.mark.parametrize("is_peer_full", [False, True])
 def test_primary_with_a_full_disk_stops_only_for_a_peer_with_room(is_peer_full):
-    peer = report("n2", Phase.REPLICA, is_disk_full=is_peer_full)
-    step = member(report("n1", Phase.PRIMARY, is_disk_full=True), peer).decide(0)
+    peer = report("n2", ServerPhase.REPLICA, is_disk_full=is_peer_full)
+    step = member(report("n1", ServerPhase.PRIMARY, is_disk_full=True), peer).decide(0)
     assert (step and step.action) == (None if is_peer_full else Action.STOP)
 
 
-@pytest.mark.parametrize("third", [Phase.REPLICA, Phase.STOPPED])
+@pytest.mark.parametrize("third", [ServerPhase.REPLICA, ServerPhase.STOPPED])
 def test_replica_with_a_full_disk_is_ineligible_and_stops_unless_the_majority_needs_it(third):
-    peers = report("n2", Phase.PRIMARY), report("n3", third)
-    replica = member(report("n1", Phase.REPLICA, is_disk_full=True), *peers)
+    peers = report("n2", ServerPhase.PRIMARY), report("n3", third)
+    replica = member(report("n1", ServerPhase.REPLICA, is_disk_full=True), *peers)
     assert replica.score(0)[0] < 0
-    assert (replica.decide(0) is not None) == (third is Phase.REPLICA)
+    assert (replica.decide(0) is not None) == (third is ServerPhase.REPLICA)
 
 
 @pytest.mark.parametrize(("own", "others"), [("", "g"), ("g", "")])
 def test_unknown_group_is_not_another_group(own, others):
-    peers = (report(node, Phase.REPLICA, "g:1", system=others) for node in ("n2", "n3"))
-    assert member(report("n1", Phase.PRIMARY, "g:1", system=own), *peers).score(0) == (1, None)
+    peers = (report(node, ServerPhase.REPLICA, "g:1", system=others) for node in ("n2", "n3"))
+    assert member(report("n1", ServerPhase.PRIMARY, "g:1", system=own), *peers).score(0) == (
+        1,
+        None,
+    )
 
 
 def test_primary_of_the_wrong_group_can_be_reinitialized():
-    other = report("n2", Phase.PRIMARY, "g:1", system="g")
-    assert not member(report("n1", Phase.PRIMARY, "h:1", system="h"), other).reinitialize(0)
+    other = report("n2", ServerPhase.PRIMARY, "g:1", system="g")
+    assert not member(report("n1", ServerPhase.PRIMARY, "h:1", system="h"), other).reinitialize(0)
 
 
 def test_server_that_exits_after_each_start_is_restarted_ever_more_slowly():
-    failing, starts = member(report("n1", Phase.STOPPED)), []
+    failing, starts = member(report("n1", ServerPhase.STOPPED)), []
     for second in range(30):
         if failing.decide(second * SECOND):
             starts.append(second)
-            failing.completed(None, Observation(), second * SECOND)
-            failing.observe(Observation(phase=Phase.STOPPED))
+            failing.completed(None, BootstrapObservation(), second * SECOND)
+            failing.observe(BootstrapObservation(phase=ServerPhase.STOPPED))
     assert starts == [0, 1, 3, 7, 15]
 
 
 def test_cause_of_an_exit_is_shown_until_the_server_answers():
-    failing = member(report("n1", Phase.STOPPED, problem="bad option"))
-    failing.observe(Observation(problem="no connection"))
+    failing = member(report("n1", ServerPhase.STOPPED, problem="bad option"))
+    failing.observe(BootstrapObservation(problem="no connection"))
     assert "bad option" in failing.report.server.problem
-    failing.observe(Observation(phase=Phase.OUTSIDE))
-    failing.observe(Observation())
+    failing.observe(BootstrapObservation(phase=ServerPhase.OUTSIDE))
+    failing.observe(BootstrapObservation())
     assert not failing.report.server.problem
 
 
 def test_running_server_is_left_alone_until_the_agent_wants_it():
     new = SelfElectingMember("n1", NODES, "run", 0)
-    new.observe(Observation(phase=Phase.FAILED))
+    new.observe(BootstrapObservation(phase=ServerPhase.FAILED))
     assert new.decide(60 * SECOND) is None
 
 
 def test_restart_interrupts_a_copy():
-    empty = member(report("n1"), report("n2", Phase.PRIMARY, "g:1"))
+    empty = member(report("n1"), report("n2", ServerPhase.PRIMARY, "g:1"))
     assert empty.decide(0).action is Action.COPY and not empty.must_interrupt
     empty.operation = Action.STOP
     assert empty.must_interrupt
 
 
 def test_join_is_abandoned_when_the_group_has_dissolved():
-    joining = member(report("n1", has="g:1"), report("n2", Phase.PRIMARY, "g:1"), report("n3"))
+    joining = member(
+        report("n1", has="g:1"), report("n2", ServerPhase.PRIMARY, "g:1"), report("n3")
+    )
     assert joining.decide(0).action is Action.JOIN
     assert not (joining.decide(0) or joining.must_interrupt)
     joining.receive(report("n2", has="g:1"), 0)
     assert joining.decide(0) is None and joining.must_interrupt
-    joining.completed("interrupted", Observation(), 0)
+    joining.completed("interrupted", BootstrapObservation(), 0)
     assert joining.decide(0).action is Action.STOP
 
 
@@ -244,8 +249,8 @@ OTHER = DataPosition((9,), "h")
 
 def test_elected_member_without_the_recorded_data_is_no_primary_until_the_loss_is_accepted():
     elected, seen = (
-        member(report("n1"), Report(node="w", record=RECORD)),
-        Observation(phase=Phase.PRIMARY),
+        member(report("n1"), BootstrapReport(node="w", record=RECORD)),
+        BootstrapObservation(phase=ServerPhase.PRIMARY),
     )
     elected.observe(seen, Comparison(RECORD, False, OTHER))
     elected.decide(0)
@@ -259,49 +264,53 @@ def test_elected_member_without_the_recorded_data_is_no_primary_until_the_loss_i
 
 @pytest.mark.parametrize("was_current", [True, False])
 def test_lagging_replica_abstains_before_the_primary_is_missed(was_current):
-    replica = member(report("n1"), report("n2", Phase.PRIMARY))
+    replica = member(report("n1"), report("n2", ServerPhase.PRIMARY))
     for is_contained in (was_current, False):
-        replica.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, is_contained))
+        replica.observe(
+            BootstrapObservation(phase=ServerPhase.REPLICA), Comparison(RECORD, is_contained)
+        )
         replica.decide(0)
     assert bool(replica.must_abstain(0)) != was_current and replica.accept_loss(0)
     assert replica.must_abstain(membership.REPORT_TTL // 2)
 
 
 def test_started_replica_abstains_before_its_first_comparison():
-    replica = member(report("n1", Phase.STOPPED), report("n2", Phase.PRIMARY))
+    replica = member(report("n1", ServerPhase.STOPPED), report("n2", ServerPhase.PRIMARY))
     replica.keeper.recall(RECORD)
-    replica.observe(Observation(phase=Phase.RECOVERING))
+    replica.observe(BootstrapObservation(phase=ServerPhase.RECOVERING))
     assert replica.must_abstain(0)
 
 
-@pytest.mark.parametrize(("phase", "expected"), [(Phase.REPLICA, True), (Phase.PRIMARY, None)])
+@pytest.mark.parametrize(
+    ("phase", "expected"), [(ServerPhase.REPLICA, True), (ServerPhase.PRIMARY, None)]
+)
 def test_outdated_replica_also_abstains_in_maintenance(phase, expected):
     outdated = member(report("n1"))
     outdated.paused = True
-    outdated.observe(Observation(phase=phase), Comparison(RECORD, False))
+    outdated.observe(BootstrapObservation(phase=phase), Comparison(RECORD, False))
     assert outdated.must_abstain(0) is expected
 
 
 def test_new_worker_ends_an_abstention_only_after_a_comparison_and_the_peers_reports():
     new, later = SelfElectingMember("n1", NODES, "run", 0), membership.REPORT_TTL
-    new.observe(Observation(phase=Phase.RECOVERING))
+    new.observe(BootstrapObservation(phase=ServerPhase.RECOVERING))
     assert new.must_abstain(later) is None
-    new.observe(Observation(phase=Phase.REPLICA), Comparison(RECORD, True))
+    new.observe(BootstrapObservation(phase=ServerPhase.REPLICA), Comparison(RECORD, True))
     assert (new.must_abstain(0), new.must_abstain(later)) == (None, False)
 
 
-@pytest.mark.parametrize("before", [Phase.STOPPED, Phase.PRIMARY])
+@pytest.mark.parametrize("before", [ServerPhase.STOPPED, ServerPhase.PRIMARY])
 def test_failed_comparison_matters_only_after_a_start(before):
-    primary = member(report("n1", before), Report(node="w", record=RECORD))
-    primary.observe(Observation(phase=Phase.PRIMARY))
-    assert (primary.score(0)[0] < 0) == (before is Phase.STOPPED)
+    primary = member(report("n1", before), BootstrapReport(node="w", record=RECORD))
+    primary.observe(BootstrapObservation(phase=ServerPhase.PRIMARY))
+    assert (primary.score(0)[0] < 0) == (before is ServerPhase.STOPPED)
 
 
-@pytest.mark.parametrize("phase", [Phase.OUTSIDE, Phase.PRIMARY])
+@pytest.mark.parametrize("phase", [ServerPhase.OUTSIDE, ServerPhase.PRIMARY])
 def test_reinstalled_member_neither_bootstraps_nor_records_before_the_voters_report(phase):
     alone = member(report("n1"))
     alone.members, alone.voters = ("n1",), NODES
-    alone.observe(Observation(phase=phase), Comparison(DataRecord(), True, OTHER))
+    alone.observe(BootstrapObservation(phase=phase), Comparison(DataRecord(), True, OTHER))
     assert alone.decide(0) is None
-    alone.receive(Report(node="n2", record=RECORD), 0)
+    alone.receive(BootstrapReport(node="n2", record=RECORD), 0)
     assert alone.decide(0) is None and alone.report.record == RECORD

@@ -8,7 +8,12 @@ from unittest.mock import Mock
 import pytest
 
 from hamgr.config.load import parse
-from hamgr.databases.bootstrap.membership import Observation, Phase, Report, choose
+from hamgr.databases.bootstrap.membership import (
+    BootstrapObservation,
+    BootstrapReport,
+    ServerPhase,
+    choose,
+)
 from hamgr.databases.mariadb import options, settings
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.driver import MariadbDriver
@@ -142,14 +147,14 @@ def test_table_that_exists_only_between_two_polls_leaves_a_lasting_mark(tmp_path
 
 
 def report(node, phase, marks=""):
-    return Report(
-        node=node, server=Observation(phase=phase, transactions="h:1", unreplicated=marks)
+    return BootstrapReport(
+        node=node, server=BootstrapObservation(phase=phase, transactions="h:1", unreplicated=marks)
     )
 
 
 def test_marked_data_is_the_source_of_copies_and_is_never_overwritten():
-    marked, plain = report("b", Phase.OUTSIDE, "m:1"), report("a", Phase.OUTSIDE)
+    marked, plain = report("b", ServerPhase.OUTSIDE, "m:1"), report("a", ServerPhase.OUTSIDE)
     assert choose("ab", plain, {"b": marked}).founder == "b"
-    assert choose("ab", marked, {"a": report("a", Phase.PRIMARY)}).step is None
-    peers = {"b": report("b", Phase.PRIMARY, "m:1"), "c": report("c", Phase.REPLICA)}
+    assert choose("ab", marked, {"a": report("a", ServerPhase.PRIMARY)}).step is None
+    peers = {"b": report("b", ServerPhase.PRIMARY, "m:1"), "c": report("c", ServerPhase.REPLICA)}
     assert choose("abc", plain, peers).step.source.node == "b"

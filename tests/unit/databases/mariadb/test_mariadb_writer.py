@@ -8,11 +8,11 @@ from unittest.mock import Mock, patch
 import pytest
 from pymysql.constants import ER
 
-from hamgr.databases.bootstrap.membership import Observation, Phase
+from hamgr.databases.bootstrap.membership import BootstrapObservation, ServerPhase
 from hamgr.databases.mariadb import state, writer
-from hamgr.databases.mariadb.session import StatementError
+from hamgr.databases.mariadb.session import MariadbStatementError
 from hamgr.databases.mariadb.settings import MariadbSettings
-from hamgr.databases.mariadb.state import Claim, State
+from hamgr.databases.mariadb.state import Claim, GaleraState
 from hamgr.databases.runtime.system import ServerError
 
 pytestmark = pytest.mark.quick
@@ -43,7 +43,9 @@ class Galera:
 
     def report(self, name):
         if name in self.servers.keys() - self.without_worker:
-            seen = Observation(phase=Phase.REPLICA, is_writable=self.servers[name].is_writable)
+            seen = BootstrapObservation(
+                phase=ServerPhase.REPLICA, is_writable=self.servers[name].is_writable
+            )
             for server in self.servers.values():
                 server.role.reported(name, seen)
 
@@ -57,7 +59,7 @@ class Server:
 
     def __init__(self, galera, name):
         self.galera, self.name, self.applied, self.is_writable = galera, name, 0, False
-        with patch.object(writer, "Session", return_value=self):
+        with patch.object(writer, "MariadbSession", return_value=self):
             self.role = writer.WriterRole(MariadbSettings(), name, Mock())
         self.role.is_reporting = lambda node: node not in galera.without_worker
 
@@ -70,7 +72,7 @@ class Server:
         claim, names = self._pass_time(), {name: name for name in self.galera.servers}
         fields = {"is_writable": self.is_writable, "votes": len(names)}
         fields["component"] = self.galera.listed or names
-        return State(member=self.name, is_ready=True, claim=claim, **fields)
+        return GaleraState(member=self.name, is_ready=True, claim=claim, **fields)
 
     def query(self, statement, *values):
         row, galera = self._pass_time(), self.galera
@@ -89,7 +91,7 @@ class Server:
         self.matched = statement.endswith(f"term = {row.term}")
         if self.matched:
             if self.applied < len(self.galera.rows) - 1:
-                raise StatementError(ER.LOCK_DEADLOCK, "the certification has failed")
+                raise MariadbStatementError(ER.LOCK_DEADLOCK, "the certification has failed")
             changes = dict(re.findall(r"(member|successor) = '(\w*)'", statement))
             self.galera.rows.append(row._replace(term=row.term + ("+ 1" in statement), **changes))
             self.applied += 1
@@ -110,7 +112,7 @@ def test_role_moves_and_two_members_are_never_writable():
 
 
 def test_mutant_that_does_not_ask_the_writer_is_detected():
-    with patch.object(State, "is_other", return_value=False), pytest.raises(AssertionError):
+    with patch.object(GaleraState, "is_other", return_value=False), pytest.raises(AssertionError):
         run(Galera(0), 100)
 
 
@@ -119,7 +121,7 @@ def test_member_that_does_not_know_the_component_does_not_claim():
     galera.rows, galera.listed = [Claim(1, "a")], {"earlier": "c"}
     galera.servers["a"].is_writable, galera.without_worker = True, {"a"}
     assert not run(galera, 20).writers
-    with patch.object(State, "is_unlisted", False), pytest.raises(AssertionError):
+    with patch.object(GaleraState, "is_unlisted", False), pytest.raises(AssertionError):
         run(galera, 20)
 
 

@@ -11,7 +11,7 @@ from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.databases.mysql.driver import MysqlDriver
 from hamgr.databases.runtime.adoption import examine, unit_obstacles
-from hamgr.databases.runtime.inspection import Assessment, Essential, Inspection, assess
+from hamgr.databases.runtime.inspection import Essential, Inspection, NodeAssessment, assess
 
 pytestmark = pytest.mark.quick
 
@@ -45,7 +45,7 @@ def test_server_of_another_directory_on_the_port_is_refused():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         assert examine(stopped, port).obstacles
-    assert examine(stopped, port) == Assessment()
+    assert examine(stopped, port) == NodeAssessment()
 
 
 def test_server_that_cannot_be_inspected_is_refused():

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hamgr.config.load import ParseResult, parse
 from hamgr.databases.postgresql import checks, layout, listeners
-from hamgr.databases.postgresql.configuration import Configuration, Role, sync_replica_names
+from hamgr.databases.postgresql.configuration import RoleSettings, ServerFiles, sync_replica_names
 from hamgr.databases.postgresql.driver import PostgresqlDriver
 from hamgr.databases.postgresql.layout import LayoutError, find_layout, read_parameter
 from hamgr.databases.postgresql.settings import PostgresqlSettings
@@ -129,7 +129,7 @@ def settings_for(debian: Path) -> PostgresqlSettings:
     return PostgresqlSettings(socket_directory=str(debian / "run"), user=getpass.getuser())
 
 
-def configuration(settings: PostgresqlSettings) -> Configuration:
+def configuration(settings: PostgresqlSettings) -> ServerFiles:
     configure = Configure(
         cluster="crm",
         name="crm.db",
@@ -143,7 +143,7 @@ def configuration(settings: PostgresqlSettings) -> Configuration:
         paused=False,
         settings=PostgresqlDriver.worker_settings(settings),
     )
-    return Configuration(find_layout(settings), configure)
+    return ServerFiles(find_layout(settings), configure)
 
 
 def test_existing_cluster_determines_the_version(debian: Path) -> None:
@@ -174,7 +174,7 @@ def test_only_a_primary_that_needs_no_replica_has_an_empty_setting(debian: Path)
     assert sync_replica_names(SyncReplicas((), required=False)) == ""
     assert sync_replica_names(SyncReplicas(("N-2",))) == 'ANY 1 ("hamgr_n_2")'
     files = configuration(settings_for(debian))
-    for role in (Role(), Role("N-2"), Role(sync_replicas=SyncReplicas(()))):
+    for role in (RoleSettings(), RoleSettings("N-2"), RoleSettings(sync_replicas=SyncReplicas(()))):
         files.role = role
         files.write()
         assert read_parameter(files.file, "synchronous_standby_names")

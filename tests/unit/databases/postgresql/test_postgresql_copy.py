@@ -15,7 +15,7 @@ from hamgr.databases.postgresql.backup.tasks import PostgresBackups
 from hamgr.databases.postgresql.driver import PostgresqlDriver
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
-from hamgr.model.database.requests import Operation, RequestRefusedError
+from hamgr.model.database.requests import MemberOperation, RequestRefusedError
 from tests.support.drivers import driver_context
 
 pytestmark = pytest.mark.quick
@@ -45,7 +45,7 @@ def test_worker_cannot_choose_the_user_of_a_copy():
 )
 def test_only_the_consent_of_a_member_counts_as_success(answer, error):
     with pytest.raises(error) if error else nullcontext():
-        asyncio.run(driver_with_answer(answer).begin_operation(KEY, Operation.RESTART, "n1"))
+        asyncio.run(driver_with_answer(answer).begin_operation(KEY, MemberOperation.RESTART, "n1"))
 
 
 def test_hung_directory_does_not_block_the_loop_that_observes_the_server(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import psycopg
 import pytest
 
-from hamgr.databases.postgresql.session import Session
+from hamgr.databases.postgresql.session import PostgresqlSession
 
 pytestmark = pytest.mark.quick
 
@@ -28,7 +28,7 @@ def test_cancellation_that_psycopg_ignores_reaches_the_caller(
         return connection
 
     async def scenario() -> None:
-        task = asyncio.create_task(Session("").reconnect())
+        task = asyncio.create_task(PostgresqlSession("").reconnect())
         await is_connecting.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -3,26 +3,30 @@
 from typing import Any
 
 from hamgr.databases.bootstrap.membership import (
+    BootstrapObservation,
+    BootstrapReport,
     Choice,
-    Observation,
-    Phase,
-    Report,
     SelfElectingMember,
+    ServerPhase,
     choose,
 )
 from hamgr.model.types import SECOND
 from tests.simulator.following.membership import NODES
 
 
-def report(node: str, phase: Phase = Phase.OUTSIDE, has: str = "", **fields: Any) -> Report:
-    return Report(node=node, server=Observation(phase=phase, transactions=has, **fields))
+def report(
+    node: str, phase: ServerPhase = ServerPhase.OUTSIDE, has: str = "", **fields: Any
+) -> BootstrapReport:
+    return BootstrapReport(
+        node=node, server=BootstrapObservation(phase=phase, transactions=has, **fields)
+    )
 
 
-def choice(own: Report, *peers: Report) -> Choice:
+def choice(own: BootstrapReport, *peers: BootstrapReport) -> Choice:
     return choose(NODES, own, {peer.node: peer for peer in peers})
 
 
-def member(own: Report, *peers: Report) -> SelfElectingMember:
+def member(own: BootstrapReport, *peers: BootstrapReport) -> SelfElectingMember:
     result = SelfElectingMember(own.node, NODES, "run", -60 * SECOND)
     result.wanted = True
     result.observe(own.server)

@@ -6,7 +6,7 @@ import pytest
 
 from hamgr.databases.bootstrap import membership
 from hamgr.databases.bootstrap.data_record import RecordKeeper
-from hamgr.databases.bootstrap.membership import Action, Observation, Phase
+from hamgr.databases.bootstrap.membership import Action, BootstrapObservation, ServerPhase
 from hamgr.model.types import SECOND
 from tests.simulator.following.galera import GaleraModel
 from tests.simulator.following.membership import NODES, Violation
@@ -32,17 +32,17 @@ def test_founder_needs_the_members_of_its_last_component(component, peer_has, fo
 
 
 def test_member_that_restarts_to_join_is_not_taken_for_absent():
-    joining = member(report("n1", has="g:1"), report("n2", Phase.PRIMARY, "g:1-2"))
+    joining = member(report("n1", has="g:1"), report("n2", ServerPhase.PRIMARY, "g:1-2"))
     assert joining.decide(0).action is Action.JOIN
-    joining.observe(Observation(phase=Phase.STOPPED))
+    joining.observe(BootstrapObservation(phase=ServerPhase.STOPPED))
     result = choice(report("n3", has="g:1", component=("n3",)), joining.report)
     assert not (result.founder or result.needs_operator)
 
 
 @pytest.mark.parametrize("has_arbitrator", [False, True])
 def test_one_of_two_members_can_be_spared_only_with_an_arbitrator(has_arbitrator):
-    peer = report("n2", Phase.PRIMARY, has_arbitrator=has_arbitrator)
-    replica = member(report("n1", Phase.REPLICA, is_disk_full=True), peer)
+    peer = report("n2", ServerPhase.PRIMARY, has_arbitrator=has_arbitrator)
+    replica = member(report("n1", ServerPhase.REPLICA, is_disk_full=True), peer)
     replica.members = ("n1", "n2")
     assert (replica.decide(0) is not None) == has_arbitrator
 
@@ -54,7 +54,9 @@ def test_members_that_see_the_founder_at_the_same_moment_join_in_turn(in_turn):
         for joiner, other in zip(joiners, [each.report for each in joiners[::-1]], strict=True):
             joiner.joins_in_turn = in_turn
             joiner.receive(other, now)
-            joiner.receive(report("n1", Phase.PRIMARY if now else Phase.UNKNOWN, "g:1"), now)
+            joiner.receive(
+                report("n1", ServerPhase.PRIMARY if now else ServerPhase.UNKNOWN, "g:1"), now
+            )
             joiner.decide(now)
     assert [bool(each.report.action) for each in joiners] == [True, not in_turn]
 

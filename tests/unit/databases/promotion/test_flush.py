@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from hamgr.databases.promotion import scoring
 from hamgr.databases.promotion.flush import FlushMonitor
-from hamgr.databases.promotion.model import Mode, Policy
+from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.model.types import SECOND
 from tests.simulator.database.adversary import Adversary
 from tests.simulator.database.world import DatabaseWorld
@@ -42,7 +42,7 @@ def move_from_hung_disk(run: Adversary, source: str, target: str) -> None:
     assert run.recover() == ""
 
 
-@pytest.mark.parametrize("policy", [THREE, WITNESSED, replace(THREE, mode=Mode.STRICT)])
+@pytest.mark.parametrize("policy", [THREE, WITNESSED, replace(THREE, mode=CommitMode.STRICT)])
 def test_primary_moves_again_after_a_move_that_helped(policy: Policy) -> None:
     run = started(policy)
     move_from_hung_disk(run, "n1", "n2")
@@ -75,7 +75,7 @@ def test_shared_fault_moves_nothing_even_if_replicas_recover_first(
 
 
 def test_wait_for_replicas_is_no_disk_fault() -> None:
-    run = started(replace(WITNESSED, mode=Mode.STRICT))
+    run = started(replace(WITNESSED, mode=CommitMode.STRICT))
     run.cut("log", "n1", "n2")
     run.wait(30)
     assert not member(run, "n1").flush.problem
@@ -123,13 +123,13 @@ def test_pause_of_the_machine_is_no_disk_fault() -> None:
     assert not monitor.problem
 
 
-@pytest.mark.parametrize("mode", [Mode.SYNCHRONOUS, Mode.ASYNCHRONOUS])
-def test_engine_replaces_a_primary_with_a_hung_disk_within_15_seconds(mode: Mode) -> None:
+@pytest.mark.parametrize("mode", [CommitMode.SYNCHRONOUS, CommitMode.ASYNCHRONOUS])
+def test_engine_replaces_a_primary_with_a_hung_disk_within_15_seconds(mode: CommitMode) -> None:
     later = Fault(at=32 * SECOND, kind="power_off", target="n3", duration=SECOND)
     scenario = Scenario(seed=1, groups=("replicas",), faults=(later,))
-    world = DatabaseWorld(scenario, mode, SECOND if mode is Mode.ASYNCHRONOUS else 0)
+    world = DatabaseWorld(scenario, mode, SECOND if mode is CommitMode.ASYNCHRONOUS else 0)
     ledger, counts = world.site.ledger, []
-    ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    ledger.tolerates_loss = mode is CommitMode.ASYNCHRONOUS
 
     def set_disks(hang: bool) -> None:
         for server in world.site.servers.values():

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from hamgr.databases.promotion import actions, scoring
 from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
+    CommitLoss,
+    CommitMode,
     Data,
     Fetch,
     Install,
-    Loss,
-    Mode,
-    Observation,
     Policy,
-    Report,
+    PromotionObservation,
+    PromotionReport,
     SetSyncReplicas,
     Start,
     Stop,
@@ -151,9 +151,11 @@ def test_isolated_primary_never_commits_alone(policy: Policy) -> None:
     assert run.recover() == ""
 
 
-@pytest.mark.parametrize(("mode", "commits"), [(Mode.SYNCHRONOUS, True), (Mode.STRICT, False)])
+@pytest.mark.parametrize(
+    ("mode", "commits"), [(CommitMode.SYNCHRONOUS, True), (CommitMode.STRICT, False)]
+)
 def test_primary_without_replicas_commits_only_in_synchronous_mode(
-    mode: Mode, commits: bool
+    mode: CommitMode, commits: bool
 ) -> None:
     run = started(replace(WITNESSED, mode=mode))
     run.switch_off("n2")
@@ -178,7 +180,7 @@ def test_outdated_replica_needs_an_operator_and_the_lost_branch_is_kept() -> Non
     run.site.ledger.acknowledged.clear()
     run.promote("n2")
     assert commits_during(run, 5)
-    assert member(run, "n2").stored.history[-1].loss is Loss.ACCEPTED
+    assert member(run, "n2").stored.history[-1].loss is CommitLoss.ACCEPTED
     run.heal()
     actions = set()
     while run.site.obstacle():
@@ -225,7 +227,7 @@ def test_remote_replica_streams_but_is_neither_synchronous_nor_eligible() -> Non
 def test_asynchronous_failover_loses_at_most_maximum_lag(
     maximum_lag: int, is_eligible: bool
 ) -> None:
-    run = started(replace(WITNESSED, mode=Mode.ASYNCHRONOUS, maximum_lag=maximum_lag))
+    run = started(replace(WITNESSED, mode=CommitMode.ASYNCHRONOUS, maximum_lag=maximum_lag))
     run.cut("log", "n1", "n2")
     run.wait(3)
     run.switch_off("n1")
@@ -340,7 +342,7 @@ def lose_primary_while_replica_joins() -> None:
     run.wait(3)
 
 
-def supersede_lone_primary() -> tuple[Adversary, Report]:
+def supersede_lone_primary() -> tuple[Adversary, PromotionReport]:
     """Return a database, and a report of an earlier ballot in which n1 alone is the sync set."""
     run = started()
     for name in ("n2", "n3"):
@@ -695,15 +697,20 @@ def test_restored_machine_is_not_promoted_with_a_witness_that_was_down() -> None
     refuse_promotion_without(run, "n2", "n1", is_down=True)
 
 
-@pytest.mark.parametrize("mode", [Mode.SYNCHRONOUS, Mode.ASYNCHRONOUS])
+@pytest.mark.parametrize("mode", [CommitMode.SYNCHRONOUS, CommitMode.ASYNCHRONOUS])
 @pytest.mark.parametrize(
     "event", ["rewind", "accept-loss", "reinit", "replace", "recreate", "upgrade"]
 )
-def test_remembered_positions_block_no_failover_without_a_restore(event: str, mode: Mode) -> None:
+def test_remembered_positions_block_no_failover_without_a_restore(
+    event: str, mode: CommitMode
+) -> None:
     """The site also raises a violation for any report of lost data."""
     run = started(replace(WITNESSED, mode=mode))
     site = run.site
-    site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS or event in ("accept-loss", "recreate")
+    site.ledger.tolerates_loss = mode is CommitMode.ASYNCHRONOUS or event in (
+        "accept-loss",
+        "recreate",
+    )
     run.wait(10)
     if event in ("rewind", "accept-loss"):
         run.cut("log", "n1", "n2")
@@ -732,7 +739,9 @@ def test_remembered_positions_block_no_failover_without_a_restore(event: str, mo
         successor, primary = sorted(site.servers, key=lambda name: site.servers[name].primary)
         run.switch_off(primary)
         run.promote(successor)
-        assert commits_during(run, 2 + (LOSS_WAIT / SECOND if mode is Mode.ASYNCHRONOUS else 0))
+        assert commits_during(
+            run, 2 + (LOSS_WAIT / SECOND if mode is CommitMode.ASYNCHRONOUS else 0)
+        )
 
 
 def grant_to_replaced_primary() -> None:
@@ -747,15 +756,15 @@ def grant_to_replaced_primary() -> None:
     run.wait(1)
 
 
-def replace_suspended_primary(mode: Mode = Mode.SYNCHRONOUS) -> None:
+def replace_suspended_primary(mode: CommitMode = CommitMode.SYNCHRONOUS) -> None:
     run = started(replace(THREE, mode=mode))
-    run.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    run.site.ledger.tolerates_loss = mode is CommitMode.ASYNCHRONOUS
     run.wait(1)
     isolate(run, "n1")
     run.suspend("n1")
     run.wait(0.5)
     run.promote("n2")
-    run.wait(8 if mode is Mode.ASYNCHRONOUS else 16)
+    run.wait(8 if mode is CommitMode.ASYNCHRONOUS else 16)
     assert member(run, "n1").is_demoted
     assert member(run, "n2").is_primary
 
@@ -890,7 +899,7 @@ def test_only_replica_reports_progress_while_it_replays() -> None:
 
 
 def test_strict_mode_does_not_commit_without_the_lagging_replica() -> None:
-    run = lagging("n3", replace(THREE, mode=Mode.STRICT))
+    run = lagging("n3", replace(THREE, mode=CommitMode.STRICT))
     assert [each.node for each in summary(run, "n1").members if "commits" in each.problem] == ["n3"]
     run.switch_off("n1")
     run.promote("n2")
@@ -1113,7 +1122,7 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "resumed-without-majority": grant_to_replaced_primary,
     "resumed-without-grant": lambda: test_suspended_primary_resumes_with_its_sync_set(False),
     "suspension-unbounded": replace_suspended_primary,
-    "asynchronous-primary-suspended": lambda: replace_suspended_primary(Mode.ASYNCHRONOUS),
+    "asynchronous-primary-suspended": lambda: replace_suspended_primary(CommitMode.ASYNCHRONOUS),
     "sync-set-shrunk-while-suspended": replace_suspended_primary,
     "backlog-ignored": fail_over_with_log_of_lagging_member,
     "partial-record-reported": fail_over_after_partial_record,
@@ -1215,7 +1224,7 @@ def test_any_restored_member_can_be_chosen_while_the_holder_retries(
     assert site.servers[chosen].primary
 
 
-def violations_with_frozen_holder(mode: Mode, stop_within: int) -> list[str]:
+def violations_with_frozen_holder(mode: CommitMode, stop_within: int) -> list[str]:
     """The holder's agent freezes and its node is isolated, so only the deadman can act."""
     faults = (
         Fault(at=12 * SECOND, kind="stall_agent", target="holder", duration=6 * SECOND),
@@ -1223,19 +1232,19 @@ def violations_with_frozen_holder(mode: Mode, stop_within: int) -> list[str]:
     )
     scenario = Scenario(seed=1, groups=("replicas",), faults=faults, ensemble_inside=False)
     world = DatabaseWorld(scenario, mode, stop_within)
-    world.site.ledger.tolerates_loss = mode is Mode.ASYNCHRONOUS
+    world.site.ledger.tolerates_loss = mode is CommitMode.ASYNCHRONOUS
     kinds = [violation.kind for violation in world.run().violations]
     assert world.site.ledger.promotions >= 2
     return kinds
 
 
 def test_successor_need_not_wait_in_synchronous_mode() -> None:
-    assert violations_with_frozen_holder(Mode.SYNCHRONOUS, 0) == []
+    assert violations_with_frozen_holder(CommitMode.SYNCHRONOUS, 0) == []
 
 
 def test_successor_must_wait_in_asynchronous_mode() -> None:
-    assert violations_with_frozen_holder(Mode.ASYNCHRONOUS, 0) == ["two primaries"]
-    assert violations_with_frozen_holder(Mode.ASYNCHRONOUS, SECOND) == []
+    assert violations_with_frozen_holder(CommitMode.ASYNCHRONOUS, 0) == ["two primaries"]
+    assert violations_with_frozen_holder(CommitMode.ASYNCHRONOUS, SECOND) == []
 
 
 @pytest.mark.parametrize("seed", range(3, 6))
@@ -1317,7 +1326,7 @@ def test_upgraded_primary_changes_the_sync_set_only_with_a_majority(
 
 @pytest.mark.parametrize(
     ("policy", "waits"),
-    [(WITNESSED, False), (replace(WITNESSED, mode=Mode.STRICT), True), (THREE, True)],
+    [(WITNESSED, False), (replace(WITNESSED, mode=CommitMode.STRICT), True), (THREE, True)],
 )
 def test_commits_continue_when_the_only_replica_is_stopped(policy: Policy, waits: bool) -> None:
     run = started(policy)
@@ -1359,7 +1368,7 @@ def test_sync_set_is_maintained_in_maintenance() -> None:
 
 @pytest.mark.parametrize(
     ("policy", "waits"),
-    [(THREE, True), (replace(WITNESSED, mode=Mode.STRICT), True), (WITNESSED, False)],
+    [(THREE, True), (replace(WITNESSED, mode=CommitMode.STRICT), True), (WITNESSED, False)],
 )
 def test_primary_reports_that_commits_wait(policy: Policy, waits: bool) -> None:
     run = started(policy)
@@ -1482,11 +1491,11 @@ def test_promotion_cancels_a_requested_copy() -> None:
 def test_stop_during_a_start_waits_for_the_server() -> None:
     replica = Member("n1", THREE, Stored())
     replica.run_as_replica()
-    assert replica.decide(Observation(system="1"), 0) == Start()
+    assert replica.decide(PromotionObservation(system="1"), 0) == Start()
     replica.stop()
     replica.completed(None, 0)
     assert not replica.is_stopped
-    assert isinstance(replica.decide(Observation(system="1", running=True), 0), Stop)
+    assert isinstance(replica.decide(PromotionObservation(system="1", running=True), 0), Stop)
     replica.completed(None, 0)
     assert replica.is_stopped
 

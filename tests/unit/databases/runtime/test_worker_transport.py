@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 import pytest
 from msgspec.structs import replace
 
-from hamgr.databases.bootstrap.membership import Report
+from hamgr.databases.bootstrap.membership import BootstrapReport
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.messages import Configure
-from hamgr.databases.runtime.transport import Envelope, Transport
+from hamgr.databases.runtime.transport import Envelope, ReportTransport
 from hamgr.model.codec import WORKER_MESSAGES
-from hamgr.model.database.requests import Operation
+from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import MemberSummary, Summary, Traffic
 from tests.unit.adapters.transport_pair import free_port, loopback
 
@@ -25,15 +25,19 @@ OLD, NEW = b"o" * 32, b"n" * 32
 class Member:
     def __init__(self, config):
         self.config, self.received, self.executed, self.details = config, [], [], {}
-        self.transport = Transport(
-            config, Report, lambda *each: self.received.append(each), self.send, self.execute
+        self.transport = ReportTransport(
+            config,
+            BootstrapReport,
+            lambda *each: self.received.append(each),
+            self.send,
+            self.execute,
         )
 
     def configure(self, **changes):
         self.transport.configure(replace(self.config, **changes))
 
     def send(self):
-        self.transport.send(Envelope(Report(node=self.config.node), self.details))
+        self.transport.send(Envelope(BootstrapReport(node=self.config.node), self.details))
 
     async def execute(self, operation):
         self.executed.append(operation)
@@ -81,7 +85,7 @@ def test_large_report_needs_one_of_the_keys():
             assert not n2.received
             n2.configure(keys=(NEW, OLD))
             await n1.report_until(lambda: n2.received)
-            assert n2.received[0] == (Envelope(Report(node="n1"), n1.details), OLD)
+            assert n2.received[0] == (Envelope(BootstrapReport(node="n1"), n1.details), OLD)
 
     asyncio.run(scenario())
 
@@ -91,8 +95,8 @@ def test_slow_operation_is_executed_once():
         async with members() as (n1, n2):
             n1.configure()
             n2.configure()
-            assert await n1.transport.operations.call("n2", Operation.RESTART) == ""
-            assert n2.executed == [Operation.RESTART]
+            assert await n1.transport.operations.call("n2", MemberOperation.RESTART) == ""
+            assert n2.executed == [MemberOperation.RESTART]
 
     asyncio.run(scenario())
 

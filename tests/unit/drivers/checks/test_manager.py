@@ -6,9 +6,9 @@ import time
 import pytest
 
 from hamgr.drivers.checks import manager
-from hamgr.drivers.checks.history import History
+from hamgr.drivers.checks.history import CheckHistory
 from hamgr.drivers.checks.manager import CheckManager, Use
-from hamgr.drivers.checks.settings import Check, ChecksConfig, Sample
+from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig
 from hamgr.model.events import ServiceChanged
 from hamgr.model.types import CheckState
 from hamgr.options.values import TimeSpan
@@ -16,7 +16,11 @@ from hamgr.options.values import TimeSpan
 pytestmark = pytest.mark.quick
 
 
-SAMPLES = {"+": Sample("", 0.001), "-": Sample("refused", 0.002), "?": Sample("the worker died")}
+SAMPLES = {
+    "+": CheckSample("", 0.001),
+    "-": CheckSample("refused", 0.002),
+    "?": CheckSample("the worker died"),
+}
 CHECK = Check(tcp="127.0.0.1:1", interval=TimeSpan(1), rise=2, fall=3)
 SERVICE = Use("web", "app", "nginx")
 
@@ -35,7 +39,7 @@ SERVICE = Use("web", "app", "nginx")
     ],
 )
 def test_rise_and_fall_count_consecutive_samples(samples, state):
-    history = History()
+    history = CheckHistory()
     for sign in samples:
         history.add(SAMPLES[sign], CHECK)
     assert history.state is state
@@ -59,7 +63,7 @@ class ScriptedSampler:
 
 def started(monkeypatch, script, *, tracked=(), monitors=(), ready=()):
     sampler, events = ScriptedSampler(script), []
-    monkeypatch.setattr(manager, "Sampler", lambda node: sampler)
+    monkeypatch.setattr(manager, "CheckSampler", lambda node: sampler)
     checks = CheckManager("crm", "n1", events.append)
     checks.configure(ChecksConfig(checks={"web": CHECK}, tracked={"n1": tracked}), monitors, ready)
     checks.is_service_up = lambda group, service: True

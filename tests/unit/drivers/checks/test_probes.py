@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from hamgr.drivers.checks.probes import ProbeHandler
-from hamgr.drivers.checks.sampler import Sampler, probe_of
-from hamgr.drivers.checks.settings import Check, Sample
+from hamgr.drivers.checks.sampler import CheckSampler, probe_of
+from hamgr.drivers.checks.settings import Check, CheckSample
 from hamgr.options.values import Command, TimeSpan
 from tests.support import certificates
 
@@ -96,8 +96,8 @@ def test_a_port_that_accepts_but_never_answers_passes_only_tcp():
 
 
 def test_commands_and_the_worker_return_samples():
-    async def sample_all(server) -> list[Sample]:
-        sampler = Sampler("n1")
+    async def sample_all(server) -> list[CheckSample]:
+        sampler = CheckSampler("n1")
         checks = (
             Check(tcp=server, timeout=LONG),
             Check(command=Command(("/bin/sh", "-c", 'test "$NAME" = x')), timeout=LONG),

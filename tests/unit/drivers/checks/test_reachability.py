@@ -2,7 +2,7 @@
 
 import pytest
 
-from hamgr.drivers.checks.reachability import Placement, Reachability
+from hamgr.drivers.checks.reachability import ProbedGroup, Reachability
 from hamgr.model.probes import ProbeKind, Target
 
 pytestmark = pytest.mark.quick
@@ -17,7 +17,7 @@ def moves(answers, linked=lambda a, b: True, kind=ProbeKind.ARP, probing=NODES):
     nodes, times = {node: Reachability(node) for node in NODES}, []
     for now in range(300):
         holder, epoch = NODES[len(times) % 3], len(times) + 1
-        placement = Placement(holder, epoch, tuple(node for node in NODES if node != holder))
+        placement = ProbedGroup(holder, epoch, tuple(node for node in NODES if node != holder))
         for node in (node for node in placement.observers if node in probing):
             own = nodes[node]
             if answers(node, holder, now):
@@ -63,7 +63,7 @@ def test_observer_that_alone_is_partitioned_cannot_take_over(
     kind, members, peer_complains, excluded
 ):
     own, target = Reachability("n2"), Target(kind=kind, group="app", host="10.0.0.100")
-    placement = Placement("n1", 1, ("n2", "n3"))
+    placement = ProbedGroup("n1", 1, ("n2", "n3"))
     for now in range(60):
         if now < 20:
             complaint = own.failed(target, placement, "10.0.0.2", (), 10, now)

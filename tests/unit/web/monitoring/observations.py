@@ -1,9 +1,9 @@
 """Builds the observations of outages, and the availability report from them."""
 
-from hamgr.control import Outage, OutageCause, Period, Timeline
+from hamgr.control import MonotonicPeriod, Outage, OutageCause, Timeline
 from hamgr.model.types import SECOND
 from hamgr.web.monitoring.report import GroupReport, build_report
-from hamgr.web.monitoring.store import Store
+from hamgr.web.monitoring.store import MonitoringStore
 
 START = 1_800_000_000
 Span = tuple[float, float]
@@ -23,10 +23,16 @@ def outage(
 
 
 def observe(
-    store: Store, run: str, online: list[Span], *outages: Outage, running: list[Span] | None = None
+    store: MonitoringStore,
+    run: str,
+    online: list[Span],
+    *outages: Outage,
+    running: list[Span] | None = None,
 ) -> None:
-    def periods(spans: list[Span]) -> tuple[Period, ...]:
-        return tuple(Period(round(start * SECOND), round(end * SECOND)) for start, end in spans)
+    def periods(spans: list[Span]) -> tuple[MonotonicPeriod, ...]:
+        return tuple(
+            MonotonicPeriod(round(start * SECOND), round(end * SECOND)) for start, end in spans
+        )
 
     timeline = Timeline(
         run=run, outages=outages, online=periods(online), running=periods(running or online)
@@ -34,7 +40,7 @@ def observe(
     store.add_timeline(timeline, START)
 
 
-def report(store: Store) -> GroupReport:
+def report(store: MonitoringStore) -> GroupReport:
     (group,) = build_report(store, START, START + 1000).groups
     return group
 

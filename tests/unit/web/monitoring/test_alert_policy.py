@@ -16,7 +16,7 @@ from hamgr.status.model import (
     failed,
 )
 from hamgr.web.monitoring.alerts.policy import AlertPolicy
-from hamgr.web.monitoring.collector import Observation
+from hamgr.web.monitoring.collector import PollResult
 from hamgr.web.monitoring.event_log import EventLog
 from tests.unit.status.cluster import snapshot, status
 
@@ -66,7 +66,7 @@ class Cluster:
 
     def _observe(
         self, node: str, states: dict[str, WebState], failovers: tuple[Outage, ...]
-    ) -> Observation:
+    ) -> PollResult:
         reachable = {node} if node in self.isolated else states.keys() - self.isolated
         view = snapshot(lease_left=0)
         timeline = Timeline(now=0, outages=failovers)
@@ -100,7 +100,7 @@ class Cluster:
         if len(reachable) > 1:
             self.logs[node].update(self._now, cluster, agents)
         local, entries = agents.pop(node), tuple(self.logs[node].recent.values())
-        return Observation(
+        return PollResult(
             time=self._now, status=cluster, agent=local, samples={}, peers=agents, entries=entries
         )
 

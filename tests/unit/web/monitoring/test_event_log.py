@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from hamgr.cli.history import history
-from hamgr.control import Outage, OutageCause, Period, Timeline, WebState
+from hamgr.control import MonotonicPeriod, Outage, OutageCause, Timeline, WebState
 from hamgr.model.event_log import EntryKind
 from hamgr.model.types import SECOND, Maintenance
 from hamgr.status.model import (
@@ -24,7 +24,7 @@ from hamgr.status.model import (
 )
 from hamgr.web.monitoring.event_log import EventLog, new_entry
 from hamgr.web.monitoring.report import build_report
-from hamgr.web.monitoring.store import Checkpoint, Store
+from hamgr.web.monitoring.store import MonitoringCheckpoint, MonitoringStore
 from tests.unit.status.cluster import snapshot, status
 from tests.unit.web.monitoring.observations import START, observe, outage, report, times
 
@@ -46,8 +46,8 @@ BAD = replace(GOOD, problems=(replace(failed(*CHECK, "status 503"), violated_for
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    store = Store(tmp_path)
+def store(tmp_path: Path) -> Iterator[MonitoringStore]:
+    store = MonitoringStore(tmp_path)
     for at in (START, START + 1000):
         store.add_samples(at, ["crm"], {})
     yield store
@@ -62,11 +62,13 @@ def record(*phases: tuple[int, int, ClusterStatus]) -> EventLog:
     return log
 
 
-def save(store: Store, log: EventLog) -> None:
-    store.add_entries(log.unsaved.values(), Checkpoint())
+def save(store: MonitoringStore, log: EventLog) -> None:
+    store.add_entries(log.unsaved.values(), MonitoringCheckpoint())
 
 
-def test_outage_lasts_from_the_first_failed_probe_until_there_is_evidence(store: Store) -> None:
+def test_outage_lasts_from_the_first_failed_probe_until_there_is_evidence(
+    store: MonitoringStore,
+) -> None:
     observe(store, "a", [(0, 1000)])
     unsure = replace(GOOD, problems=(unverified(*CHECK, ""),))
     save(store, record((0, 103, unsure), (104, 130, BAD), (131, 140, unsure), (141, 200, GOOD)))
@@ -74,14 +76,14 @@ def test_outage_lasts_from_the_first_failed_probe_until_there_is_evidence(store:
     assert build_report(store, START, START + 1000).summary.uptime_percent == 96
 
 
-def test_passing_end_to_end_check_outranks_other_probes(store: Store) -> None:
+def test_passing_end_to_end_check_outranks_other_probes(store: MonitoringStore) -> None:
     observe(store, "a", [(0, 1000)])
     port = failed(ProblemCode.PORT_UNREACHABLE, "crm/10.0.0.1:80", "")
     save(store, record((10, 50, replace(GOOD, problems=(port,), met=(met(*CHECK),)))))
     assert report(store).down_s == 0
 
 
-def test_unmonitored_group_is_not_counted_as_up(store: Store) -> None:
+def test_unmonitored_group_is_not_counted_as_up(store: MonitoringStore) -> None:
     observe(store, "a", [(0, 1000)])
     group = replace(GROUP, active=(), maintenance=Maintenance.ON)
     save(store, record((10, 50, replace(GOOD, groups=(group,)))))
@@ -90,7 +92,7 @@ def test_unmonitored_group_is_not_counted_as_up(store: Store) -> None:
 
 @pytest.mark.parametrize(("has_peer_seen_it_up", "down_s"), [(False, 420), (True, 20)])
 def test_power_cut_is_downtime_only_if_it_hit_all_nodes(
-    store: Store, has_peer_seen_it_up: bool, down_s: int
+    store: MonitoringStore, has_peer_seen_it_up: bool, down_s: int
 ) -> None:
     observe(store, "a", [(0, 100)])
     observe(store, "b", [(500, 1000)], outage(500.01, 520.01, "unknown"))
@@ -104,7 +106,7 @@ def test_power_cut_is_downtime_only_if_it_hit_all_nodes(
     assert within.uptime_percent == 100 * has_peer_seen_it_up
 
 
-def test_returning_node_copies_what_it_missed(store: Store) -> None:
+def test_returning_node_copies_what_it_missed(store: MonitoringStore) -> None:
     observe(store, "a", [(0, 1000)])
     peer, own = record((104, 140, BAD), (141, 199, GOOD)), EventLog()
     for now in range(START + 200, START + 204):
@@ -116,7 +118,7 @@ def test_returning_node_copies_what_it_missed(store: Store) -> None:
 
 
 def test_history_has_one_line_for_what_two_nodes_saw(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: MonitoringStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     observe(store, "a", [(0, 1000)])
     for _ in range(2):
@@ -134,18 +136,24 @@ def test_history_has_one_line_for_what_two_nodes_saw(
 
 
 @pytest.mark.parametrize("checked", ["crm", "web"])
-def test_waiting_commits_count_although_the_check_passes(store: Store, checked: str) -> None:
+def test_waiting_commits_count_although_the_check_passes(
+    store: MonitoringStore, checked: str
+) -> None:
     observe(store, "a", [(0, 1000)])
     for at in (START, START + 1000):
         store.add_samples(at, [checked], {})
     passing = met(ProblemCode.END_TO_END_FAILING, f"{checked}/users")
     log = record((10, 50, replace(GOOD, problems=(failed(*COMMITS, ""),), met=(passing,))))
-    store.add_entries(log.unsaved.values(), Checkpoint(end_to_end=(checked,), databases=("crm",)))
+    store.add_entries(
+        log.unsaved.values(), MonitoringCheckpoint(end_to_end=(checked,), databases=("crm",))
+    )
     assert build_report(store, START, START + 1000).summary.down_s == 40
 
 
 @pytest.mark.parametrize(("sequel", "down_s"), [("failover", 6), ("outage", 6), ("recovery", 0)])
-def test_hung_disk_counts_from_the_last_proof(store: Store, sequel: str, down_s: int) -> None:
+def test_hung_disk_counts_from_the_last_proof(
+    store: MonitoringStore, sequel: str, down_s: int
+) -> None:
     observe(store, "a", [(0, 1000)])
     log = record(*((100 + s, 100 + s, replace(GOOD, met=(met(*COMMITS, s),))) for s in range(6)))
     cause = OutageCause.LOCAL_FAILURE
@@ -158,7 +166,7 @@ def test_hung_disk_counts_from_the_last_proof(store: Store, sequel: str, down_s:
 
 
 @pytest.mark.parametrize("case", ["late agent", "late check", "agent restart", "never started"])
-def test_time_before_a_group_first_serves_is_no_downtime(store: Store, case: str) -> None:
+def test_time_before_a_group_first_serves_is_no_downtime(store: MonitoringStore, case: str) -> None:
     started = None if case == "never started" else 60
     first = 30 if case == "agent restart" else 0
     observe(store, "a", [(first, 1000)], outage(first, started, "unknown"))
@@ -177,7 +185,7 @@ def test_time_before_a_group_first_serves_is_no_downtime(store: Store, case: str
     [(60, (104, 140), 40), (60, (66, 1000), 938), (0, (6, 42), 40)],
 )
 def test_early_outage_is_downtime(
-    store: Store, started: int, failing: tuple[int, int], down_s: int
+    store: MonitoringStore, started: int, failing: tuple[int, int], down_s: int
 ) -> None:
     observe(store, "a", [(0, 1000)], *([outage(0, started, "unknown")] if started else []))
     save(store, record((*failing, BAD)))
@@ -186,12 +194,12 @@ def test_early_outage_is_downtime(
 
 @pytest.mark.parametrize("fault", ["", "reboot", "stopped before", "started after", "found down"])
 def test_restart_in_maintenance_is_downtime_only_if_the_group_stopped(
-    store: Store, fault: str
+    store: MonitoringStore, fault: str
 ) -> None:
     kept = replace(GOOD, problems=(degraded(ProblemCode.MAINTENANCE, "crm", "in maintenance"),))
     booted = 105 if fault == "reboot" else 0
     search = replace(outage(120.01 - booted, 125 - booted, "unknown"), origin="")
-    seen = (Period((120 - booted) * SECOND, (1000 - booted) * SECOND),)
+    seen = (MonotonicPeriod((120 - booted) * SECOND, (1000 - booted) * SECOND),)
     observe(store, "a", [(0, 100)])
     store.add_timeline(
         Timeline(run="b", outages=(search,), running=seen, online=seen), START + booted
@@ -218,16 +226,18 @@ def test_failover_states_the_time_before_the_agent_noticed_the_failure(hung: Clu
 
 
 @pytest.mark.parametrize(("count", "named"), [(2, 2), (100, 4)])
-def test_incident_names_the_groups_that_moved(store: Store, count: int, named: int) -> None:
+def test_incident_names_the_groups_that_moved(
+    store: MonitoringStore, count: int, named: int
+) -> None:
     moves = (new_entry(EntryKind.FAILOVER, f"app{n}", START + 9, f"app{n}") for n in range(count))
-    store.add_entries(moves, Checkpoint())
+    store.add_entries(moves, MonitoringCheckpoint())
     [incident] = build_report(store, START, START + 1000).incidents
     assert incident.cause.count("app") == named
 
 
 @pytest.mark.parametrize("online", [[(0, 600)], [(0, 600), (900, 1000)], [(0, 1000)]])
 def test_isolated_node_counts_an_outage_but_does_not_confirm_it(
-    store: Store, online: list[tuple[float, float]]
+    store: MonitoringStore, online: list[tuple[float, float]]
 ) -> None:
     observe(store, "a", online, outage(600, None), running=[(0, 1000)])
     [incident] = build_report(store, START, START + 1000).incidents

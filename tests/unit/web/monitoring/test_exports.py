@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from hamgr.adapters.ecs_log import EcsHandler
 from hamgr.client.agent import AgentDown
 from hamgr.config.monitoring import DatadogSettings
-from hamgr.control import AgentStatus, Outage, OutageCause, Period, Timeline
+from hamgr.control import AgentStatus, MonotonicPeriod, Outage, OutageCause, Timeline
 from hamgr.web.metrics import Exporter
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.datadog import DatadogReporter
@@ -57,7 +57,7 @@ class Node:
 
     def poll(self, agent: AgentStatus | None, now: int = 0, *outages: Outage) -> dict[str, float]:
         """Let the collector see a status, and return the sum of each Prometheus metric."""
-        timeline = Timeline(run="r", now=now, outages=outages, running=(Period(0, now),))
+        timeline = Timeline(run="r", now=now, outages=outages, running=(MonotonicPeriod(0, now),))
         self._source.status = agent and replace(agent, timeline=timeline)
         asyncio.run(self.collector.poll())
         metrics = Exporter("crm", self.collector).collect()

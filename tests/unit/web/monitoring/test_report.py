@@ -9,22 +9,22 @@ from hamgr.control import OutageCause
 from hamgr.web.monitoring import presentation
 from hamgr.web.monitoring.report import build_report, parse_time
 from hamgr.web.monitoring.samples import Metric, Sample, Series
-from hamgr.web.monitoring.store import Store
+from hamgr.web.monitoring.store import MonitoringStore
 from tests.unit.web.monitoring.observations import START, observe, outage, report, times
 
 pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    store = Store(tmp_path)
+def store(tmp_path: Path) -> Iterator[MonitoringStore]:
+    store = MonitoringStore(tmp_path)
     store.add_samples(START, ["crm"], {})
     store.add_samples(START + 1000, ["crm"], {})
     yield store
     store.close()
 
 
-def test_outage_that_two_nodes_saw_counts_once(store: Store) -> None:
+def test_outage_that_two_nodes_saw_counts_once(store: MonitoringStore) -> None:
     observe(store, "n1", [(0, 99)])
     observe(store, "n2", [(0, 1000)], outage(100, 102))
     observe(store, "n3", [(0, 1000)], outage(100, 102.001))
@@ -34,7 +34,7 @@ def test_outage_that_two_nodes_saw_counts_once(store: Store) -> None:
     assert (group.recovery_mean_s, group.mtbf_s) == pytest.approx((2, 998))
 
 
-def test_time_without_observers_is_unknown_and_not_uptime(store: Store) -> None:
+def test_time_without_observers_is_unknown_and_not_uptime(store: MonitoringStore) -> None:
     observe(store, "n1", [(0, 200), (800, 1000)], outage(100, 140))
     group = report(store)
     assert times(group) == (360, 40, 600)
@@ -42,13 +42,13 @@ def test_time_without_observers_is_unknown_and_not_uptime(store: Store) -> None:
     assert None in group.plots[0].lines["crm"]
 
 
-def test_node_that_cannot_reach_the_holder_causes_no_downtime(store: Store) -> None:
+def test_node_that_cannot_reach_the_holder_causes_no_downtime(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)])
     observe(store, "n3", [(0, 1000)], outage(100, 300, to="n1"))
     assert (times(report(store)), report(store).failovers) == ((1000, 0, 0), ())
 
 
-def test_isolated_holder_is_overruled_by_the_majority(store: Store) -> None:
+def test_isolated_holder_is_overruled_by_the_majority(store: MonitoringStore) -> None:
     isolated = outage(100.3, 500, "lease_expired")
     observe(store, "n1", [(0, 100), (501, 1000)], isolated, running=[(0, 1000)])
     observe(store, "n2", [(0, 1000)], outage(100, 101))
@@ -57,26 +57,26 @@ def test_isolated_holder_is_overruled_by_the_majority(store: Store) -> None:
     assert group.failovers_by_cause == {OutageCause.NODE_FAILURE: 1}
 
 
-def test_loss_of_quorum_is_downtime(store: Store) -> None:
+def test_loss_of_quorum_is_downtime(store: MonitoringStore) -> None:
     observe(store, "n1", [(0, 600)], outage(600, None, "lease_expired"), running=[(0, 1000)])
     group = report(store)
     assert times(group) == (600, 400, 0)
     assert (len(group.failovers), group.recovery_mean_s) == (1, None)
 
 
-def test_open_outage_is_completed_by_a_later_poll(store: Store) -> None:
+def test_open_outage_is_completed_by_a_later_poll(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 101)], outage(100, None))
     observe(store, "n2", [(0, 1000)], outage(100, 105))
     assert times(report(store)) == (995, 5, 0)
 
 
-def test_switchover_is_downtime_but_no_failure(store: Store) -> None:
+def test_switchover_is_downtime_but_no_failure(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)], outage(100, 101, "planned"))
     group = report(store)
     assert (times(group), group.mtbf_s) == ((999, 1, 0), None)
 
 
-def test_measurements_are_averaged_and_throughput_is_summed(store: Store) -> None:
+def test_measurements_are_averaged_and_throughput_is_summed(store: MonitoringStore) -> None:
     for at, latency in ((10, 2.0), (20, 6.0)):
         values = {
             Series(Metric.RESPONSE_TIME_MS, "crm", "web@n1"): Sample(latency),
@@ -90,7 +90,7 @@ def test_measurements_are_averaged_and_throughput_is_summed(store: Store) -> Non
     assert (group.throughput_per_s, group.error_rate_percent) == (42, None)
 
 
-def test_retention_deletes_old_data(store: Store) -> None:
+def test_retention_deletes_old_data(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)], outage(100, 101), outage(700, 702))
     store.add_samples(START + 10, ["crm"], {Series(Metric.LAG_BYTES, "crm", "db@n2"): Sample(1.0)})
     store.add_samples(START + 1000, ["crm"], {})
@@ -99,7 +99,7 @@ def test_retention_deletes_old_data(store: Store) -> None:
     assert store.points(0, START + 1000, 60) == {}
 
 
-def test_html_escapes_text_from_the_cluster_and_loads_nothing(store: Store) -> None:
+def test_html_escapes_text_from_the_cluster_and_loads_nothing(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)], outage(100, 101, to="<script>"))
     page = presentation.as_html(build_report(store, START, START + 1000))
     assert "<script" not in page and "http" not in page.partition("base64")[0] and "<img" in page
@@ -116,7 +116,7 @@ def test_ages_and_dates_are_accepted() -> None:
     assert parse_time("1970-01-02T00:00Z", START) == 86400
 
 
-def test_error_rate_and_response_time_are_weighted_by_requests(store: Store) -> None:
+def test_error_rate_and_response_time_are_weighted_by_requests(store: MonitoringStore) -> None:
     for at, source, requests, errors, latency in (
         (5, "proxy@n1 to n1", 499, 0, 1),
         (6, "proxy@n1 to n2", 500, 0, 1),
@@ -133,7 +133,9 @@ def test_error_rate_and_response_time_are_weighted_by_requests(store: Store) -> 
     assert presentation.as_html(build_report(store, START, START + 1000))
 
 
-def test_outage_that_outlasts_its_observers_ends_when_the_group_is_up_again(store: Store) -> None:
+def test_outage_that_outlasts_its_observers_ends_when_the_group_is_up_again(
+    store: MonitoringStore,
+) -> None:
     observe(store, "old", [(0, 100)], outage(100, None), running=[(0, 200)])
     observe(store, "new", [(210, 1000)], outage(210, 220, "unknown"), outage(500, 501))
     group = report(store)
@@ -147,19 +149,19 @@ def test_outage_that_outlasts_its_observers_ends_when_the_group_is_up_again(stor
     ("cause", "expected"), [("unknown", (990, 0, 10)), ("node_failure", (990, 10, 0))]
 )
 def test_first_start_of_a_group_is_no_downtime(
-    store: Store, cause: str, expected: tuple[float, ...]
+    store: MonitoringStore, cause: str, expected: tuple[float, ...]
 ) -> None:
     observe(store, "n2", [(0, 1000)], outage(0, 10, cause))
     assert times(report(store)) == expected
 
 
-def test_outage_that_spans_two_periods_is_a_failover_of_the_first(store: Store) -> None:
+def test_outage_that_spans_two_periods_is_a_failover_of_the_first(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)], outage(490, 520))
     halves = [build_report(store, START + at, START + at + 500).groups[0] for at in (0, 500)]
     assert [(len(each.failovers), each.down_s) for each in halves] == [(1, 10), (0, 20)]
 
 
-def test_size_limit_deletes_only_the_oldest_measurements(store: Store) -> None:
+def test_size_limit_deletes_only_the_oldest_measurements(store: MonitoringStore) -> None:
     observe(store, "n2", [(0, 1000)], outage(100, 102))
     values = {Series(Metric.LAG_BYTES, "crm", f"{n:0100}"): Sample(1, 1) for n in range(100)}
     hours = range(START, START + 30 * 3600, 3600)

@@ -14,7 +14,7 @@ from hamgr.web.monitoring.alerts import alerter, delivery, policy
 from hamgr.web.monitoring.alerts.delivery import Receiver
 from hamgr.web.monitoring.alerts.notices import Notice
 from hamgr.web.monitoring.integration import IntegrationError
-from hamgr.web.monitoring.store import Store
+from hamgr.web.monitoring.store import MonitoringStore
 from tests.unit.web.monitoring.restarted_agent import Agent
 
 pytestmark = pytest.mark.quick
@@ -47,7 +47,7 @@ def test_restart_sends_each_receiver_only_what_it_lacks(
 
     monkeypatch.setattr(collector, "POLL_S", 0.02)
     monkeypatch.setattr(policy, "TAKEOVER_S", 0)
-    with closing(Store(tmp_path)) as store:
+    with closing(MonitoringStore(tmp_path)) as store:
         asyncio.run(run("mail"))
         asyncio.run(run("mail", "pager"))
         (change,) = (e for e in store.entries(0, 2**36) if e.kind is EntryKind.CONFIGURATION)
