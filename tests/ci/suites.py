@@ -12,32 +12,35 @@ BUDGET_S = 300
 
 SECONDS = {
     "agent": 30,
-    "backup": 90,
-    "balancers": 60,
-    "crm": 40,
-    "databases": 40,
+    "backup": 120,
+    "balancers": 70,
+    "crm": 10,
+    "databases": 30,
     "drills": 10,
     "fencing": 180,
     "field": 100,
-    "import": 15,
+    "import": 5,
     "install": 240,
     "lab": 300,
     "mariadb": 150,
     "mongodb": 200,
-    "monitoring": 120,
+    "monitoring": 100,
     "mysql": 240,
-    "ocf": 20,
+    "ocf": 15,
     "operations": 100,
     "pacemaker": 30,
     "postgresql": 240,
     "security": 200,
-    "systemd": 80,
-    "vagrant": 15,
+    "systemd": 20,
+    "vagrant": 10,
     "vm": 100,
-    "workflows": 10,
-    "zookeeper": 100,
+    "workflows": 5,
+    "zookeeper": 120,
 }
-"""How long each suite's tests marked `affected` take on two idle cores, with warm caches."""
+"""Estimates for each suite's tests marked `affected`, on two idle cores with warm caches.
+
+CI prints the real time of a suite beside its estimate.
+"""
 
 _SELF_ELECTING = ("mariadb", "mysql", "mongodb")
 _DATABASES = ("postgresql", *_SELF_ELECTING)
