@@ -36,7 +36,6 @@ THREAD_USERS = {
     "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",
     "hamgr/databases/mongodb/server.py:Thread": "closes a discarded client, which is thread-safe",
     "hamgr/databases/runtime/server_thread.py:Thread": "waits with wait_for_thread",
-    "hamgr/databases/runtime/unit_worker.py:to_thread": "looks up a user in the agent",
     "hamgr/drivers/secrets.py:Thread": "reads files in the agent, and belongs to no task",
     "hamgr/drivers/secrets.py:Thread:2": "is the type of that thread",
     "hamgr/drivers/shared_mount.py:to_thread": "reads /proc in the agent",
