@@ -5,8 +5,13 @@ By default, every run tries the same examples.
 """
 
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 pytest_plugins = ["tests.ci.places"]
+
+# Hypothesis also draws the constants of all imported modules, and has no setting against that. The
+# examples would then depend on which tests have run earlier in the same process.
+providers._get_local_constants = lambda: providers._local_constants
 
 settings.register_profile(
     "fixed",

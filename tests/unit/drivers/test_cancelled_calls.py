@@ -180,7 +180,7 @@ def test_hung_periodic_work_of_postgresql_delays_a_copy_but_not_the_stop(
 ):
     for name in ("Postmaster", "Repairs"):
         monkeypatch.setattr(postgresql, name, create_autospec(getattr(postgresql, name)))
-    for name in ("Configuration", "PeriodicWork", "BackupMonitor", "AccessCheck"):
+    for name in ("ServerFiles", "PeriodicWork", "BackupMonitor", "AccessCheck"):
         monkeypatch.setattr(postgresql, name, Mock())
 
     async def scenario():

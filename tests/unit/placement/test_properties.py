@@ -15,6 +15,7 @@ from hamgr.placement.explain import explain, why_not
 from hamgr.placement.model import UNPLACED, GroupState, NodeInputs, PlacementInput, PlacementResult
 from hamgr.placement.scheduler import place
 from hamgr.placement.validate import CHAIN_MAX, find_errors
+from tests.support.limitations import expect, known_limitation
 from tests.unit.placement.generator import CONDITION_FAILED, random_input
 from tests.unit.placement.interpreter import UNREACHABLE
 
@@ -171,9 +172,7 @@ def all_running(inputs: PlacementInput) -> bool:
     return all(assignment.nodes for assignment in place(inputs).assignments.values())
 
 
-@EXAMPLES
-@given(INPUTS, st.integers(0, 5))
-def test_new_node_moves_no_group_without_failback(inputs: PlacementInput, number: int) -> None:
+def new_node_moves_a_group(inputs: PlacementInput, number: int) -> bool:
     """Inputs with a stopped group are skipped, because starting it may move other groups."""
     before = settled(
         replace(
@@ -196,8 +195,19 @@ def test_new_node_moves_no_group_without_failback(inputs: PlacementInput, number
         decision.candidates and decision.candidates[0].ban is not None
         for decision in place(before, [spec.name for spec in specs]).decisions.values()
     )
-    if all_running(before) and not uses_last_resort:
-        assert nodes_of(place(after)) == nodes_of(place(before))
+    is_judged = all_running(before) and not uses_last_resort
+    return is_judged and nodes_of(place(after)) != nodes_of(place(before))
+
+
+@EXAMPLES
+@given(INPUTS, st.integers(0, 5))
+def test_new_node_moves_no_group_without_failback(inputs: PlacementInput, number: int) -> None:
+    assert not new_node_moves_a_group(inputs, number)
+
+
+@known_limitation("L153")
+def test_new_node_moves_no_group_that_keeps_a_clone_from_its_node() -> None:
+    expect(not new_node_moves_a_group(random_input(Random(1345446)), 0), "no group moves")
 
 
 @EXAMPLES
