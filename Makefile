@@ -14,7 +14,8 @@ COMPILED := build/compiled/.ready
 PYTEST := $(BIN)/pytest --durations=5 -rs
 SIMULATE := $(BIN)/python -m tests.simulator
 SIMULATE_COMPILED := PYTHONPATH=build/compiled:. $(BIN)/python -P -m tests.simulator
-UNIT_TESTS = $(PYTEST) -n $(JOBS) --dist worksteal tests/unit tests/fuzz
+# One more worker than cores, because some tests wait.
+UNIT_TESTS = $(PYTEST) -n $$(($(JOBS) + 1)) --dist worksteal tests/unit tests/fuzz
 
 SUITE ?=
 PLACE ?=
