@@ -131,8 +131,10 @@ class InvariantChecker(HostObserver):
     def on_event(self, node: NodeName, event: Event) -> None:
         """Record an event before the node's engine handles it."""
         self._lease_models[node].on_event(event)
-        if isinstance(event, HeartbeatReceived) and node in self._resume_deadlines:
-            self._note_higher_epoch(self.world.hosts[node], event.heartbeat)
+        if isinstance(event, HeartbeatReceived):
+            self.safety.on_heartbeat_received(event.heartbeat)
+            if node in self._resume_deadlines:
+                self._note_higher_epoch(self.world.hosts[node], event.heartbeat)
 
     def on_resources_lost(self, node: NodeName) -> None:
         """Record that a fault has removed the node's VIPs or services."""

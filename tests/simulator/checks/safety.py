@@ -33,6 +33,8 @@ from tests.simulator.hosts.zookeeper import MISSING, Commit
 PROPAGATION_MAX: Duration = 3 * SECOND
 """How long nodes may still act on outdated information, because writes can be in flight."""
 
+UNREPORTED_INSTANCE = "start beside an unreported instance"
+
 Violate = Callable[[str, str], None]
 
 
@@ -49,6 +51,10 @@ class SafetyChecker:
         self._lease_ids: dict[NodeName, tuple[LeaseId, LeaseId, Instant]] = {}
         """For each member record: (current lease id, previous lease id, time of the change)."""
         self._zk_unusable_at: dict[NodeName, Instant] = {}
+        self._boots: dict[NodeName, object] = {}
+        """The boot in each node's last heartbeat."""
+        self._unjoined: set[NodeName] = set()
+        """The nodes that have rebooted, and that no peer has heard with a generation since."""
         self._pinned: dict[tuple[NodeName, GroupName], bool] = {}
         """Whether the node has pinned the group's VIPs for maintenance."""
         self._rebooted: dict[NodeName, None] = {}
@@ -82,6 +88,9 @@ class SafetyChecker:
 
     def on_heartbeat(self, host: Host, heartbeat: Heartbeat) -> None:
         """Check what an outgoing heartbeat claims about the sender's groups and failed peers."""
+        if self._boots.setdefault(host.name, heartbeat.boot) != heartbeat.boot:
+            self._boots[host.name] = heartbeat.boot
+            self._unjoined.add(host.name)
         if not heartbeat.zk_usable:
             self._zk_unusable_at[host.name] = self._world.now
         for report in heartbeat.groups:
@@ -138,6 +147,11 @@ class SafetyChecker:
         if self._leader is not None and self._may_replace(self._leader):
             self._justified[node, term] = None
 
+    def on_heartbeat_received(self, heartbeat: Heartbeat) -> None:
+        """Record that a peer has learned that the sender's present boot has joined."""
+        if heartbeat.generation and heartbeat.boot == self._boots.get(heartbeat.sender):
+            self._unjoined.discard(heartbeat.sender)
+
     def on_effect(self, host: Host, effect: fx.Effect) -> None:
         """Check that an engine's action respects service order, constraints and maintenance."""
         if isinstance(effect, fx.RunService):
@@ -187,11 +201,18 @@ class SafetyChecker:
                 )
 
     def check_manual_instances(self, group: GroupName, event: str, node: NodeName = "") -> None:
-        """Check that no node but `node` has long run a manually started instance (rule 31)."""
+        """Check that no node but `node` has long run a manually started instance (rule 31).
+
+        Peers ignore a machine that has not joined since it booted (rule 26.6). A start beside an
+        instance there is outside assumption S4, and is counted as UNREPORTED_INSTANCE instead.
+        """
         for host in self._world.hosts.values():
             for (name, service), since in host.services.manual.items():
                 if name == group and host.name != node and self._world.now - since > SECOND // 2:
-                    self._violate("two active", f"{event} while {service} runs on {host.name}")
+                    if node and host.name in self._unjoined:
+                        self._world.counts[UNREPORTED_INSTANCE] += 1
+                    else:
+                        self._violate("two active", f"{event} while {service} runs on {host.name}")
 
     def on_fence_start(self, host: Host, node: NodeName) -> None:
         """Check that `host` still needs the fence when the device starts to power off `node`."""

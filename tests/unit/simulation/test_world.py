@@ -16,11 +16,13 @@ from hamgr.engine.preparation import Preparation
 from hamgr.model.effects import Effect
 from hamgr.model.events import Event
 from hamgr.model.types import CLIENTS, SECOND
+from tests.simulator.checks.safety import UNREPORTED_INSTANCE
 from tests.simulator.generators import scenario_for
 from tests.simulator.incidents import INCIDENTS
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.trace import format_timeline
 from tests.simulator.world import World
+from tests.support.limitations import expect, known_limitation
 from tests.unit.simulation.fingerprint import SHORT, fingerprint
 
 pytestmark = pytest.mark.ci
@@ -82,6 +84,14 @@ def test_fault_while_clients_are_quiesced(fault: str, target: str) -> None:
     ) as spy:
         assert world.run().violations == ()
     assert spy.called
+
+
+@known_limitation("S4")
+def test_group_does_not_start_beside_a_stray_instance_on_a_node_that_has_not_joined() -> None:
+    path = Path(__file__).parent / "regressions/stray-instance-on-unjoined-node.json"
+    world = World(msgspec.json.decode(path.read_bytes(), type=Scenario))
+    world.run()
+    expect(not world.counts[UNREPORTED_INSTANCE], "the group runs on one node only")
 
 
 def test_different_seeds_give_different_runs() -> None:
