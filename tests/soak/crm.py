@@ -18,6 +18,8 @@ from tests.soak.database import GROUP, example
 from tests.soak.postgresql import Postgresql
 
 WEB_VIP = "10.0.0.101"
+_CACHE_TIMEOUT_S = 5
+"""`clean_timeout` in the example's trytond.conf."""
 
 
 class Crm(Postgresql):
@@ -40,8 +42,10 @@ class Crm(Postgresql):
 
     def install(self) -> None:
         super().install()
-        # The other servers would not see these changes until their caches expire.
         self.api(self.nodes[0].address, tryton.PORT).create_company()
+        # Until then, a worker that has cached the user without a company refuses its records.
+        # A client can neither see the caches nor choose a worker.
+        time.sleep(_CACHE_TIMEOUT_S + 1)
 
     def api(self, address: str = WEB_VIP, port: int = WEB_PORT) -> tryton.Api:
         """Log in from the client, as soon as the server answers. Raises TimeoutError."""

@@ -16,7 +16,7 @@ from tests.integration.acceptance.example_crm import CONFIGURATION, ExampleCrm
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import wait_for
 from tests.integration.operations.configuration_changes import history, texts
-from tests.integration.postgresql.users import failures
+from tests.integration.postgresql.users import Users, failures
 from tests.soak import health, monitoring
 from tests.soak.background import repeating
 from tests.soak.backups import RESTORE_S, wrong_commits
@@ -51,13 +51,18 @@ def crm(installed: ExampleCrm) -> Iterator[ExampleCrm]:
         installed.save_journals(Path(target, "acceptance"))
 
 
+def assert_no_failure(users: Users) -> None:
+    failed = failures(users.requests)
+    assert not failed, "\n".join(map(str, failed))
+
+
 @pytest.mark.ci("driver:pgbouncer")
 def test_switchover_fails_no_request(crm: ExampleCrm) -> None:
     former = crm.holder()
     with crm.judged() as users, crm.open_transactions():
         former.run("hamgr switchover crm --yes")
         crm.holder(other_than=former)
-    assert failures(users.requests) == []
+    assert_no_failure(users)
 
 
 @pytest.mark.ci("Load balancing", "driver:haproxy")
@@ -66,7 +71,7 @@ def test_rolling_reboot_fails_no_request(crm: ExampleCrm) -> None:
         for node in crm.nodes:
             node.reboot()
             crm.wait_healthy()
-    assert failures(users.requests) == []
+    assert_no_failure(users)
 
 
 @pytest.mark.ci("PostgreSQL", "Services", "Monitoring", "driver:postgresql", "driver:systemd")
@@ -126,7 +131,7 @@ def test_change_that_fails_is_rolled_back_without_a_failed_request(crm: ExampleC
         assert result.returncode == 1, result.stdout
     assert [each["state"] for each in history(node)[-2:]] == ["failed", "current"]
     assert texts(crm) == {split_header(before).document}
-    assert failures(users.requests) == []
+    assert_no_failure(users)
 
 
 @pytest.mark.ci("Backups")
