@@ -13,6 +13,8 @@ from tests.ci.suites import ROOT
 
 _LOWER_PRIORITY = 'echo 10 2>/dev/null >/proc/self/autogroup; exec nice -n 10 "$@"'
 """With automatic grouping, a nice value counts only within a session (sched(7))."""
+_INTERRUPTIBLE = ("env", "--default-signal=INT")
+"""A shell's background job ignores SIGINT, and a stage would inherit that."""
 _INTERRUPT_GRACE_S = 120
 _SELECTING_VARIABLES = (
     *("MAKEFLAGS", "PYTEST_ADDOPTS", "SUITE", "PLACE", "RELEASE"),
@@ -75,7 +77,7 @@ def run(stage: Stage, logs: Path, interrupted: threading.Event) -> Result:
     with (
         log.open("w") as output,
         subprocess.Popen(
-            [*prefix, "bash", "-euo", "pipefail", "-c", stage.command],
+            [*_INTERRUPTIBLE, *prefix, "bash", "-euo", "pipefail", "-c", stage.command],
             cwd=ROOT,
             env=environment,
             stdin=subprocess.DEVNULL,
