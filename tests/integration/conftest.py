@@ -14,7 +14,13 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite("tests.integration.lab.harness", "tests.integration.crm.scenarios")
 
-SUITE_TIMEOUTS_S = {"field": 280, "monitoring": 600, "operations": 900, "security": 280}
+SUITE_TIMEOUTS_S = {
+    "field": 280,
+    "host": 1800,
+    "monitoring": 600,
+    "operations": 900,
+    "security": 280,
+}
 """The default timeout of a test in the suites that need time to start a lab on a busy machine."""
 
 
