@@ -243,6 +243,8 @@ class DeliveryRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The Unix time before which no problem has ended without a notice; 0 if it is not known."""
     receiver: str = ""
     """The fingerprint of the receiver that got the last notice, or "" if it is not known."""
+    included: Annotated[dict[_Key, _Key], Meta(max_length=FIRING_MAX)] = {}
+    """The conditions that were listed in the alert of another, each with that alert's key."""
 
 
 class ReceiverState(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -11,6 +11,7 @@ from hamgr.control import OutageCause
 from hamgr.model.database import backups
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
+from hamgr.status.causes import Cause, by_cause
 from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.model import (
     ClusterStatus,
@@ -18,6 +19,7 @@ from hamgr.status.model import (
     Health,
     NodeRow,
     NodeState,
+    Problem,
     ProblemCode,
     RequirementState,
     ServiceRole,
@@ -30,37 +32,37 @@ COLOURS = {
     Health.FAILED: "red",
     Health.UNKNOWN: "magenta",
 }
-PROBLEM_LINES_MAX = 11
+PROBLEM_LINES_MAX = 10
 """The lines that problems may fill on a terminal, unless --verbose is given."""
+CONSEQUENCES_MAX = 2
+"""The consequences that are shown there for one problem."""
 
 
 def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     """Return the health, the problems with their remedies, the last failover and the backups."""
 
     def line(text: str, style: str = "") -> Text:
-        return Text(printable(wrap(text, width, "    ")), style)
+        indent = " " * max(4, len(text) - len(text.lstrip()) + 2)
+        return Text(printable(wrap(text, width, indent)), style)
 
     lines = [line(f"{status.health}: {_headline(status)}", f"bold {COLOURS[status.health]}")]
-    used = 0
-    for index, problem in enumerate(status.problems):
-        since = problem.violated_for_s
-        label = f"{problem.code}, for {format_duration(since)}" if since else problem.code
-        entry = [
-            line(f"  {problem.text} [{label}]", COLOURS[problem.severity]),
-            line(f"    remedy: {problem.remedy}"),
-        ]
+    used, causes = 0, by_cause(status.problems)
+    is_brief = bool(width) and not verbose
+    for index, cause in enumerate(causes):
+        entry = [line(*each) for each in _cause_lines(cause, is_brief=is_brief)]
         used += sum(len(each.plain.splitlines()) for each in entry)
-        if index and width and not verbose and used > PROBLEM_LINES_MAX:
-            lines.append(line(f"  and {len(status.problems) - index} more; use --verbose"))
+        if index and is_brief and used > PROBLEM_LINES_MAX:
+            lines.append(line(f"  and {len(causes) - index} more; use --verbose"))
             break
         lines += entry
     if last := status.last_failover:
         # An agent counts only from when it noticed that a service had failed.
         bound = "at least " if last.cause is OutageCause.LOCAL_FAILURE else ""
         others = f"; also {listed(last.also_moved, 2)}" if last.also_moved else ""
+        kind = "switchover" if last.cause is OutageCause.PLANNED else "failover"
         lines.append(
             line(
-                f"last failover: {last.group} from {last.origin} to {last.target}, "
+                f"last {kind}: {last.group} from {last.origin} to {last.target}, "
                 f"{format_duration(last.ago_s)} ago ({CAUSES[last.cause]}), "
                 f"down for {bound}{format_duration(last.down_s)}{others}"
             )
@@ -68,6 +70,26 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     elif status.voters_reachable is not None:
         lines.append(line("last failover: none that the running agents remember"))
     return Text("\n").join([*lines, *map(line, _backup_lines(status))])
+
+
+def _cause_lines(cause: Cause, *, is_brief: bool) -> Iterator[tuple[str, str]]:
+    """Yield the text and the style of each line."""
+
+    def described(problem: Problem) -> str:
+        since = problem.violated_for_s
+        label = f"{problem.code}, for {format_duration(since)}" if since else problem.code
+        return f"{problem.text} [{label}]"
+
+    yield f"  {described(cause.problem)}", COLOURS[cause.severity]
+    yield f"    remedy: {cause.problem.remedy}", ""
+    urgent_first = sorted(cause.consequences, key=cause.shows_remedy, reverse=True)
+    shown = urgent_first[: CONSEQUENCES_MAX if is_brief else None]
+    for each in shown:
+        yield f"    also: {described(each)}", ""
+        if cause.shows_remedy(each):
+            yield f"      remedy: {each.remedy}", ""
+    if omitted := len(cause.consequences) - len(shown):
+        yield f"    and {plural(omitted, 'more consequence')}; use --verbose", ""
 
 
 def _backup_lines(status: ClusterStatus) -> Iterator[str]:
@@ -102,7 +124,7 @@ def _headline(status: ClusterStatus) -> str:
     elif down := unserved_groups(status):
         text = f"{cluster} does not serve the users of {', '.join(down)}"
     elif any(each.state is RequirementState.VIOLATED for each in problems):
-        text = f"{cluster} has {plural(len(problems), 'problem')}"
+        text = f"{cluster} has {plural(len(by_cause(problems)), 'problem')}"
     elif problems:
         text = f"{cluster} could not be verified"
     else:

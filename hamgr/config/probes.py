@@ -5,9 +5,10 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import product
 
-from hamgr.config.schema import Config, Service, Vip
+from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
 from hamgr.drivers.checks.settings import ProbePlan
+from hamgr.drivers.protocols import as_proxy
 from hamgr.drivers.settings import Offer
 from hamgr.model.probes import ZOOKEEPER_INTERVAL_S, Expectations, ProbeKind, Target
 from hamgr.model.spec import MANDATORY
@@ -43,6 +44,7 @@ def probe_plan(config: Config) -> ProbePlan:
             backups=tuple(key for key, offer in offers.items() if offer.has_backups),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
             replicated_files=tuple(key for key, offer in offers.items() if offer.has_copies),
+            needs=_needs(config),
             needs_web=bool(
                 alerts or config.consul.url or config.datadog.address or config.web.probe_listen
             ),
@@ -89,6 +91,29 @@ def _path(file: str | None) -> str | None:
 
 def _offer(service: Service) -> Offer:
     return registry.resolve(service.effective_driver).offer(service.settings)
+
+
+def _needs(config: Config) -> dict[GroupName, tuple[GroupName, ...]]:
+    direct = {name: list(_used_groups(group)) for name, group in config.group.items()}
+    needs = {}
+    for name in config.group:
+        found = [name]
+        for each in found:
+            found += sorted((direct.keys() & direct[each]) - {*found})
+        if found[1:]:
+            needs[name] = tuple(found[1:])
+    return needs
+
+
+def _used_groups(group: Group) -> Iterator[GroupName]:
+    yield from group.start_after
+    yield from (each.group for each in group.colocate_with if each.score >= MANDATORY)
+    for service in group.service:
+        proxy = as_proxy(service.driver_class)
+        if backends := proxy.backend_use(service.settings):
+            yield backends.group
+        if pool := proxy.quiesce_use(service.settings):
+            yield pool.database_group
 
 
 def _targets(config: Config) -> Iterator[Target]:

@@ -106,5 +106,7 @@ class Expectations(Struct, frozen=True, kw_only=True):
     backups: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
     replicated_files: tuple[tuple[GroupName, ServiceName], ...] = ()
+    needs: dict[GroupName, tuple[GroupName, ...]] = {}
+    """The groups without which a group cannot serve, including those that they need in turn."""
     needs_web: bool = False
     """`hamgr web` must run on each node except witnesses."""

@@ -26,6 +26,7 @@ from hamgr.model.types import (
 )
 from hamgr.ports import WatchdogStatus
 from hamgr.status import peers
+from hamgr.status.causes import with_causes
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.jobs import job_rows
 from hamgr.status.model import (
@@ -74,7 +75,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         counters=agent.counters if agent is not None else {},
         last_failover=_last_failover(inputs),
         met=tuple(requirements[len(problems) :]),
-        problems=problems,
+        problems=with_causes(problems, inputs, groups),
         health=overall_health(problems),
     )
     if records is not None:

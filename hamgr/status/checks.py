@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from hamgr.model.types import CheckState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
@@ -28,11 +30,13 @@ def check_problems(inputs: StatusInputs) -> Iterator[Problem]:
         for check in agent.checks:
             is_preference = check.weight and check.name in passing
             if check.state == CheckState.UNKNOWN or (check.state in _FAILED and not is_preference):
-                yield degraded(
+                problem = degraded(
                     ProblemCode.CHECK_FAILING,
                     f"{check.name}/{node}",
                     f"check {check.name} is {check.state} on {node}: {check.last_error}",
                 )
+                service = f"{ProblemCode.SERVICE_PROBLEM}/{check.group}/{check.service}/{node}"
+                yield replace(problem, cause=service if check.service else "")
 
 
 def check_notes(inputs: StatusInputs) -> Iterator[str]:

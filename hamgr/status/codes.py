@@ -24,7 +24,7 @@ class Trait(Flag):
     REMINDER = auto()
     """It announces a future fault."""
     SYMPTOM = auto()
-    """It usually follows from another problem, whose remedy is more useful."""
+    """If it follows from another problem, its own remedy would mislead."""
     EFFECT_PREDICTED = auto()
     """The prediction of what follows from the loss of a node takes it into account."""
     UNRELATED_TO_FAILOVER = auto()
@@ -419,12 +419,12 @@ DESCRIPTIONS = {
     ProblemCode.VIP_UNREACHABLE: Description(
         "Each VIP answers ARP or ND, and ping, from another node.",
         "check the holder's switch port, VLAN and firewall",
-        Trait.OUTAGE | Trait.HARMS_GROUP,
+        Trait.OUTAGE | Trait.HARMS_GROUP | Trait.SYMPTOM,
     ),
     ProblemCode.PORT_UNREACHABLE: Description(
         "The port of each database and proxy answers from another node.",
         "check the holder's firewall, and the address on which the service listens",
-        Trait.OUTAGE | Trait.HARMS_GROUP,
+        Trait.OUTAGE | Trait.HARMS_GROUP | Trait.SYMPTOM,
     ),
     ProblemCode.END_TO_END_FAILING: Description(
         "The `end_to_end_check` of each group passes from another node.",

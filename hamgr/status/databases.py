@@ -110,7 +110,9 @@ def _commits(
         return replace(unverified(code, subject, text), age_s=age_s)
     text = f"the primary of {subject} on {row.node} cannot commit: {row.problem}"
     return replace(
-        (failed if is_only_primary else degraded)(code, subject, text), violated_for_s=age_s
+        (failed if is_only_primary else degraded)(code, subject, text),
+        violated_for_s=age_s,
+        cause=f"{ProblemCode.SERVICE_PROBLEM}/{subject}/{row.node}",
     )
 
 

@@ -218,6 +218,8 @@ class Requirement(Struct, frozen=True, kw_only=True):
     """The time since the first failed probe of a violation; None if it is not known."""
     is_outage: bool = False
     """The violation means that users are not served. The subject then begins with the group."""
+    cause: str = ""
+    """The key of the problem from which this one presumably follows, or "". See `causes`."""
 
     @property
     def about(self) -> Subject:
@@ -330,7 +332,7 @@ def degraded(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Pr
         state=RequirementState.VIOLATED,
         severity=Health.DEGRADED,
         text=text,
-        remedy=remedy or DESCRIPTIONS[code].remedy,
+        remedy=remedy or DESCRIPTIONS[code].remedy.replace("GROUP`", f"{subject}`"),
     )
 
 

@@ -34,7 +34,7 @@ _FAILURES = {
     ProbeKind.ARP: "{endpoint} does not answer ARP/ND requests from {nodes}",
     ProbeKind.PING: "{endpoint} does not answer pings from {nodes}",
     ProbeKind.PORT: "{endpoint} does not accept connections from {nodes}: {error}",
-    ProbeKind.CHECK: "the end-to-end check {endpoint} fails on {nodes}: {error}",
+    ProbeKind.CHECK: "a test request from {nodes} fails (check {endpoint}): {error}",
     ProbeKind.ZOOKEEPER: "the ZooKeeper server {endpoint} fails the probe from {nodes}: {error}",
 }
 Results = dict[NodeName, ProbeStatus]
@@ -140,12 +140,13 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
             yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
     elif failing and not _is_observer_partitioned(inputs, target, failing):
         remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
-        if target.kind is ProbeKind.ZOOKEEPER and (node := _unreachable_host(inputs, target)):
+        if node := _unreachable_host(inputs, target) if target.kind is ProbeKind.ZOOKEEPER else "":
             remedy = f"bring {node} back first, because this server runs there"
         yield replace(
             (failed if group else degraded)(code, subject, _describe(target, failing), remedy),
             age_s=min(each.age_s for each in failing.values()),
             violated_for_s=min(each.failing_for_s or 0.0 for each in failing.values()),
+            cause=node and f"{ProblemCode.NODE_OFFLINE}/{node}",
         )
     elif target.kind is ProbeKind.PING and results and all(r.is_skipped for r in results.values()):
         return  # A node needs no address in the subnet of a VIP.

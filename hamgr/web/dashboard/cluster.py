@@ -11,6 +11,7 @@ from hamgr.model.event_log import EntryKind
 from hamgr.model.probes import Expectations
 from hamgr.model.types import GroupName, InstanceState, NodeName
 from hamgr.ports import DetailValue
+from hamgr.status.causes import Cause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import listed, plural
 from hamgr.status.model import (
@@ -66,6 +67,7 @@ class DashboardView:
         self.standby = nodes_in_standby(agent) if agent else ()
         self.operations = tracking.reports(agent)[::-1] if agent else []
         self.problems = [each for each in status.problems if each.text]
+        self.causes = by_cause(self.problems)
         self.unserved, self._unverified = unserved_groups(status), unverified_groups(status)
 
     @property
@@ -100,19 +102,6 @@ class DashboardView:
         """Return what the failure of each running node would do; nothing if that is unknown."""
         return WhatIf(self.agent, self.status).losses() if self.agent and self.is_known else []
 
-    def tasks(self, problems: Sequence[Problem]) -> list[list[Problem]]:
-        """Return problems by code: lost nodes first, symptoms last, otherwise as in the status."""
-        found: dict[tuple[str, ...], list[Problem]] = {}
-        for each in sorted(
-            problems,
-            key=lambda p: (p.code.has(Trait.SYMPTOM), p.code is not ProblemCode.NODE_OFFLINE),
-        ):
-            # This code has many causes, so one service must not stand for another.
-            is_general = each.code is ProblemCode.SERVICE_PROBLEM
-            service = (each.about.group, each.about.service) if is_general else ()
-            found.setdefault((each.code, *service), []).append(each)
-        return list(found.values())
-
     def began(self, problem: Problem) -> float | None:
         """Return the Unix time since which the event log has had a problem without a break."""
         now = self._observation.time
@@ -123,12 +112,10 @@ class DashboardView:
         )
         return min(times, default=None)
 
-    def remedy(self, problem: Problem) -> str:
-        """Return a problem's remedy, with the name of its group in the commands."""
-        name = problem.about.group
-        return (
-            problem.remedy.replace("GROUP`", f"{name}`") if name in self.groups else problem.remedy
-        )
+    def causes_of(self, problems: Sequence[Problem]) -> list[Cause]:
+        """Return the causes to which some problems belong."""
+        keys = {each.cause or each.key for each in problems}
+        return [each for each in self.causes if each.problem.key in keys]
 
     def group_problems(self, name: GroupName) -> list[Problem]:
         """Return the problems whose subject begins with a group."""

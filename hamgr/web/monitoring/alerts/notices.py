@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
+from hamgr.status.causes import Cause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration
 from hamgr.status.model import Health, ProblemCode
@@ -54,6 +55,10 @@ class AlertCondition(NamedTuple):
     link: str = ""
     outage_s: float = 0.0
     """For how long clients have not been served, whether for this reason or for earlier ones."""
+    cause: str = ""
+    """The conditions with the same cause share a notice. It is empty for one that stands alone."""
+    shared_text: str = ""
+    """The text of such a notice: the cause and all of its consequences."""
 
 
 def conditions(observation: PollResult) -> dict[str, AlertCondition]:
@@ -139,18 +144,31 @@ def _shortened(key: str) -> str:
     return f"{key[: KEY_MAX - 9]}~{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
 
+def _cause_text(cause: Cause) -> str:
+    lines = [f"- {p.message if cause.shows_remedy(p) else p.text}" for p in cause.consequences]
+    if len(lines) > _LISTED_MAX:
+        lines[_LISTED_MAX:] = [f"and {len(lines) - _LISTED_MAX} more; run `hamgr status`"]
+    return "\n".join((cause.problem.message, *(["Consequences:", *lines] if lines else ())))
+
+
 def _conditions(observation: PollResult) -> Iterator[tuple[str, AlertCondition]]:
     outages = {
         entry.subject: entry.ended - entry.began
         for entry in observation.entries
         if entry.kind is EntryKind.OUTAGE and entry.ended == observation.time
     }
-    for problem in observation.status.problems:
-        if problem.code is not ProblemCode.MAINTENANCE:  # An operator has asked for it.
+    for cause in by_cause(observation.status.problems):
+        link, text = f"{TROUBLESHOOTING}#{cause.problem.code}", _cause_text(cause)
+        for problem in (cause.problem, *cause.consequences):
+            if problem.code is ProblemCode.MAINTENANCE:
+                continue  # An operator has asked for it.
             severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
-            link = f"{TROUBLESHOOTING}#{problem.code}"
             outage_s = outages.get(problem.about.group, 0) if problem.is_outage else 0
-            yield problem.key, AlertCondition(severity, problem.message, link, outage_s)
+            shared = cause.problem.key if cause.consequences else ""
+            yield (
+                problem.key,
+                AlertCondition(severity, problem.message, link, outage_s, shared, text),
+            )
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:
             yield f"anomaly/{anomaly.signal}", AlertCondition("warning", f"{name}: {anomaly.text}")

@@ -214,7 +214,8 @@ class AlertPolicy:
         record, now = self._record, observation.time
         since = max(record.complete_until or self._started_at, now - EVENT_AGE_MAX_S)
         minimum_s = self._delay_s + _SAME_EVENT_S
-        if ended := ended_problems(observation, since, minimum_s, {*record.firing, *current}):
+        known = {*record.firing, *record.included, *current}
+        if ended := ended_problems(observation, since, minimum_s, known):
             notice = self._notice(
                 observation,
                 state="event",
@@ -233,21 +234,14 @@ class AlertPolicy:
     def _condition_notices(
         self, observation: PollResult, current: dict[str, AlertCondition], now_s: float
     ) -> Iterator[Due]:
-        for key, since in self._present_since.items():
-            firing, critical = self._record.firing, self._record.critical
-            severity, text, link, outage_s = current[key]
-            is_critical = severity == "critical"
-            if key in (critical if is_critical else firing):
-                continue
-            if self._has_room(key, current[key]) and max(now_s - since, outage_s) >= self._delay_s:
-                notice = self._notice(
-                    observation, state="firing", key=key, severity=severity, text=text, link=link
-                )
-                yield self._due(
-                    notice,
-                    firing=firing if key in firing else (*firing, key),
-                    critical=(*critical, key) if is_critical else critical,
-                )
+        lasting = [
+            key
+            for key, since in self._present_since.items()
+            if max(now_s - since, current[key].outage_s) >= self._delay_s
+        ]
+        for key in sorted(lasting, key=lambda each: current[each].severity != "critical"):
+            if self._has_room(key, current[key]) and not self._is_reported(key, current, now_s):
+                yield self._alert(observation, current, key, lasting)
         for key, since in self._absent_since.items():
             if now_s - since >= self._delay_s:
                 text = recovery_text(key)
@@ -257,8 +251,62 @@ class AlertPolicy:
                 remaining = tuple(other for other in self._record.firing if other != key)
                 critical = tuple(other for other in self._record.critical if other != key)
                 yield self._due(
-                    notice, firing=remaining, critical=critical, complete_until=observation.time
+                    notice,
+                    firing=remaining,
+                    critical=critical,
+                    included={k: by for k, by in self._record.included.items() if by != key},
+                    complete_until=observation.time,
                 )
+
+    def _is_reported(self, key: str, current: dict[str, AlertCondition], now_s: float) -> bool:
+        """Return whether a firing alert has told of a condition, with at least its severity."""
+        record, condition = self._record, current[key]
+        is_critical = condition.severity == "critical"
+        sent = record.critical if is_critical else record.firing
+        alert = record.included.get(key, "")
+        if key in sent or alert not in sent:
+            return key in sent
+        if other := current.get(alert):
+            is_as_severe = other.severity == "critical" or not is_critical
+            return is_as_severe and other.cause == condition.cause != ""
+        # A condition that outlives the alert gets its own, just before the recovery notice.
+        return now_s - self._absent_since[alert] < self._delay_s
+
+    def _alert(
+        self,
+        observation: PollResult,
+        current: dict[str, AlertCondition],
+        key: str,
+        lasting: list[str],
+    ) -> Due:
+        """Return the alert for a condition, which includes the others with the same cause.
+
+        It has the key of the most severe one, so that its recovery notice marks the end of an
+        outage even if the cause, such as a lost node, remains.
+        """
+        record, cause = self._record, current[key].cause
+        related = [name for name, each in current.items() if cause and each.cause == cause]
+        if len({*record.included, *related}) > FIRING_MAX:
+            related = []
+        candidates = [k for k in related if k in lasting and self._has_room(k, current[k])]
+        # An alert that fires is repeated, instead of being joined by a second one.
+        key = min(
+            candidates,
+            key=lambda k: (current[k].severity != "critical", k not in record.firing),
+            default=key,
+        )
+        severity, text, link, _, _, shared_text = current[key]
+        is_critical = severity == "critical"
+        included = (k for k in related if is_critical or current[k].severity != "critical")
+        text = shared_text if related else text
+        return self._due(
+            self._notice(
+                observation, state="firing", key=key, severity=severity, text=text, link=link
+            ),
+            firing=tuple(dict.fromkeys((*record.firing, key))),
+            critical=tuple(dict.fromkeys((*record.critical, *[key] * is_critical))),
+            included=record.included | {k: key for k in included if k != key},
+        )
 
     def _contact_notices(self, observation: PollResult, unchanged_s: float) -> Iterator[Due]:
         node = self._node or observation.host

@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.control import FIRING_MAX, DeliveryRecord, Outage, OutageCause, Timeline, WebState
 from hamgr.status.model import (
@@ -277,3 +278,76 @@ def test_receiver_that_replaces_another_gets_the_firing_alerts() -> None:
         cluster.policies = {node: AlertPolicy("crm", 10, 0, receiver) for node in NODES}
         cluster.run(40)
         assert cluster.sent["firing", "journal_stalled/n1"] == total
+
+
+CAUSE = degraded(ProblemCode.SERVICE_PROBLEM, "crm/app/n1", "crashed")
+WARNING = replace(degraded(ProblemCode.NO_SUCCESSOR, "crm", "alone"), cause=CAUSE.key)
+OUTAGE = replace(failed(ProblemCode.NO_BACKEND, "crm/lb", "empty"), cause=CAUSE.key)
+CHECK = replace(failed(ProblemCode.END_TO_END_FAILING, "crm/users", "503"), cause=CAUSE.key)
+
+
+def notices_while(cluster: Cluster, *problems: Problem, seconds: int = 40) -> list[tuple[str, str]]:
+    cluster.sent.clear()
+    cluster.problems = list(problems)
+    cluster.run(seconds)
+    return list(cluster.sent.elements())
+
+
+@pytest.mark.parametrize(
+    ("problems", "alert"), [((CAUSE, WARNING), CAUSE), ((OUTAGE, CHECK, CAUSE, WARNING), OUTAGE)]
+)
+def test_one_cause_has_one_alert_with_the_highest_severity(problems, alert) -> None:
+    cluster = Cluster()
+    assert notices_while(cluster, *problems) == [("firing", alert.key)]
+    assert bool(cluster.states["n1"].record.critical) == (alert is OUTAGE)
+    cluster.crash("n1")
+    assert notices_while(cluster, *problems) == [("firing", "node_offline/n1")]
+    assert not notices_while(cluster, replace(problems[1], cause=""), seconds=5)
+    assert notices_while(cluster) == [("resolved", alert.key)]
+
+
+def test_consequence_that_is_worse_than_its_cause_alerts_each_time() -> None:
+    cluster = Cluster()
+    notices_while(cluster, CAUSE)
+    for _ in range(2):
+        assert notices_while(cluster, OUTAGE, CHECK, CAUSE) == [("firing", OUTAGE.key)]
+        assert cluster.states["n1"].record.critical == (OUTAGE.key,)
+        assert notices_while(cluster, CAUSE) == [("resolved", OUTAGE.key)]
+
+
+def test_listed_warning_that_becomes_critical_alerts_at_once() -> None:
+    cluster = Cluster()
+    notices_while(cluster, CAUSE, replace(OUTAGE, severity=Health.DEGRADED, is_outage=False))
+    assert notices_while(cluster, OUTAGE, CAUSE, seconds=1) == [("firing", OUTAGE.key)]
+
+
+@pytest.mark.parametrize("survivor", [CAUSE, WARNING, CHECK], ids=lambda each: each.code)
+def test_problem_that_outlives_the_alert_gets_its_own_before_the_recovery(survivor) -> None:
+    cluster = Cluster()
+    notices_while(cluster, OUTAGE, CHECK, CAUSE, WARNING)
+    sent = notices_while(cluster, replace(survivor, cause=""))
+    assert sent == [("firing", survivor.key), ("resolved", OUTAGE.key)]
+    assert bool(cluster.states["n1"].record.critical) == (survivor is CHECK)
+
+
+def test_later_consequence_repeats_the_alert_once() -> None:
+    cluster = Cluster()
+    notices_while(cluster, CAUSE)
+    assert notices_while(cluster, CAUSE, WARNING) == [("firing", CAUSE.key)]
+
+
+def test_brief_outages_do_not_hold_back_the_alert_of_their_cause() -> None:
+    cluster = Cluster()
+    sent = [
+        notice
+        for problems in ((OUTAGE, CAUSE), (CAUSE,)) * 4
+        for notice in notices_while(cluster, *problems, seconds=3)
+    ]
+    assert sent == [("firing", CAUSE.key)]
+
+
+def test_cause_with_more_consequences_than_the_record_holds_is_not_repeated() -> None:
+    cluster = Cluster()
+    many = [replace(WARNING, subject=str(n)) for n in range(FIRING_MAX + 1)]
+    assert ("firing", CAUSE.key) in notices_while(cluster, CAUSE, *many, seconds=25)
+    assert not notices_while(cluster, CAUSE, *many, seconds=3)

@@ -1,0 +1,169 @@
+"""Finds the problems that follow from another, so that one cause is reported once.
+
+A consequence remains a problem with its own key and severity. It only gets the field `cause`. The
+rules are presumptions, so a consequence is always listed under its cause, and never dropped.
+"""
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from itertools import chain
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from hamgr.status.codes import ProblemCode as Code
+from hamgr.status.codes import Trait
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import GroupRow, Health, Problem, RequirementState, overall_health
+
+
+class Relation(Enum):
+    """How the subject of a cause is related to that of its consequence."""
+
+    ANY = auto()
+    SAME_GROUP = auto()
+    SAME_NODE = auto()
+    SAME_GROUP_AND_NODE = auto()
+    SAME_SERVICE = auto()
+    NEEDED_GROUP = auto()
+    """The cause is an outage of a group that the consequence's group needs."""
+    HOLDER = auto()
+    """The cause concerns a node that has the group's grant, or has not released it."""
+    MEMBER = auto()
+    """The cause concerns one of the group's nodes."""
+    FILE_COPY = auto()
+    """The cause concerns a node that has a copy of the service's files."""
+
+
+_OUTAGES = {code for code in Code if code.has(Trait.OUTAGE)}
+_LASTING_FAULTS = {Code.SERVICE_NOT_INSTALLED, Code.SERVICE_CRASHING}
+_FAULTS = {*_LASTING_FAULTS, Code.SERVICE_PROBLEM, Code.NOT_REPLICATING}
+_NO_SPARE = {Code.NO_SUCCESSOR, Code.NO_READY_REPLICA}
+_NO_ADDRESS = {Code.VIP_MISSING, Code.VIP_UNREACHABLE}
+_NO_ANSWER = {Code.PORT_UNREACHABLE, Code.END_TO_END_FAILING}
+_NO_ZOOKEEPER = {Code.ZOOKEEPER_UNAVAILABLE, Code.NO_LEADER}
+_LOST_PEERS = {Code.NODE_OFFLINE, Code.ZOOKEEPER_SERVER_STOPPED, Code.LEASE_EXPIRED}
+_NOT_RUNNING = {Code.GROUP_NOT_RUNNING, Code.NO_SAFE_CANDIDATE}
+_NEEDS_OTHERS = {Code.GROUP_NOT_RUNNING, Code.NO_BACKEND, Code.SERVICE_CRASHING, *_NO_ANSWER}
+
+RULES: tuple[tuple[set[Code], Relation, set[Code]], ...] = (
+    ({Code.NO_QUORUM}, Relation.ANY, {Code.ISOLATED}),
+    (_LOST_PEERS | _NO_ZOOKEEPER | _NO_SPARE | _NOT_RUNNING, Relation.ANY, {Code.NO_QUORUM}),
+    (_NO_ZOOKEEPER, Relation.ANY, {Code.ZOOKEEPER_SERVER_STOPPED, Code.ZOOKEEPER_UNAVAILABLE}),
+    ({Code.GROUP_UNMONITORED, *_NOT_RUNNING}, Relation.HOLDER, {Code.NODE_OFFLINE}),
+    ({Code.SERVICE_PROBLEM}, Relation.FILE_COPY, {Code.NODE_OFFLINE}),
+    (_NO_ADDRESS | _NO_ANSWER, Relation.SAME_GROUP, _NO_ADDRESS),
+    ({Code.SERVICE_PROBLEM, *_NEEDS_OTHERS}, Relation.NEEDED_GROUP, _OUTAGES),
+    ({Code.GROUP_STOPPED}, Relation.NEEDED_GROUP, {Code.GROUP_STOPPED}),
+    ({Code.NOT_REPLICATING}, Relation.SAME_GROUP, _NOT_RUNNING),
+    (_FAULTS, Relation.SAME_SERVICE, _LASTING_FAULTS),
+    ({Code.SERVICE_PROBLEM}, Relation.SAME_SERVICE, {Code.SERVICE_PROBLEM}),
+    ({Code.SERVICE_PROBLEM, Code.NODE_INELIGIBLE}, Relation.SAME_GROUP_AND_NODE, _FAULTS),
+    ({Code.NODE_INELIGIBLE}, Relation.SAME_NODE, {Code.CHECK_FAILING, Code.STATE_DISK_FAILED}),
+    ({Code.GROUP_NOT_RUNNING}, Relation.SAME_GROUP, {Code.NO_SAFE_CANDIDATE}),
+    ({Code.GROUP_NOT_RUNNING, *_NO_SPARE}, Relation.SAME_GROUP, {Code.NODE_INELIGIBLE, *_FAULTS}),
+    (_NOT_RUNNING | _NO_SPARE, Relation.MEMBER, {Code.NODE_OFFLINE}),
+    (_NO_ANSWER, Relation.SAME_GROUP, _OUTAGES - {Code.END_TO_END_FAILING}),
+    ({Code.NOT_RECOVERABLE}, Relation.SAME_GROUP, {Code.ARCHIVE_FAILING}),
+)
+"""Consequences, a relation, and their causes. The first rule that finds a cause applies.
+
+A code that no rule names stands alone. A finding that knows its cause sets `cause` itself.
+"""
+
+
+class Cause(NamedTuple):
+    """A problem that follows from no other, and those that follow from it, the worst first."""
+
+    problem: Problem
+    consequences: tuple[Problem, ...]
+
+    @property
+    def severity(self) -> Health:
+        """The highest severity of the problem and its consequences."""
+        return overall_health((self.problem, *self.consequences))
+
+    def shows_remedy(self, consequence: Problem) -> bool:
+        """Return whether a consequence's remedy could end an outage while the cause lasts."""
+        is_urgent = consequence.severity is Health.FAILED and not consequence.code.has(
+            Trait.SYMPTOM
+        )
+        return is_urgent and consequence.remedy != self.problem.remedy
+
+
+def by_cause(problems: Sequence[Problem]) -> list[Cause]:
+    """Group problems, in their order. One whose cause is not among them stands alone."""
+    known = {each.key: each for each in problems}
+    found: dict[str, list[Problem]] = {}
+    for each in problems:
+        if each.cause in known:
+            found.setdefault(each.cause, []).append(each)
+        else:
+            found.setdefault(each.key, [])
+    return [Cause(known[key], tuple(consequences)) for key, consequences in found.items()]
+
+
+def with_causes(
+    problems: Sequence[Problem], inputs: StatusInputs, groups: Sequence[GroupRow]
+) -> tuple[Problem, ...]:
+    """Return the problems in their order, each with the key of its first cause, if it has one."""
+    failing = {
+        f"{group.name}/{row.name}/{row.node}"
+        for group in groups
+        for row in group.services
+        if row.failures or row.failed_monitors
+    }
+    # All nodes must choose the same one of several similar problems, or its alert would change.
+    ordered = sorted(problems, key=lambda p: (p.subject not in failing, not p.about.service, p.key))
+    violated = {each.key: each for each in ordered if each.state is RequirementState.VIOLATED}
+    position = {each.key: index for index, each in enumerate(ordered)}
+    direct: dict[str, str] = {}
+
+    def first_cause(key: str) -> str:
+        return first_cause(direct[key]) if key in direct else key
+
+    for effect in ordered:
+        presumed = (
+            key
+            for effects, relation, causes in RULES
+            if effect.code in effects
+            for key, cause in violated.items()
+            if cause.code in causes and _is_related(relation, cause, effect, inputs)
+            if cause.code is not effect.code
+            or relation is Relation.NEEDED_GROUP
+            or position[key] < position[effect.key]
+        )
+        for key in chain(violated.keys() & {effect.cause}, presumed):
+            if first_cause(key) != effect.key:  # The rules can form a cycle.
+                direct[effect.key] = key
+                break
+    return tuple(
+        replace(each, cause=first_cause(each.key) if each.key in direct else "")
+        for each in problems
+    )
+
+
+def _is_related(relation: Relation, cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
+    origin, target = cause.about, effect.about
+    spec = inputs.spec.group(target.group) if inputs.spec else None
+    is_member = spec is not None and origin.node in spec.nodes
+    match relation:
+        case Relation.ANY:
+            return True
+        case Relation.SAME_GROUP:
+            return origin.group == target.group
+        case Relation.SAME_NODE:
+            return origin.node == target.node
+        case Relation.SAME_GROUP_AND_NODE:
+            return (origin.group, origin.node) == (target.group, target.node)
+        case Relation.SAME_SERVICE:
+            return (origin.group, origin.service) == (target.group, target.service)
+        case Relation.NEEDED_GROUP:
+            return cause.is_outage and origin.group in inputs.expected.needs.get(target.group, ())
+        case Relation.HOLDER:
+            plan = inputs.group_plan(target.group)
+            return any(each and each.node == origin.node for each in (plan.holder, *plan.unclean))
+        case Relation.MEMBER:
+            return is_member
+        case Relation.FILE_COPY:
+            return is_member and (target.group, target.service) in inputs.expected.replicated_files
