@@ -1,7 +1,7 @@
 """`hamgr node`: add, remove, replace and readdress nodes."""
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from ipaddress import ip_address
 from pathlib import Path
@@ -11,7 +11,7 @@ import click
 
 from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
 from hamgr.admin.provision import bundle as bundles
-from hamgr.admin.provision.files import ProvisionError
+from hamgr.admin.provision.files import Changes, ProvisionError
 from hamgr.cli import completion, screen
 from hamgr.cli.options import (
     EXIT_REFUSED,
@@ -22,6 +22,7 @@ from hamgr.cli.options import (
     with_options,
     yes_option,
 )
+from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
 from hamgr.client.agent import AgentDown, AgentRefused
 
 if TYPE_CHECKING:
@@ -74,6 +75,7 @@ def node() -> None:
 )
 @click.option("--witness", is_flag=True, help="The node only votes.")
 @click.option("--no-vote", is_flag=True, help="The node neither votes nor runs ZooKeeper.")
+@ssh_options
 @bundle_option
 @_options
 def add(
@@ -82,6 +84,8 @@ def add(
     groups: Sequence[str],
     witness: bool,
     no_vote: bool,
+    ssh: bool,
+    ssh_user: str | None,
     destination: Path,
     **options: Any,
 ) -> None:
@@ -92,10 +96,11 @@ def add(
     """
     if witness and (groups or no_vote):
         raise click.UsageError("--witness excludes --group and --no-vote")
-    with node_changes(**options) as changes:
-        bundles.check_destination(destination)
-        bundle = changes.add(name, addresses, groups, votes=not no_vote, is_witness=witness)
-        _save(bundle, destination, name)
+    with (
+        node_changes(**options) as changes,
+        _delivery(name, addresses, destination, ssh, ssh_user) as deliver,
+    ):
+        deliver(changes.add(name, addresses, groups, votes=not no_vote, is_witness=witness))
 
 
 @node.command(short_help="Take this node out of the cluster.", epilog=_EXIT_HELP)
@@ -134,17 +139,27 @@ def remove(name: str, **options: Any) -> None:
 @node.command(short_help="Replace a node with an empty machine.", epilog=_EXIT_HELP)
 @_node_argument
 @click.argument("addresses", metavar="[ADDRESS]...", nargs=-1, callback=_parse_addresses)
+@ssh_options
 @bundle_option
 @force_option
 @_options
-def replace(name: str, addresses: list[str], destination: Path, **options: Any) -> None:
+def replace(
+    name: str,
+    addresses: list[str],
+    ssh: bool,
+    ssh_user: str | None,
+    destination: Path,
+    **options: Any,
+) -> None:
     """Write the bundle with which an empty machine replaces NODE, which has left or is dead.
 
     Give one ADDRESS for each ring if the new machine does not take over the old addresses.
     """
-    with node_changes(**options) as changes:
-        bundles.check_destination(destination)
-        _save(changes.replace(name, addresses, keeps_data=False), destination, name)
+    with (
+        node_changes(**options) as changes,
+        _delivery(name, addresses, destination, ssh, ssh_user) as deliver,
+    ):
+        deliver(changes.replace(name, addresses, keeps_data=False))
 
 
 @node.command(short_help="Change the addresses of a node.", epilog=_EXIT_HELP)
@@ -181,6 +196,26 @@ def node_changes(
         screen.fail(f"refused: {error}", EXIT_REFUSED)
     except (StateUnknown, AgentDown, AgentRefused) as error:
         screen.fail(f"not finished: {error}; repeat this command to continue", EXIT_UNKNOWN)
+
+
+@contextmanager
+def _delivery(
+    name: str, addresses: Sequence[str], destination: Path, ssh: bool, user: str | None
+) -> Iterator[Callable[[bundles.Bundle], None]]:
+    """Verify that a node's bundle can be delivered, and yield the function that does it."""
+    from hamgr.admin.provision.node import in_use
+
+    if not ssh and not user:
+        bundles.check_destination(destination)
+        yield lambda bundle: _save(bundle, destination, name)
+        return
+    known = in_use(Changes(Path("/"))).node.get(name)
+    if not addresses and known is None:
+        raise ChangeRefused(f'no node is named "{name}"; see `hamgr status`')
+    address = str(known.addresses[0]) if known and not addresses else addresses[0]
+    with checked_machines({name: address}, user) as (machine,):
+        yield lambda bundle: join_machine(machine, bundles.encode(bundle))
+    screen.echo(f"{name} has joined. `hamgr status` shows when its services are ready.")
 
 
 def _save(bundle: bundles.Bundle, destination: Path, name: str) -> None:

@@ -22,6 +22,7 @@ from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 from hamgr.cli import screen
 from hamgr.cli.node import bundle_option, node_changes
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option
+from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
 from hamgr.client.agent import RUN_DIR, AgentRefused
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
@@ -132,6 +133,7 @@ def parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> T
 @click.option(
     "--zookeeper-password-file", "password_file", type=_FILE, help="The password of that user."
 )
+@ssh_options
 @bundle_option
 @_as_option
 @_root_option
@@ -144,6 +146,8 @@ def init(
     from_file: Path | None,
     interval: TimeSpan | None,
     connect_string: str | None,
+    ssh: bool,
+    ssh_user: str | None,
     destination: Path,
     wanted: str | None,
     root: Path,
@@ -154,16 +158,20 @@ def init(
 
     The command writes the configuration, the cluster key, certificates and the settings of a
     secured ZooKeeper server to /etc/hamgr. It then starts the units and writes a bundle for `hamgr
-    join`. On a terminal, it asks for the nodes and the VIP if no option gives them.
+    join`. With --ssh, it checks the other nodes first, joins them, and waits until the cluster has
+    formed. On a terminal, it asks for what no option gives. Without a VIP, there is no group yet.
 
     The command can be repeated, and never replaces a key or data. Without options on a configured
     node, it updates the ZooKeeper server's files from the configuration.
 
-    Exit status: 0 done; 1 refused or failed.
+    Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
     """
     from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
+    ssh, is_live = ssh or bool(ssh_user), not no_start and root == _SYSTEM_ROOT
+    if ssh and not is_live:
+        raise click.UsageError("--ssh starts all nodes, so it excludes --root and --no-start")
     describes_cluster = bool(name or nodes or witnesses or vips)
     if from_file and describes_cluster:
         raise click.UsageError("--from-file replaces --name, --node, --witness and --vip")
@@ -176,7 +184,9 @@ def init(
             )
             config = _validated_file(text, from_file)
         elif describes_cluster or ensemble or interval or changes.read(files.CONFIG) is None:
-            text = _composed(name, [*nodes, *witnesses], vips)
+            text = _composed(name, [*nodes, *witnesses], vips, asks_vip=not ssh)
+            if is_live and not ssh and not nodes and screen.is_interactive():
+                ssh = click.confirm("Join the other nodes with ssh?", default=True)
             text = config_text.complete(
                 text, "the options", interval or _default_interval(), ensemble
             )
@@ -187,17 +197,33 @@ def init(
         in_place = from_file is not None and from_file.resolve() == own_file.resolve()
         setup.create_cluster(changes, local, text, config, in_place=in_place)
         bundle = bundles.collect(changes, changes.require(files.CONFIG), config)
-        bundles.check_destination(destination)
+        others = {node: str(each.addresses[0]) for node, each in config.node.items()}
+        del others[local]
+        if not ssh:
+            bundles.check_destination(destination)
         if _is_new_node(root):
             _check_adoption(config, local)
-        if ensemble is not None and not no_start and root == _SYSTEM_ROOT:
+        if ensemble is not None and is_live:
             _try_ensemble(config, access, is_new=config.cluster.key_file in changes.pending)
+        if ssh:
+            host.check(config, local)
+            shared = bundles.encode(bundle)
+            with checked_machines(others, ssh_user, lambda m: m.join(shared, "--check")) as found:
+                _write(changes, config, local, no_start)
+                _warn(text, config)
+                _start(changes, config, local, no_start)
+                for machine in found:
+                    join_machine(machine, shared)
+            with node_changes(RUN_DIR, _JOIN_TIMEOUT_S, yes=True) as cluster:
+                cluster.wait_for_nodes()
+            screen.echo(f"cluster {config.cluster.name} runs on {', '.join(config.node)}")
+            return
         _write(changes, config, local, no_start)
         bundles.save(bundle, destination)
         screen.echo(f"wrote {destination}")
         _warn(text, config)
         _start(changes, config, local, no_start)
-    if others := [node for node in config.node if node != local]:
+    if others:
         screen.echo(
             f"Next, copy {destination} to {', '.join(others)} and run `hamgr join "
             f"{shlex.quote(destination.name)}` there. The bundle gives root access to all nodes, "
@@ -207,10 +233,11 @@ def init(
 
 @click.command()
 @click.argument("file", type=click.Path(allow_dash=True, path_type=Path))
+@click.option("--check", is_flag=True, help="Only test whether this machine can join.")
 @_as_option
 @_root_option
 @_no_start_option
-def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
+def join(file: Path, check: bool, wanted: str | None, root: Path, no_start: bool) -> None:
     """Make this machine a node of the cluster that the bundle FILE describes.
 
     `hamgr init` and `hamgr bundle` write the bundle. If FILE is `-`, it is read from standard
@@ -237,8 +264,12 @@ def join(file: Path, wanted: str | None, root: Path, no_start: bool) -> None:
         )
         is_new = _is_new_node(root)
         is_live = not no_start and root == _SYSTEM_ROOT
-        if admission and is_live:
+        if (check or admission) and is_live:
             host.check(config, local)
+        if check:
+            screen.echo(f"this machine can join as {local}")
+            return
+        if admission and is_live:
             for path, unit in ((files.APPLIED, host.AGENT_UNITS[-1]), (files.MYID, zookeeper.UNIT)):
                 if path in changes.pending:
                     host.stop(unit)
@@ -354,7 +385,9 @@ def _default_interval() -> TimeSpan:
     return config_text.PRESETS["virtual-machine" if host.is_virtual_machine() else "bare-metal"]
 
 
-def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> str:
+def _composed(
+    name: str | None, nodes: list[NodeEntry], vips: Sequence[str], *, asks_vip: bool
+) -> str:
     """Return the configuration that the options describe, asking for what they omit."""
     if not screen.is_interactive():
         if not nodes:
@@ -369,7 +402,7 @@ def _composed(name: str | None, nodes: list[NodeEntry], vips: Sequence[str]) -> 
             nodes.append(entry)
         if len(nodes) == 2 and (entry := _ask_node("Witness (only votes)", optional=True)):
             nodes.append(entry._replace(witness=True))
-    if not vips:
+    if asks_vip and not vips:
         question = "VIP, such as 10.0.0.100/24 (empty for none)"
         vips = click.prompt(question, default="", show_default=False).split()
     return config_text.compose(name or DEFAULT_NAME, nodes, vips)

@@ -35,6 +35,7 @@ from hamgr.options.constraints import (
     AT_AGENT_START,
     AT_NEXT_ACTION,
     PORT,
+    PORTS,
     POSITIVE,
     OneOf,
     Range,
@@ -312,6 +313,9 @@ class Service(Struct, frozen=True, kw_only=True):
     """Secret values for the driver. Each names a file that only root can read, or a systemd
     credential as `"credential:NAME"`: `{ password = "/etc/hamgr/db.password" }`. A hook receives
     `HAMGR_SECRET_PASSWORD`, and a resource agent receives the parameter of the same name."""
+    private_ports: Annotated[tuple[int, ...], PORTS] = ()
+    """TCP ports of the service to which [only the cluster's nodes](ports.md#private-ports) may
+    connect, such as that of a server behind a load balancer."""
     monitor_checks: tuple[str, ...] = ()
     """Names of [checks](#check) that monitor the service, in addition to `monitor`. A start waits
     until they pass. For a promotable service, they apply only to the primary."""

@@ -200,6 +200,8 @@ class Offer(Struct, frozen=True, kw_only=True):
     """The TCP port, which other nodes probe at the VIPs; 0 if it is not known."""
     other_ports: tuple[int, ...] = ()
     """Further TCP ports that the service opens. They are not probed."""
+    private_ports: tuple[int, ...] = ()
+    """The TCP ports to which only the nodes may connect, like the service's key of that name."""
     address: str = "::"
     """The address on which the service listens. "::" includes all IPv4 addresses."""
     certificates: tuple[str, ...] = ()

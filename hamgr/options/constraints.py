@@ -95,6 +95,14 @@ class _Positive(FieldConstraint):
         return "more than 0"
 
 
+class _Ports(FieldConstraint):
+    def admits(self, value: tuple[int, ...]) -> bool:
+        return all(map(PORT.admits, value))
+
+    def __str__(self) -> str:
+        return "a list of numbers from 1 to 65535"
+
+
 class _AbsolutePath(FieldConstraint):
     def admits(self, value: str) -> bool:
         return value.startswith("/")
@@ -110,6 +118,7 @@ POSITIVE = _Positive()
 """A duration other than 0."""
 ABSOLUTE_PATH = _AbsolutePath()
 PORT = Range(1, 65535)
+PORTS = _Ports()
 UNPRIVILEGED_PORT = Range(1024, 65535)
 UNPRIVILEGED_USER = Pattern(r"(?!root$)[A-Za-z_][\w.-]*", "the name of a user other than root")
 

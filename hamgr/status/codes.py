@@ -147,7 +147,7 @@ DESCRIPTIONS = {
         "unless a lagging server is catching up, run `hamgr rebuild` on one node",
     ),
     ProblemCode.ZOOKEEPER_FILTER_FAILED: Description(
-        "The last update of the packet filter for ZooKeeper's quorum ports has not failed.",
+        "The last update of the packet filter for the quorum and private ports has not failed.",
         "read `journalctl -u hamgr-zookeeper-filter` on that node; the unit retries every minute",
         Trait.UNRELATED_TO_FAILOVER,
     ),

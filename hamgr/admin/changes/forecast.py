@@ -323,6 +323,8 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
         yield _effect("services", f"{who}: the changed monitor is used at once")
     if old.monitor_checks != new.monitor_checks:
         yield _effect("services", f"{who}: the changed monitor_checks are used at once")
+    if old.private_ports != new.private_ports:
+        yield _effect("services", f"{who}: the changed private_ports are filtered at once")
     changed = list(changed_keys(old, new, AT_NEXT_ACTION))
     if changed:
         yield _effect(

@@ -136,6 +136,21 @@ class NodeChanges:
             editor.give_vote(name, is_witness=admission.is_witness)
             self._change(applied, editor, f"{name} becomes a voter.")
 
+    def wait_for_nodes(self) -> None:
+        """Wait until the agents of all nodes run, and the local one can use ZooKeeper."""
+        self.progress("waiting for the cluster to form")
+        deadline = time.monotonic() + self.timeout_s
+        while True:
+            applied, config, _ = self._read(self.timeout_s)
+            if not (absent := [name for name in config.node if name not in applied.digests]):
+                return
+            if time.monotonic() >= deadline:
+                raise StateUnknown(
+                    f"no heartbeats arrive from {', '.join(absent)}; check the firewalls "
+                    "(docs/reference/ports.md), and run `hamgr doctor` there"
+                )
+            time.sleep(_POLL_S)
+
     def check_leave(self) -> NodeName:
         """Verify that the cluster can do without the local node, and return its name."""
         config = in_use(Changes(_ROOT))

@@ -1,10 +1,13 @@
-"""The packet filter for ZooKeeper's quorum ports, which hamgr-zookeeper-filter.service loads.
+"""The packet filter for ZooKeeper's quorum ports and the services' private ports.
+
+hamgr-zookeeper-filter.service loads it.
 
 ZooKeeper waits for one TLS handshake at a time on its election port, so a few idle connections
 keep a server out of the quorum. systemd's IPAddressAllow= is no substitute: it has no effect in
 most containers, admits local users, and would close the client port to a joining node.
 """
 
+import shutil
 import socket
 import subprocess
 import sys
@@ -21,6 +24,7 @@ from hamgr.config.schema import Config
 from hamgr.options.values import Address, is_ip_address
 
 TABLE = "inet hamgr_zookeeper"
+SERVICES_TABLE = "inet hamgr_services"
 _DYNAMIC_USERS = "61184-65519"
 """The IDs of DynamicUser= (systemd.exec(5)). The server gets its own only when it starts."""
 _FAMILIES = {4: "ip", 6: "ip6"}
@@ -76,6 +80,30 @@ def script_without_server(documents: Iterable[str], user: int) -> str:
     return replace_table(TABLE, [_output_chain(servers, user)])
 
 
+def private_ports_script(documents: Iterable[str]) -> str:
+    """Return the script that closes the `private_ports` of all services to other machines."""
+    configs = _configs(documents)
+    groups = (group for config in configs for group in config.group.values())
+    ports = {
+        port
+        for service in (service for group in groups for service in group.service)
+        for source in (service, service.driver_class.offer(service.settings))
+        for port in source.private_ports
+    }
+    if not ports:
+        return delete_table(SERVICES_TABLE)
+    admitted = {*_cluster_addresses(configs)}
+    versions = sorted({each.version for each in admitted})
+    rules = [
+        "iif lo accept",
+        *(f"{_FAMILIES[each]} saddr {_listed(admitted, each)} accept" for each in versions),
+        f"tcp dport {{ {', '.join(map(str, sorted(ports)))} }} counter drop",
+    ]
+    # Other packets pass, because an outgoing connection can have one of the ports as its source.
+    only_new = "tcp flags & (syn | ack) != syn accept"
+    return replace_table(SERVICES_TABLE, [filter_chain("input", 0, [only_new, *rules])])
+
+
 def _output_chain(servers: Collection[Address], user: int) -> str:
     is_other_user = " ".join(f"meta skuid != {each}" for each in (0, user, _DYNAMIC_USERS))
     versions = sorted({server.version for server in servers})
@@ -117,11 +145,14 @@ def main(state_dir: Path) -> None:
             rules = script(files.read_text(Path(files.ZOO_CFG)), documents, user)
         else:
             rules = script_without_server(documents, user)
+        rules += private_ports_script(documents)
+        if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
+            return
         subprocess.run(["nft", "--file", "-"], input=rules, text=True, check=True)
     except (OSError, ValueError, ProvisionError, subprocess.CalledProcessError) as error:
         sys.exit(
-            f"cannot restrict ZooKeeper's quorum ports to the nodes: {error}; check that nftables "
-            f"is installed and that {files.ZOO_CFG} names the servers by IP address"
+            f"cannot restrict the quorum ports and private ports to the nodes: {error}; check "
+            f"that nftables is installed and that {files.ZOO_CFG} names the servers by IP address"
         )
 
 

@@ -163,6 +163,7 @@ VALUES: dict[str, list[str]] = {
         'monitor.command = "/bin/true"',
         'secrets.password = "/etc/password"',
         'monitor_checks = ["alive"]',
+        "private_ports = [8000]",
         'ready_checks = ["alive"]',
     ],
     "Job": ['environment.MODE = "a"', 'secrets.password = "/etc/password"'],

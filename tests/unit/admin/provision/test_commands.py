@@ -450,3 +450,12 @@ def test_server_without_data_starts_with_the_applied_members() -> None:
     initial_members.update(Changes(Path("n1")))
     hosts = zookeeper.server_hosts(at("n1", files.ZOO_CFG).read_text())
     assert {*hosts} == {"10.0.0.11", "10.0.0.12", "10.0.0.23"}
+
+
+def test_check_of_a_joining_node_writes_nothing() -> None:
+    run("n1", "init", *NODES)
+    run("n3", "init", "--name", "other", *NODES, "--bundle", "other.bundle")
+    before = snapshot()
+    run("n2", "join", "--check", "hamgr.bundle")
+    run("n3", "join", "--check", "hamgr.bundle", status=1)
+    assert snapshot() == before
