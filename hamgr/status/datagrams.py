@@ -14,6 +14,8 @@ from hamgr.status.model import (
 
 RECENT_DROPS = "dropped_last_minute"
 """The agent's counters of dropped datagrams, keyed by "cause.peer"."""
+_SETTLED_S = 75.0
+"""How long after an agent's start its counters include the drops of that start."""
 _MISMATCH_DROPS = {
     "key": "signed with a key that {node} does not have",
     "cluster": "addressed to a cluster with another name",
@@ -25,7 +27,7 @@ _TRANSIENT_DROPS = {
     "foreign": "not in hamgr's format",
     "mac": "corrupted, forged, or addressed to another node",
     "repeated": "duplicated, reordered or replayed on the same ring",
-    "stale": "delayed, replayed, or sent to a process that has since restarted",
+    "stale": "outdated, which is normal after a restart and otherwise means a delay or replay",
 }
 """Causes in the network or in other hosts. They are reported as notes."""
 
@@ -51,6 +53,8 @@ def report_port_problems(agent: AgentStatus) -> Iterator[Problem]:
 
 def drop_notes(agent: AgentStatus) -> Iterator[str]:
     """Yield a note for each count of dropped datagrams that is not a problem."""
+    if agent.process.started_ago_s < _SETTLED_S:
+        return iter(())  # The peers send to the former process until they learn of this one.
     drops = [*_drops(agent, agent.node, agent.counters.get(RECENT_DROPS, {}))]
     for worker, traffic in _workers(agent):
         drops += _drops(agent, worker, traffic.dropped, traffic.connected)

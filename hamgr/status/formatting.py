@@ -1,6 +1,16 @@
 """Text helpers shared by problem messages and command output."""
 
+import re
 from collections.abc import Iterable
+
+MANUAL = "/usr/share/doc/hamgr/manual"
+MANUAL_PAGE = r"[a-z][a-z/-]*\.md"
+"""A regular expression for the path of a page within the manual."""
+
+
+def with_manual_links(text: str) -> str:
+    """Replace each page of the manual, such as docs/how-to/install.md, with its installed URL."""
+    return re.sub(rf"(?<![\w/])docs/({MANUAL_PAGE})", rf"file://{MANUAL}/\1", text)
 
 
 def format_duration(seconds: float | None) -> str:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from hamgr.control import AgentStatus
 from hamgr.model.heartbeat import REASON_MAX
 from hamgr.model.probes import Expectations, ProbeStatus
-from hamgr.model.reasons import truncate
+from hamgr.model.reasons import Reason, truncate
 from hamgr.model.records import (
     UNPLANNED,
     ConfigRecord,
@@ -179,16 +179,21 @@ def _decode_peers(status: AgentStatus) -> dict[NodeName, AgentStatus] | None:
     return peers
 
 
-def _with_full_reasons(peer: PeerView, status: AgentStatus | None) -> PeerView:
-    """Replace the shortened reasons in a peer's heartbeat with the full ones from its status."""
-    if status is None or status.snapshot is None:
-        return peer
-    full = {
+def full_reasons(status: AgentStatus) -> dict[tuple[GroupName, Reason], Reason]:
+    """Return an agent's reasons, by their group and the shortened form in its heartbeats."""
+    return {
         (view.name, truncate(reason, REASON_MAX)): reason
-        for view in status.snapshot.groups
+        for view in (status.snapshot.groups if status.snapshot else ())
         for reason in (view.problem, view.ineligible_reason, view.unexpected)
         if reason is not None
     }
+
+
+def _with_full_reasons(peer: PeerView, status: AgentStatus | None) -> PeerView:
+    """Replace the shortened reasons in a peer's heartbeat with the full ones from its status."""
+    if status is None:
+        return peer
+    full = full_reasons(status)
     reports = (
         replace(report, reason=full.get((report.group, report.reason), report.reason))
         if report.reason is not None

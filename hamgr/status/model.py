@@ -27,6 +27,7 @@ from hamgr.model.types import (
 from hamgr.ports import BackendStatus, CheckStatus, DetailValue, FenceTestRecord
 from hamgr.status.codes import DESCRIPTIONS, Trait
 from hamgr.status.codes import ProblemCode as ProblemCode
+from hamgr.status.formatting import with_manual_links
 from hamgr.status.subject import Subject
 
 SCHEMA = 2
@@ -331,8 +332,9 @@ def degraded(code: ProblemCode, subject: str, text: str, remedy: str = "") -> Pr
         subject=subject,
         state=RequirementState.VIOLATED,
         severity=Health.DEGRADED,
-        text=text,
-        remedy=remedy or DESCRIPTIONS[code].remedy.replace("GROUP`", f"{subject}`"),
+        text=with_manual_links(text),
+        remedy=with_manual_links(remedy)
+        or DESCRIPTIONS[code].remedy.replace("GROUP`", f"{subject}`"),
     )
 
 

@@ -129,8 +129,7 @@ def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[P
     if reachable < majority(snapshot.voters):
         remedy = (
             "check its network first. If all other nodes are lost, `hamgr recover start` runs the "
-            "groups on this node "
-            "(docs/how-to/recover-last-node.md)"
+            "groups on this node; see docs/how-to/recover-last-node.md"
             if reachable <= 1 and not snapshot.zookeeper
             else ""
         )

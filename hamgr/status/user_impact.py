@@ -28,6 +28,15 @@ def unserved_groups(status: ClusterStatus) -> list[GroupName]:
     return list(dict.fromkeys(names))
 
 
+def outage_origins(status: ClusterStatus) -> list[GroupName]:
+    """Return the groups that have an outage, except those that only pass one on to the users."""
+    outages = [each for each in status.problems if each.is_outage]
+    own = (
+        p.about.group for p in outages if not (p.cause and p.code.has(Trait.CAUSED_BY_OTHER_GROUPS))
+    )
+    return list(dict.fromkeys(own)) or unserved_groups(status)
+
+
 def unverified_groups(status: ClusterStatus) -> list[GroupName]:
     """Return the groups for which some evidence that they serve is missing."""
     unreachable = {p.subject for p in status.problems if p.code is ProblemCode.NODE_STATUS_MISSING}

@@ -41,7 +41,7 @@ class Loss(NamedTuple):
 
 _NO_MOVE = PredictedOutcome(Health.HEALTHY, "No group has to move.")
 _NO_MAJORITY = PredictedOutcome(
-    Health.FAILED, "The majority is lost. All groups except clones stop."
+    Health.FAILED, "Too few nodes remain for a majority, so users are no longer served."
 )
 
 

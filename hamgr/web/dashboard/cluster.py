@@ -25,7 +25,7 @@ from hamgr.status.model import (
     ServiceRole,
     overall_health,
 )
-from hamgr.status.user_impact import can_judge, unserved_groups, unverified_groups
+from hamgr.status.user_impact import can_judge, outage_origins, unserved_groups, unverified_groups
 from hamgr.status.what_if import Loss, WhatIf
 from hamgr.web.monitoring.collector import PollResult
 
@@ -63,6 +63,7 @@ class DashboardView:
         self.is_known = can_judge(status) and self.age_s <= STALE_AFTER_S
         self.groups = {each.name: each for each in status.groups}
         self.nodes = {each.name: each for each in status.nodes}
+        self.expected = (agent and agent.expected) or Expectations()
         self.members = {each.name: each.nodes for each in agent.spec.groups} if agent else {}
         self.standby = nodes_in_standby(agent) if agent else ()
         self.operations = tracking.reports(agent)[::-1] if agent else []
@@ -76,14 +77,12 @@ class DashboardView:
         if not self.is_known:
             return Label(self.health, "This node cannot tell whether users are served")
         if self.unserved:
-            return Label(Health.FAILED, f"Users of {listed(self.unserved)} are not served")
+            origins = listed(outage_origins(self.status))
+            return Label(Health.FAILED, f"Users are affected by an outage of {origins}")
         if self.status.health is Health.FAILED:
             return Label(Health.FAILED, "Users or their data are at risk")
         if self._unverified:
-            return Label(
-                Health.UNKNOWN,
-                f"Nothing confirms that users of {listed(self._unverified)} are served",
-            )
+            return Label(Health.UNKNOWN, "Nothing confirms that all users are served")
         if not self.groups:
             return Label(self.status.health, "No group is configured")
         if self.status.problems:
@@ -137,6 +136,10 @@ class DashboardView:
         states = ((name, self._group_state(self.groups[name])) for name in names)
         return dict(sorted(states, key=lambda each: -SEVERITIES.index(each[1].level)))
 
+    def in_request_order(self, names: Sequence[GroupName]) -> list[GroupName]:
+        """Sort groups so that each precedes those that it needs, as a request passes them."""
+        return sorted(names, key=lambda name: -len(self.expected.needs.get(name, ())))
+
     def _group_state(self, group: GroupRow) -> Label:
         health = overall_health(self.group_problems(group.name))
         if not self.is_known:
@@ -145,6 +148,8 @@ class DashboardView:
             return Label(health, "Stopped" if self.is_stopped(group.name) else "Not serving")
         if health is Health.FAILED:
             return Label(health, "At risk")
+        if needed := set(self.unserved).intersection(self.expected.needs.get(group.name, ())):
+            return Label(Health.FAILED, f"Needs {listed(sorted(needed), 1)}")
         if group.name in self._unverified:
             return Label(Health.UNKNOWN, "Unverified")
         if group.in_maintenance:
@@ -198,7 +203,7 @@ class DashboardView:
     @cached_property
     def databases(self) -> list[DatabaseView]:
         """The databases, with those of the worst groups first."""
-        expected = (self.agent and self.agent.expected) or Expectations()
+        expected = self.expected
         return [
             self._database(self.groups[name], service, (name, service) in expected.backups)
             for name in self.states

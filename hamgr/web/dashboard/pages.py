@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import re
 import time
 from importlib.resources import files
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from litestar import MediaType, Response, Router, get
@@ -12,6 +14,7 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.params import FromPath, FromQuery, Parameter
 
 from hamgr.config.schema import Config
+from hamgr.status.formatting import MANUAL, MANUAL_PAGE
 from hamgr.web.admission import RequestQueue
 from hamgr.web.dashboard import previews
 from hamgr.web.dashboard.cluster import DashboardView
@@ -77,6 +80,7 @@ def dashboard_router(config: Config, collector: Collector, queries: Queries) -> 
         _preview(renderer, history, queries),
         *(_listing(renderer, name) for name in ("groups", "nodes", "health", "operations")),
         *map(_asset, _ASSETS),
+        _manual(queries),
     ]
     return Router("/", route_handlers=handlers, include_in_schema=False)
 
@@ -156,6 +160,18 @@ def _listing(renderer: _Renderer, name: str) -> HTTPRouteHandler:
         return await renderer.page(name)
 
     return listing
+
+
+def _manual(queries: Queries) -> HTTPRouteHandler:
+    @get("/manual/{page:path}", media_type=MediaType.TEXT)
+    async def manual(page: FromPath[str]) -> str:
+        name = page.removeprefix("/")
+        with contextlib.suppress(OSError):
+            if re.fullmatch(MANUAL_PAGE, name):  # It cannot lead out of the directory.
+                return await queries.read(Path(MANUAL, name).read_text)
+        raise NotFoundException(f"{MANUAL} has no such page; only the Debian package installs it")
+
+    return manual
 
 
 def _asset(path: str) -> HTTPRouteHandler:

@@ -1,17 +1,26 @@
 """The template environment and its filters. All text from the cluster is escaped."""
 
+import re
 import time
 from datetime import UTC, datetime
 from functools import cache
 
 from heroicons.jinja import heroicon_mini
-from jinja2 import DictLoader, Environment, PackageLoader, StrictUndefined
+from jinja2 import DictLoader, Environment, PackageLoader, StrictUndefined, pass_context
+from jinja2.runtime import Context
 from markupsafe import Markup
 
 from hamgr.model.database import backups
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.drills import describe_drill
-from hamgr.status.formatting import format_duration, format_size, listed, plural
+from hamgr.status.formatting import (
+    MANUAL,
+    MANUAL_PAGE,
+    format_duration,
+    format_size,
+    listed,
+    plural,
+)
 from hamgr.status.user_impact import CAUSES
 from hamgr.web.dashboard.cluster import STALE_AFTER_S
 from hamgr.web.monitoring.presentation import figures, format_uptime
@@ -62,22 +71,27 @@ def environment() -> Environment:
     return result
 
 
-def _prose(text: str) -> Markup:
-    """Return a message with its `commands` as code elements."""
+@pass_context
+def _prose(context: Context, text: str) -> Markup:
+    """Return a message with its `commands` as code elements, and with links to the manual."""
     parts = enumerate(text.split("`"))
-    return Markup().join(Markup("<code>%s</code>") % each if at % 2 else each for at, each in parts)
+    html = Markup().join(Markup("<code>%s</code>") % each if at % 2 else each for at, each in parts)
+    link = rf'<a href="{context.get("root", "")}manual/\1">the manual</a>'
+    return Markup(re.sub(rf"file://{MANUAL}/({MANUAL_PAGE})", link, str(html)))
 
 
-def _message(text: str) -> Markup:
+@pass_context
+def _message(context: Context, text: str) -> Markup:
     """Capitalize a message only if its first word cannot be the name of a node or group."""
     may_capitalize = text.startswith(
-        ("the ", "no ", "service ", "job ", "backups of ", "configuration ")
+        ("a ", "the ", "no ", "service ", "job ", "backups of ", "configuration ")
     )
-    return _prose(text[0].upper() + text[1:] if may_capitalize else text)
+    return _prose(context, text[0].upper() + text[1:] if may_capitalize else text)
 
 
-def _sentence(text: str) -> Markup:
-    return _prose(f"{text[:1].upper()}{text[1:].removesuffix('.')}.")
+@pass_context
+def _sentence(context: Context, text: str) -> Markup:
+    return _prose(context, f"{text[:1].upper()}{text[1:].removesuffix('.')}.")
 
 
 def _span(seconds: float) -> str:

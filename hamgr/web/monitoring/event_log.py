@@ -246,11 +246,13 @@ def describe(outage: Outage, unserved_s: float = 0) -> str:
         if outage.origin == outage.target
         else f"moved from {outage.origin} to {outage.target}"
     )
-    duration = f"{seconds:.2f} s"
+    duration = format_duration(seconds)
     if unserved_s > seconds + _POLL_ERROR_S:
         duration = f"at least {format_duration(unserved_s)}"
     elif outage.cause is OutageCause.LOCAL_FAILURE:
         duration = f"at least {duration}"
+    if outage.cause is OutageCause.PLANNED:
+        return f"{outage.group} {event} in {duration} ({cause})"
     return f"{outage.group} {event} and was down for {duration} ({cause})"
 
 

@@ -32,13 +32,16 @@ class Incident(Struct, frozen=True, kw_only=True):
     """When each group was last seen down. The problems can last longer."""
     is_confirmed: bool = True
     """False if the node has had no contact with a majority since the outage began."""
+    is_planned: bool = False
+    """All moves were switchovers, and each interruption was brief."""
 
     @property
     def text(self) -> str:
         """The cause and the outage, in one line."""
         down = ", ".join(f"{name} {format_duration(s)}" for name, s in self.down_s.items())
         if down:
-            return f"{self.cause}; {'' if self.is_confirmed else 'possible '}outage: {down}"
+            kind = "pause" if self.is_planned else "outage"
+            return f"{self.cause}; {'' if self.is_confirmed else 'possible '}{kind}: {down}"
         lasted = f" (for {format_duration(self.ended - self.began)}); no outage"
         return self.cause + (lasted if self.problems else "")
 
@@ -122,6 +125,8 @@ def _incident(events: Sequence[Entry], last_contact: float) -> Incident:
         cause=cause or f"no node was running {listed(down_s)}",
         down_until={each.subject: each.ended for each in outages},
         is_confirmed=is_confirmed,
+        is_planned={each.kind for each in moves} == {EntryKind.SWITCHOVER}
+        and all(each.ended - each.began < _BRIEF_S for each in outages),
         down_s=down_s,
         problems=tuple(dict.fromkeys(e.subject for e in events if e.kind is EntryKind.PROBLEM)),
     )

@@ -3,7 +3,7 @@
 import base64
 from datetime import UTC, datetime
 from html import escape
-from itertools import cycle
+from itertools import cycle, product
 from typing import Any
 
 import pygal
@@ -22,6 +22,7 @@ TITLES = {
 _WIDTH, _HEIGHT = 440, 180
 _LABELS = 4
 _LINES_MAX = 12
+_OUTAGE, _PLANNED, _OTHER = "#e5484d55", "#56b4e955", "#7b849444"
 # The grey text is readable on both a light and a dark page. The colours are Okabe and Ito's.
 _STYLE = Style(
     background="transparent",
@@ -47,9 +48,9 @@ def plot_image(report: Report, plot: Plot) -> str:
         return ""
     title = TITLES[plot.metric]
     limits = (0.0, max(values) * 1.1 or 1)
-    if plot.metric == "availability_percent":
+    if is_share := plot.metric == "availability_percent":
         limits = (max(0, min(99, 100 - (100 - min(values)) * 1.1)), 100)
-    image = base64.b64encode(_draw(report, lines, limits)).decode()
+    image = base64.b64encode(_draw(report, lines, limits, is_share)).decode()
     legend = "".join(
         f'<span><i style="background: {colour}"></i>{escape(name)}</span>'
         for name, colour in zip(lines, cycle(_STYLE.colors))
@@ -62,9 +63,12 @@ def plot_image(report: Report, plot: Plot) -> str:
 
 
 def _draw(
-    report: Report, lines: dict[str, list[float | None]], limits: tuple[float, float]
+    report: Report, lines: dict[str, list[float | None]], limits: tuple[float, float], is_flat: bool
 ) -> bytes:
-    """Return an SVG image that begins with the first data. A step without data is a gap."""
+    """Return an SVG image that begins with the first data. A step without data is a gap.
+
+    With `is_flat`, a value spans its step. A slope would show an outage before it began.
+    """
     used = [at for line in lines.values() for at, value in enumerate(line) if value is not None]
     steps = range(min(used), max(map(len, lines.values())))
     start, length = report.first_step + steps.start * report.step_s, len(steps) * report.step_s
@@ -89,15 +93,23 @@ def _draw(
         {"value": at, "label": datetime.fromtimestamp(start + at, UTC).astimezone().strftime(form)}
         for at in (length * (index + 0.5) / _LABELS for index in range(_LABELS))
     ]
+    offsets = (0, 1) if is_flat else (0.5,)
     for name, line in lines.items():
-        chart.add(name, [((at - steps.start + 0.5) * report.step_s, line[at]) for at in steps])
+        points = product(steps, offsets)
+        chart.add(name, [((at - steps.start + x) * report.step_s, line[at]) for at, x in points])
 
     def mark_incidents(root: Any) -> Any:
         for incident in report.incidents:
             # A problem can outlast the outage by days, and its band would cover the whole plot.
-            at = incident.began - start
-            began, ended = max(0, at), min(length, at + max(incident.down_s.values(), default=0))
-            if began <= ended:
+            # The band covers whole steps, as the values do.
+            at, step_s = incident.began - start, report.step_s
+            until = at + max(incident.down_s.values(), default=0)
+            began, ended = (
+                max(0, at // step_s * step_s),
+                min(length, (until // step_s + 1) * step_s),
+            )
+            colour = _PLANNED if incident.is_planned else _OUTAGE if incident.down_s else _OTHER
+            if began < ended:
                 chart.svg.node(
                     chart.nodes["plot"],
                     "rect",
@@ -105,7 +117,7 @@ def _draw(
                     x=chart.view.x(began),
                     width=max(3, chart.view.x(ended) - chart.view.x(began)),
                     height=chart.view.height,
-                    fill="#e5484d55" if incident.down_s else "#7b849444",
+                    fill=colour,
                 )
         return root
 

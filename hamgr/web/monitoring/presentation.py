@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from html import escape
 from importlib.resources import files
 
+from hamgr.control import OutageCause
 from hamgr.status.drills import describe_drill
 from hamgr.status.formatting import format_duration
 from hamgr.web.monitoring.report import GroupReport, Report
@@ -74,8 +75,10 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     mean, longest = map(format_duration, (group.recovery_mean_s, group.recovery_max_s))
     yield "recovery time", "-" if group.recovery_mean_s is None else f"mean {mean}, max {longest}"
     yield "MTBF", format_duration(group.mtbf_s)
-    causes = (f"{count} {_label(cause)}" for cause, count in group.failovers_by_cause.items())
-    yield "failovers", ", ".join(causes) or "none"
+    counts = dict(group.failovers_by_cause)
+    planned = counts.pop(OutageCause.PLANNED, 0)
+    yield "failovers", ", ".join(f"{n} {_label(cause)}" for cause, n in counts.items()) or "none"
+    yield "switchovers", str(planned or "none")
 
 
 def drill_lines(group: GroupReport) -> list[str]:
@@ -113,7 +116,7 @@ def _summary(report: Report) -> Iterator[str]:
 
 def format_uptime(uptime: float | None) -> str:
     """Format a percentage. It is rounded down, so that any downtime gives less than 100 %."""
-    return NO_DATA if uptime is None else f"{math.floor(uptime * 1e4) / 1e4:.4f} %"
+    return NO_DATA if uptime is None else f"{math.floor(uptime * 100) / 100:g} %"
 
 
 def _title(report: Report) -> str:

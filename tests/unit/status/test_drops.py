@@ -1,6 +1,7 @@
 """Problems and notes about dropped datagrams."""
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.cli import render
 from hamgr.model.codec import DropReason
@@ -57,3 +58,9 @@ def test_workers_drops_are_problems_or_notes(traffic: Traffic, expected: list[st
     status = from_agent(cluster.status(databases={"crm": {"db": Summary(traffic=traffic)}}))
     assert codes(status) == expected
     assert bool(status.notes) != bool(expected)
+
+
+def test_drops_at_the_start_of_an_agent_are_noted_only_if_they_need_a_correction() -> None:
+    agent = cluster.status(counters={"dropped_last_minute": {"stale.n1": 7, "key.n3": 2}})
+    status = from_agent(replace(agent, process=replace(agent.process, started_ago_s=20)))
+    assert (codes(status), status.notes) == ([ProblemCode.HEARTBEATS_DROPPED], ())

@@ -6,6 +6,7 @@ import json
 import re
 import threading
 import time
+from pathlib import Path
 from urllib.parse import urldefrag, urljoin
 
 import httpx
@@ -19,7 +20,7 @@ from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
-from hamgr.web.dashboard import previews
+from hamgr.web.dashboard import pages, previews
 from hamgr.web.dashboard.cluster import STALE_AFTER_S, DashboardView
 from hamgr.web.dashboard.rendering import environment
 from hamgr.web.monitoring.availability import Interval
@@ -271,3 +272,44 @@ def test_browser_can_confirm_the_origin_behind_a_proxy(http, tmp_path):
             url = site.url + "api/v1/actions/maintenance"
             assert http.post(url, json={"on": True}, headers=proxied | headers).status_code == code
         assert len(site.agent.actions) == 1
+
+
+def test_groups_that_need_a_failed_one_are_not_shown_as_serving():
+    view = view_of(SCENES["disk"])
+    assert {each.level for each in view.states.values()} == {"failed"}
+    order = view.in_request_order(list(view.states))
+    assert [name for name in order if name != "scheduler"] == ["web", "lb", "tryton", "crm"]
+
+
+@pytest.mark.parametrize(
+    ("kinds", "down_s", "is_planned"),
+    [
+        ([EntryKind.SWITCHOVER], 1, True),
+        ([EntryKind.SWITCHOVER], 60, False),
+        ([EntryKind.SWITCHOVER, EntryKind.FAILOVER], 1, False),
+        ([], 1, False),
+    ],
+)
+def test_only_a_brief_switchover_is_not_red(kinds, down_s, is_planned):
+    moves = [new_entry(kind, "crm", NOW, "moved") for kind in kinds]
+    [incident] = incidents(moves, {"crm": [Interval(NOW, NOW + down_s, "down")]}, NOW + 99)
+    events = environment().get_template("events.html").make_module({})
+    assert ("failed" not in events.mark(incident)) == is_planned
+
+
+def test_bars_of_failovers_share_a_scale_and_switchovers_are_counted_apart(http, tmp_path):
+    with serve(SCENES["failover"], tmp_path) as site:
+        while "data-unavailable" in (page := http.get(site.url + "groups/crm").text):
+            time.sleep(0.1)
+    widths = map(float, re.findall(r'class="phases" style="width: (.*?)%', page))
+    assert list(widths) == pytest.approx([100, 100 * 0.84 / 1.9], abs=1)
+    assert re.findall(r"(?:Failovers|Switchovers)</dt><dd>(\d+)[^,<]*<", page) == ["1", "1"]
+
+
+def test_remedy_links_to_the_manual_and_no_other_file_is_served(http, tmp_path, monkeypatch):
+    monkeypatch.setattr(pages, "MANUAL", str(Path(__file__).parents[3] / "docs"))
+    with serve(SCENES["isolated"], tmp_path) as site:
+        [link] = re.findall(r'href="(\./manual/.*?)"', http.get(site.url + "health").text)
+        assert "hamgr recover start" in http.get(urljoin(site.url, link)).text
+        for path in ("%2e%2e/README.md", "%2fetc/passwd", "none.md"):
+            assert http.get(f"{site.url}manual/{path}").status_code == 404

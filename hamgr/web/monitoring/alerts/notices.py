@@ -12,13 +12,13 @@ from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
 from hamgr.status.causes import Cause, by_cause
 from hamgr.status.codes import Trait
-from hamgr.status.formatting import format_duration
+from hamgr.status.formatting import MANUAL, format_duration
 from hamgr.status.model import Health, ProblemCode
 from hamgr.status.subject import Subject, split_key
 from hamgr.web.monitoring.collector import PollResult
 
 Severity = Literal["info", "warning", "critical"]
-TROUBLESHOOTING = "file:///usr/share/doc/hamgr/manual/reference/troubleshooting.md"
+TROUBLESHOOTING = f"file://{MANUAL}/reference/troubleshooting.md"
 OVERFLOW = "too_many_alerts"
 """The key of the condition that stands for those beyond the size of the delivery record."""
 _LISTED_MAX = 20
