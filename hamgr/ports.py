@@ -531,10 +531,6 @@ class NodeConfig:
     web_allows_operations: bool = False
 
 
-CONFIG_TEST_TIMEOUT_S = 60.0
-"""The longest time that a node spends on the test of a configuration."""
-
-
 class RefusalCode(StrEnum):
     """Why a node cannot use a configuration."""
 

@@ -134,6 +134,7 @@ def drivers_config(config: Config) -> DriversConfig:
         services=service_configs(config),
         node_attributes={name: node.attributes for name, node in config.node.items()},
         checks=_checks_config(config),
+        slowness=config.timing.slowness,
     )
 
 
@@ -175,6 +176,7 @@ def service_config(
         ready_checks=service.ready_checks,
         backend_group=_backend_group(config, service),
         quiesced_groups=quiesced_groups(config, name, service),
+        timing=config.timing,
         path=path,
     )
 

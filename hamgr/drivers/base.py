@@ -21,10 +21,7 @@ from msgspec import Struct
 
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.capabilities import Capability
-from hamgr.adapters.process.client import (
-    STARTING_ACTIONS,
-    cgroup_name,
-)
+from hamgr.adapters.process.client import cgroup_name
 from hamgr.drivers.context import (
     AGENT_STOPPING,
     CANCELLED,
@@ -43,6 +40,7 @@ from hamgr.drivers.settings import (
     SettingsT,
 )
 from hamgr.model.effects import RunService
+from hamgr.model.events import ServiceProgressed
 from hamgr.model.types import SECOND, Duration, GroupName, ObservedState
 from hamgr.options.issues import Issues
 
@@ -259,11 +257,13 @@ class AsyncDriver(Driver[SettingsT]):
         """Return the `ActionResult.state` of an action that timed out."""
         return ObservedState.UNKNOWN
 
-    def report_progress(self, service: ServiceKey) -> None:
-        """Begin the timeout of the service's start or promotion again."""
-        super().report_progress(service)
+    def report_progress(self, service: ServiceKey, *, is_stop: bool = False) -> None:
+        """Begin the timeout of the service's start, promotion or stop again."""
+        super().report_progress(service, is_stop=is_stop)
+        event = ServiceProgressed(group=service[0], service=service[1], is_stop=is_stop)
         for effect, timeout in self._timeouts.values():
-            if (effect.group, effect.service) == service and not timeout.expired():
+            is_meant = (effect.group, effect.service) == service and event.prolongs(effect.action)
+            if is_meant and not timeout.expired():
                 timeout.reschedule(asyncio.get_running_loop().time() + effect.timeout / SECOND)
 
     def run(self, effect: RunService) -> None:
@@ -289,8 +289,7 @@ class AsyncDriver(Driver[SettingsT]):
         seconds = effect.timeout / SECOND
         try:
             async with asyncio.timeout(seconds) as timeout:
-                if effect.action in STARTING_ACTIONS:
-                    self._timeouts[effect.run] = effect, timeout
+                self._timeouts[effect.run] = effect, timeout
                 return await self.execute(service, effect)
         except TimeoutError:
             parts = (f"no answer in {seconds:g} s", self.describe_timeout(effect))

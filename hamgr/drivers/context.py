@@ -143,14 +143,15 @@ class Reporter:
         """
         self.details[service] = details
 
-    def report_progress(self, service: ServiceKey) -> None:
+    def report_progress(self, service: ServiceKey, *, is_stop: bool = False) -> None:
         """Report that a start or promotion has advanced, so that its timeout begins again.
 
-        Report only finite work, such as the replay of a log. Other actions are never prolonged, and
-        neither is a cancelled action or a single command of `DriverContext.run_command`.
+        Report only finite work, such as the replay of a log. `is_stop` prolongs a stop instead, and
+        needs a `stop_time` of 0. Other actions are never prolonged, and neither is a cancelled
+        action or a single command of `DriverContext.run_command`.
         """
         group, name = service
-        self.context.post(ServiceProgressed(group=group, service=name))
+        self.context.post(ServiceProgressed(group=group, service=name, is_stop=is_stop))
 
     def report_score(
         self,

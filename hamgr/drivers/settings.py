@@ -11,6 +11,7 @@ from msgspec import Meta, Struct
 
 from hamgr.drivers.checks.settings import ChecksConfig
 from hamgr.model.spec import SERVICE_DEFAULTS
+from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
 from hamgr.options.constraints import (
     POSITIVE,
@@ -135,6 +136,8 @@ class ServiceConfig(Generic[SettingsT]):
     """The group that the driver's `backend_use` names, if it exists."""
     quiesced_groups: tuple[QuiescedGroup, ...] = ()
     """The groups to which the driver's `quiesce_use` applies."""
+    timing: Timing = field(default_factory=Timing)
+    """The cluster's timing, from which a driver derives its own limits."""
     path: KeyPath = ()
     """Location of the service's table in the configuration file. Set only during validation."""
 
@@ -158,6 +161,8 @@ class DriversConfig:
     node_attributes: Mapping[NodeName, Mapping[str, str]]
     """The statically configured attributes of every node."""
     checks: ChecksConfig = field(default_factory=ChecksConfig)
+    slowness: float = 1.0
+    """See `Timing.slowness`."""
 
 
 class JobConfig(Struct, frozen=True, kw_only=True):

@@ -230,7 +230,8 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
     async def _run(self, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         runner = self.context.runner
-        number = runner.start(argv, {}, timeout_s, finished.set_result, kill_children=True)
+        done, is_patient = finished.set_result, timeout_s < math.inf
+        number = runner.start(argv, {}, timeout_s, done, kill_children=True, is_patient=is_patient)
         try:
             return await asyncio.shield(finished)
         finally:

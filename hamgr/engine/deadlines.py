@@ -7,7 +7,6 @@ running, so nothing may rely on its having ended.
 
 from typing import NamedTuple
 
-from hamgr.engine.service import UP_ACTIONS
 from hamgr.model import effects as fx
 from hamgr.model import events as ev
 from hamgr.model.reasons import Code
@@ -120,7 +119,7 @@ class ActionDeadlines:
             self.wake = NEVER
 
     def note_progress(self, event: ev.ServiceProgressed, now: Instant) -> None:
-        """Begin the deadline of the service's start or promotion again (rule 27.1).
+        """Begin the deadline of the service's start, promotion or stop again (rule 27.1).
 
         A stop waits for a cancelled or held action, so their deadlines must stay as they are.
         """
@@ -128,7 +127,7 @@ class ActionDeadlines:
             if (
                 isinstance(action, fx.RunService)
                 and (action.group, action.service) == (event.group, event.service)
-                and action.action in UP_ACTIONS
+                and event.prolongs(action.action)
                 and not (is_cancelled or action.run in self._held)
             ):
                 self._add(key, action, now + action.timeout + GRACE)

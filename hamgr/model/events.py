@@ -145,6 +145,14 @@ class ServiceProgressed(Struct, frozen=True, kw_only=True):
 
     group: GroupName
     service: ServiceName
+    is_stop: bool = False
+    """It is the work of a stop instead."""
+
+    def prolongs(self, action: ServiceAction) -> bool:
+        """Return whether the timeout of such an action of the service begins again."""
+        if self.is_stop:
+            return action is ServiceAction.STOP
+        return action in (ServiceAction.START, ServiceAction.PROMOTE)
 
 
 class ServiceScored(Struct, frozen=True, kw_only=True):

@@ -33,6 +33,14 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
         """
         return self.lease * 3 // 10
 
+    @property
+    def slowness(self) -> float:
+        """The factor, from 1 to 10, for the limits of work that have no key of their own.
+
+        It is 1 up to the preset `virtual-machine`, and 4 for `emulated`.
+        """
+        return min(max(self.failure_timeout / (1750 * MILLISECOND), 1.0), 10.0)
+
 
 def min_failure_timeout(lease: Duration) -> Duration:
     """Return the shortest `failure_timeout` that is safe for a lease length (rule 24.2)."""

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
+from hamgr.model.database.state import State
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import UNPLANNED, Plan, StopOrder
 from hamgr.model.snapshot import GroupView
@@ -200,6 +201,9 @@ def _explain_not_running(
         parts.append(f"it is starting or stopping on {', '.join(nodes)}")
     elif group.holder:
         parts.append(f"the plan assigns it to {group.holder}")
+    for service, summary in agent.databases.get(group.name, {}).items():
+        if starting := [each.node for each in summary.members if each.state is State.STARTING]:
+            parts.append(f"the start of {service} is in progress on {', '.join(starting)}")
     for node in (group.holder, group.successor or "") if group.holder else reasons:
         reason = reasons.get(node)
         if reason is not None and reason.code is Code.WAITS:

@@ -39,6 +39,7 @@ THREAD_USERS = {
     "hamgr/drivers/secrets.py:Thread": "reads files in the agent, and belongs to no task",
     "hamgr/drivers/secrets.py:Thread:2": "is the type of that thread",
     "hamgr/drivers/shared_mount.py:to_thread": "reads /proc in the agent",
+    "hamgr/drivers/supervisor/slow_starts.py:to_thread": "reads /proc in the agent",
     "hamgr/drivers/units/processes.py:to_thread": "reads /proc in the agent",
     "hamgr/drivers/checks/probes.py:abandonable": "each probe has its own socket",
     "hamgr/drivers/balancer/worker.py:abandonable": "a probe has its own socket",

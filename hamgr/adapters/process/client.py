@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.adapters.process import runner
+from hamgr.adapters.process import progress, runner
 from hamgr.model.reasons import CUT_MARK
 from hamgr.model.types import GroupName
 
@@ -114,6 +114,8 @@ class CommandRunner:
         """
         self._mask = mask
         self.cgroup_parent = cgroup_parent
+        self.slowness = 1.0
+        """The factor for the fixed limits of the runner's commands (`Timing.slowness`)."""
         self.process: subprocess.Popen[bytes] | None = None
         self._last_number = 0
         self._running: dict[int, tuple[ResultCallback, asyncio.TimerHandle]] = {}
@@ -144,6 +146,7 @@ class CommandRunner:
         group: GroupName = "",
         reported_timeout_s: float | None = None,
         stdin_socket: socket.socket | None = None,
+        is_patient: bool = False,
     ) -> int:
         """Start a command and return its number for `cancel`. `done` is always called later.
 
@@ -152,8 +155,10 @@ class CommandRunner:
         STARTING_ACTIONS, or killing the service would also kill its stop command.
         `reported_timeout_s` replaces `timeout_s` in the timeout message, for a command that gets
         only part of a configured timeout. `timeout_s` may be infinite. `stdin_socket` becomes the
-        command's standard input instead of `stdin`, and the caller may close it on return.
+        command's standard input instead of `stdin`, and the caller may close it on return. With
+        `is_patient`, the timeout is multiplied by `slowness`, and is a `progress.CommandLimit`.
         """
+        timeout_s *= self.slowness if is_patient else 1
         self._last_number += 1
         loop = asyncio.get_running_loop()
         try:
@@ -166,6 +171,7 @@ class CommandRunner:
                     "env": env,
                     "stdin": stdin,
                     "kill_children": kill_children,
+                    "is_patient": is_patient,
                     "cgroup": str(self.cgroup_parent / cgroup_name(group))
                     if self.cgroup_parent and group
                     else "",
@@ -177,7 +183,8 @@ class CommandRunner:
                 done, CommandResult(None, f"{runner.EXEC_FAILED_PREFIX}{argv[0]}: {error}")
             )
             return self._last_number
-        timer = loop.call_later(timeout_s + REPLY_TIMEOUT_S, self._overdue, self._last_number)
+        longest_s = timeout_s * (progress.PATIENCE if is_patient else 1)
+        timer = loop.call_later(longest_s + REPLY_TIMEOUT_S, self._overdue, self._last_number)
         self._running[self._last_number] = (done, timer)
         return self._last_number
 

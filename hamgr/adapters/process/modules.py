@@ -12,7 +12,10 @@ EXIT_S = 2.0
 
 
 async def run_module(module: str, *arguments: str, timeout_s: float = math.inf) -> CommandResult:
-    """Run a module at normal priority, and return how it has exited. Cancellation kills it."""
+    """Run a module at normal priority, and return how it has exited. Cancellation kills it.
+
+    A timeout counts only the time without progress.
+    """
     runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
     try:
         await runner.open()
@@ -22,6 +25,7 @@ async def run_module(module: str, *arguments: str, timeout_s: float = math.inf) 
             timeout_s,
             results.put_nowait,
             kill_children=True,
+            is_patient=timeout_s < math.inf,
         )
         try:
             return await results.get()

@@ -7,7 +7,7 @@ the runner sees the socket close and kills the commands that are still running.
 Each packet is one JSON object. `CommandRunner.start` and `CommandResult` describe the fields:
 
     request  {"run": 7, "argv": ["/bin/x"], "env": {}, "timeout": 5.0, "reported_timeout": 5.0,
-              "stdin": "", "kill_children": false, "cgroup": ""}
+              "stdin": "", "kill_children": false, "is_patient": false, "cgroup": ""}
     request  {"cancel": 7}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
 
@@ -35,7 +35,7 @@ from typing import Any
 if __name__ == "__main__":  # The runner starts without site-packages, which saves time and memory.
     sys.path.append(os.path.normpath(os.path.join(__file__, "../../../..")))
 
-from hamgr.adapters.process import syscalls
+from hamgr.adapters.process import progress, syscalls
 from hamgr.options.permissions import unsafe_command
 
 GRACE_S = 1.0
@@ -81,6 +81,8 @@ class Child:
         self.killed = False
         self.reported_timeout_s = timeout_s
         self.cgroup = ""
+        self.limit: progress.CommandLimit | None = None
+        """Replaces the timeout of a patient command."""
 
     def escalate(self) -> bool:
         """Send SIGTERM on the first call and SIGKILL on the next. Return True if both failed."""
@@ -89,7 +91,7 @@ class Child:
             return True
         if self.abort_reason:
             self.kill()
-        else:
+        elif self.limit is None or self.limit.is_exceeded():
             self.terminate(f"no answer in {self.reported_timeout_s:g} s")
         return False
 
@@ -184,6 +186,9 @@ class RunnerProcess:
         child = Child(request["run"], request["timeout"], pid, output, request["kill_children"])
         child.reported_timeout_s = request["reported_timeout"]
         child.cgroup = request["cgroup"]
+        if request.get("is_patient"):
+            child.limit = progress.CommandLimit(pid, request["timeout"])
+            child.deadline = time.monotonic() + GRACE_S
         self._children[child.number] = child
         self._selector.register(child.process, selectors.EVENT_READ, lambda: self._on_exit(child))
         self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(child))

@@ -251,11 +251,12 @@ class Worker:
         """Return when the worker hangs. Pings are counted, so a stall of the agent is harmless."""
         self._unanswered_pings = 0
         self._send(protocol.frame(protocol.Ping()))
+        limit_s = STARTUP_TIMEOUT_S * self._runner.slowness
         try:
-            async with asyncio.timeout(STARTUP_TIMEOUT_S):
+            async with asyncio.timeout(limit_s):
                 await self._ready.wait()
         except TimeoutError:
-            return f"did not start in {STARTUP_TIMEOUT_S:g} s"
+            return f"did not start in {limit_s:g} s"
         while self._unanswered_pings < _PINGS_PER_TIMEOUT:
             self._unanswered_pings += 1
             self._send(protocol.frame(protocol.Ping()))

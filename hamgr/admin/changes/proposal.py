@@ -11,7 +11,6 @@ from hamgr.config.revisions import pack
 from hamgr.control import AgentStatus, ChangeStatus
 from hamgr.model.records import ConfigRecord, Proposal
 from hamgr.model.types import NodeName
-from hamgr.ports import CONFIG_TEST_TIMEOUT_S
 
 POLL_S = 0.2
 SILENCE_S = 15.0
@@ -44,7 +43,7 @@ def propose(
     notes: dict[str, list[NodeName]] = {}
     try:
         failed: dict[str, list[NodeName]] = {}
-        for node, result in sorted(_results(client, proposal, nodes).items()):
+        for node, result in sorted(_results(client, proposal, nodes, record.revision).items()):
             for note in result.test_notes:
                 notes.setdefault(note, []).append(node)
             if error := result.test_error:
@@ -60,13 +59,15 @@ def propose(
 
 
 def _results(
-    client: ConfigClient, proposal: Proposal, nodes: Collection[NodeName]
+    client: ConfigClient, proposal: Proposal, nodes: Collection[NodeName], revision: int
 ) -> dict[NodeName, ChangeStatus]:
     began, seen_at = time.monotonic(), dict[NodeName, float]()
     results: dict[NodeName, ChangeStatus] = {}
     while True:
         applied, agents = client.read_from_agent(), client.inputs().agents
         if (stored := applied.record.proposal) != proposal:
+            if stored is None and applied.record.revision == revision:
+                raise ChangeRefused("the test was withdrawn before it had a result; apply again")
             raise ChangeRefused(
                 f"{stored.by if stored else applied.record.applied_by} is applying another change; "
                 "review it with `hamgr config diff`, then apply again"
@@ -80,9 +81,6 @@ def _results(
                 if change.proposal == proposal.id:
                     results[node] = change
         pending = [n for n, at in seen_at.items() if n not in results and waited_s - at < SILENCE_S]
-        # A node may first have to finish the test of a proposal that this one has replaced.
-        if not pending or waited_s > 2 * CONFIG_TEST_TIMEOUT_S + SILENCE_S:
-            return results | dict.fromkeys(
-                pending, ChangeStatus(test_error=f"there is no result after {waited_s:.0f} s")
-            )
+        if not pending:  # Each node ends a test that makes no progress.
+            return results
         time.sleep(POLL_S)

@@ -2,13 +2,22 @@
 
 from collections.abc import Iterator, Mapping
 
+from hamgr.adapters.process.progress import PATIENCE
 from hamgr.config.diff import changed_groups, used_checks
 from hamgr.config.schema import Config
 from hamgr.drivers.protocols import as_change_test
+from hamgr.model.database.state import State
 from hamgr.model.records import Trial
 from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName
 from hamgr.status.codes import Trait
-from hamgr.status.model import ClusterStatus, Problem, ProblemCode, RequirementState, ServiceRow
+from hamgr.status.model import (
+    ClusterStatus,
+    GroupRow,
+    Problem,
+    ProblemCode,
+    RequirementState,
+    ServiceRow,
+)
 from hamgr.status.services import RUNNING_STATES
 
 FAILURE_S = 10.0
@@ -58,9 +67,11 @@ class TrialAssessment:
         is_watched = self._changed or old.watchdog != new.watchdog or trial.is_rollback
         self._quiet_s = min(max(self._detection_times()), QUIET_MAX_S) if is_watched else 0.0
         self._failover_s = FAILOVER_S + max(map(new.stop_within, new.group), default=0) / SECOND
-        self._limit_s = LIMIT_MIN_S + self._quiet_s + max(self._action_times(), default=0)
+        self._slowness = max(old.timing.slowness, new.timing.slowness)
+        self._limit_s = LIMIT_MIN_S * self._slowness + self._quiet_s
+        self._limit_s += max(self._action_times(), default=0)
         self._lost: set[NodeName] = set()
-        self._now = self._failed_for = self._quiet_for = 0.0
+        self._now = self._failed_for = self._quiet_for = self._starting_for = 0.0
         self._has_evidence = False
         self.failures: list[str] = []
         """What was harmed in the last status."""
@@ -76,13 +87,15 @@ class TrialAssessment:
     @property
     def has_failed(self) -> bool:
         """Whether the change has done harm. A rollback gets the whole limit to repair it."""
-        is_lasting = self._failed_for >= FAILURE_S + self._allowance and not self._trial.is_rollback
+        tolerated_s = FAILURE_S * self._slowness + self._allowance
+        is_lasting = self._failed_for >= tolerated_s and not self._trial.is_rollback
         return bool(self.failures) and (is_lasting or self.is_overdue)
 
     @property
     def is_overdue(self) -> bool:
         """Whether all actions that the change caused should have ended."""
-        return self._now >= self._limit_s + self._allowance
+        limit_s = self._limit_s + self._allowance
+        return self._now >= min(limit_s + self._starting_for, PATIENCE * limit_s)
 
     @property
     def _allowance(self) -> float:
@@ -106,10 +119,17 @@ class TrialAssessment:
         ]
         problems = [each for each in status.problems if self._is_attributable(each)]
         violated = [each.text for each in problems if each.state is RequirementState.VIOLATED]
-        self.failures = failed or violated  # The problems would repeat the errors.
-        waits = (*(f"{name} is starting or stopping" for name in busy), *(p.text for p in problems))
+        starting = [] if failed else [g.name for g in status.groups if self._is_starting(g)]
+        self._starting_for += step if starting else 0.0
+        # The problems would repeat the errors.
+        self.failures = failed or ([] if starting else violated)
+        waits = (
+            *(f"the start of {name} is still in progress" for name in starting),
+            *(f"{name} is starting or stopping" for name in busy),
+            *(each.text for each in problems),
+        )
         self.waits_for = next(iter(waits), "")
-        if failed or (violated and not busy):
+        if failed or (self.failures and not busy):
             self._failed_for += step
         if failed and not self._trial.is_rollback:
             self._quiet_s = max(self._quiet_s, QUIET_AFTER_FAILURE_S)
@@ -126,6 +146,16 @@ class TrialAssessment:
                 is_new = row.last_error_age_s is not None and row.last_error_age_s <= change_age_s
                 if is_new and row.node in self._trial.nodes and self._worked(group.name, row.node):
                     yield group.name, row
+
+    def _is_starting(self, group: GroupRow) -> bool:
+        """Return whether a changed group is in a start, which ends if it makes no progress."""
+        rows = group.services if group.name in self._changed else ()
+        is_first_start = not group.active and self._gains_replicas(group.name)
+        return any(
+            row.state in (InstanceState.STARTING, InstanceState.PROMOTING)
+            or (is_first_start and row.details.get("replication") == State.STARTING)
+            for row in rows
+        )
 
     def _is_present(self, node: NodeName) -> bool:
         return node in self._trial.nodes and node not in self._lost

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from hamgr.agent.tasks import spawn
 from hamgr.model.records import ConfigRecord
-from hamgr.ports import CONFIG_TEST_TIMEOUT_S, Configurator
+from hamgr.ports import Configurator
 
 TRIAL_DELAY_S = 15.0
 """The leader cannot see whether the command still runs. Most trials have ended by this time."""
-PROPOSAL_LIFETIME_S = 4 * CONFIG_TEST_TIMEOUT_S
+PROPOSAL_LIFETIME_S = 3600.0
+"""A test that makes progress can take long, and a proposal hinders no other change."""
 
 logger = logging.getLogger("hamgr.configuration")
 

@@ -8,13 +8,17 @@ from msgspec import json
 from hamgr.adapters.process.modules import run_module
 from hamgr.agent.reconfigure import config_test
 from hamgr.model.types import NodeName
-from hamgr.ports import CONFIG_TEST_TIMEOUT_S
+
+TEST_STALL_S = 60.0
+"""The time without progress after which a test has failed."""
 
 
-async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> config_test.Findings:
+async def run_test(
+    run_dir: Path, node: NodeName, old: str, new: str, slowness: float = 1.0
+) -> config_test.Findings:
     """Test the change of this node from one text to another. Raises OSError.
 
-    Calls must not overlap.
+    `slowness` is that of the timing. Calls must not overlap.
     """
     directory = run_dir / "test"  # The run directory is in memory.
     shutil.rmtree(directory, ignore_errors=True)
@@ -22,10 +26,11 @@ async def run_test(run_dir: Path, node: NodeName, old: str, new: str) -> config_
     try:
         (directory / config_test.REQUEST).write_bytes(json.encode([node, old, new]))
         result = await run_module(
-            config_test.__name__, str(directory), timeout_s=CONFIG_TEST_TIMEOUT_S
+            config_test.__name__, str(directory), timeout_s=TEST_STALL_S * slowness
         )
         if not result.ok:
-            return config_test.Findings([f"the test did not finish: {result.reason}"])
+            remedy = "check the node's disks, or raise heartbeat.interval for a slow machine"
+            return config_test.Findings([f"the test did not finish: {result.reason}; {remedy}"])
         return json.decode((directory / config_test.RESULT).read_bytes(), type=config_test.Findings)
     finally:
         shutil.rmtree(directory, ignore_errors=True)

@@ -264,8 +264,9 @@ class Adapters:
         changed, groups = changed_groups(self.config, config.config), config.config.group
         if not any(self._node in groups[name].nodes for name in changed & groups.keys()):
             return ()
+        slowness = config.config.timing.slowness
         errors, notes = await run_test(
-            self._run_dir, self._node, self._text, config.record.document
+            self._run_dir, self._node, self._text, config.record.document, slowness
         )
         if errors:
             raise ConfigRefusedError(

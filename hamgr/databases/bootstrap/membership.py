@@ -405,6 +405,12 @@ class SelfElectingMember:
         peers = self.peers(now).values()
         return any(peer.is_entering and not peer.server.is_copying for peer in peers)
 
+    def awaited_copies(self, now: Instant) -> list[NodeName]:
+        """Return the members whose copies may keep this joining one from getting a donor (M26)."""
+        is_queued = self.report.is_entering and not self.report.server.is_copying
+        peers = self.peers(now).values() if is_queued else ()
+        return [peer.node for peer in peers if peer.server.is_copying]
+
     def absent_voters(self, now: Instant) -> list[NodeName]:
         """Return the voters that do not report."""
         present = {node for node, (_, at) in self._peers.items() if now - at < REPORT_TTL}
@@ -499,6 +505,8 @@ class SelfElectingMember:
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
+        if copies := self.awaited_copies(now):
+            obstacle = f"waiting for a donor until the copy to {', '.join(copies)} is complete"
         mismatch = self._foreign(peers) or (_DIFFERS if _differs(own, peers.values()) else None)
         problems = (mismatch, self.stall.flush.problem, own.server.problem, obstacle)
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
@@ -755,6 +763,8 @@ def display_state(report: BootstrapReport) -> State:
     """Return a member's state as shown to operators."""
     if report.action is Action.COPY or report.server.is_copying:
         return State.COPYING
+    if report.action is Action.BOOTSTRAP:
+        return State.STARTING
     return {
         ServerPhase.STOPPED: State.STARTING
         if report.action in (Action.START, Action.ADMIT)

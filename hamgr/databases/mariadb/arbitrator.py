@@ -90,7 +90,7 @@ class Arbitrator:
 
 
 def _inputs(config: Configure) -> object:
-    return config.keys, config.settings, config.policy, config.addresses
+    return config.keys, config.settings, config.policy, config.addresses, config.timing
 
 
 async def _run(config: Configure, cluster: str, on_start: Callable[[int], None]) -> None:

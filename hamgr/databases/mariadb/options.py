@@ -133,7 +133,7 @@ def communication(
 ) -> dict[str, Scalar]:
     """Return the options of Galera that the members and the arbitrator have in common."""
     arbitrator = arbitrator_node(config.policy.members, config.policy.voters)
-    timeout_s = settings.suspect_timeout_s(has_arbitrator=bool(arbitrator))
+    timeout_s = settings.suspect_timeout_s(config.timing, has_arbitrator=bool(arbitrator))
 
     def period(factor: float) -> str:
         return f"PT{factor * timeout_s:.3f}S"

@@ -49,8 +49,6 @@ from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WA
 
 NO_QUORUM_S = 10.0
 """How long a member waits for its component to merge again, before it restarts."""
-TRANSFER_STALL_S = 60.0
-"""The time without progress after which a state transfer begins again."""
 APPLY_STALL_S = 3.0
 """The time without progress after which a replica is ineligible (rule M20)."""
 _CAUGHT_UP = 16
@@ -123,6 +121,7 @@ class MariadbServer(SelfElectingServer):
         """Galera has begun a full copy since the member last worked."""
         self._usage, self._scanned_at = Usage(), -float("inf")
         self._progress: tuple[Hashable, float] = None, 0.0
+        self._transferred: Hashable = None
 
     def configure(self, configure: Configure) -> None:
         """Use a new configuration."""
@@ -217,6 +216,7 @@ class MariadbServer(SelfElectingServer):
         if not member.is_ready:
             return self._observe_transfer(member.committed, *self._observer.query(_APPLYING))
         if self._seen.phase not in WORKING:
+            self.is_starting = False  # The idle server must not be killed during a long flush.
             self._directory.finish()
             self._cache_marker.touch()
             self._unreplicated.load()
@@ -244,10 +244,10 @@ class MariadbServer(SelfElectingServer):
 
     def _observe_transfer(self, *progress: Hashable) -> BootstrapObservation:
         usage = self._scan(every_s=2)
-        if self._unchanged_s(usage, *progress) > TRANSFER_STALL_S:
-            first, last = self.settings.ports[1], self.settings.ports[-1]
-            problem = f"the state transfer makes no progress; check the TCP ports {first} to {last}"
-            return BootstrapObservation(phase=ServerPhase.FAILED, problem=problem)
+        if self._transferred != (usage, progress) or not self.is_starting:
+            self._transferred = usage, progress
+            self.start_progress.reset()
+        self.is_starting = True  # An earlier worker may have started the server.
         if progress or not self._directory.is_incomplete():
             return BootstrapObservation(problem="catching up with the cluster" if progress else "")
         if self._space_error:
@@ -256,6 +256,11 @@ class MariadbServer(SelfElectingServer):
         return BootstrapObservation(
             is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB"
         )
+
+    def hung_start_remedy(self) -> str:
+        """Add the ports of the state transfer."""
+        first, last = self.settings.ports[1], self.settings.ports[-1]
+        return f"check the TCP ports {first} to {last}, and {super().hung_start_remedy()}"
 
     def _unchanged_s(self, *values: Hashable) -> float:
         """Return for how long all observations of this process have passed the same values."""
@@ -344,6 +349,7 @@ class MariadbServer(SelfElectingServer):
         log.unlink(missing_ok=True)
         recovery = await run_blocking(lambda: options.recovery(self.settings, self.config))
         await self._unit.start([self.settings.program, *recovery, f"--log_error={log}"])
+        self.begin_start()
         while await run_blocking(self.pid):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         text = log.read_text(errors="replace") if log.exists() else await self._unit.journal()

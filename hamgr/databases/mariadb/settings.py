@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Struct, convert
 
+from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, NodeName
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
@@ -31,8 +32,8 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
         Annotated[TimeSpan, Range(TimeSpan(SECOND // 2), TimeSpan(10 * SECOND))] | None
     ) = None
     """The silence after which Galera evicts a member. Commits wait this long when any member
-    fails. The default is 1.2 seconds, or 5 seconds with an arbitrator, where a shorter time does
-    not tolerate packet loss. It does not follow `[heartbeat]`, so raise it on slow machines. All
+    fails. The default is `heartbeat.failure_timeout`, but from 1.2 to 10 seconds. With an
+    arbitrator it is at least 5 seconds, because a shorter time does not tolerate packet loss. All
     members need the same value, so run `hamgr database restart` after a change."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
@@ -59,11 +60,11 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     config_file: Annotated[str, ABSOLUTE_PATH] = "/etc/mysql/my.cnf"
     """The server's option file."""
 
-    def suspect_timeout_s(self, *, has_arbitrator: bool) -> float:
+    def suspect_timeout_s(self, timing: Timing, *, has_arbitrator: bool) -> float:
         """Return `suspect_timeout` or its default. Rule M23 cannot extend an arbitrator's."""
         if self.suspect_timeout is not None:
             return self.suspect_timeout / SECOND
-        return 5.0 if has_arbitrator else 1.2
+        return min(max(timing.failure_timeout / SECOND, 5.0 if has_arbitrator else 1.2), 10.0)
 
     @property
     def files(self) -> dict[str, str]:

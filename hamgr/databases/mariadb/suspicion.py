@@ -4,13 +4,14 @@ Galera's connections use TCP, on which three lost packets in a row cause 1.4 sec
 workers' reports use UDP, so they continue meanwhile.
 """
 
+import math
 import time
 
 from hamgr.databases.mariadb import options, state
 from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mariadb.state import GaleraState
-from hamgr.model.types import NodeName
+from hamgr.model.types import SECOND, NodeName
 
 _REPORTED_WITHIN_S = 1.1
 """This permits the loss of one report."""
@@ -21,7 +22,7 @@ class SuspectTimeout:
 
     def __init__(self, settings: MariadbSettings) -> None:
         self._session = MariadbSession(settings)
-        self._within_s = min(_REPORTED_WITHIN_S, settings.suspect_timeout_s(has_arbitrator=False))
+        self._within_s = min(_REPORTED_WITHIN_S, (settings.suspect_timeout or math.inf) / SECOND)
         self._worked_at: dict[NodeName, float] = {}
         self._applied = "", False
         """The server's UUID, and whether its timeout is extended."""

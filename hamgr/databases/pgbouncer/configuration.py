@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec import convert
 
+from hamgr.adapters.process import progress
 from hamgr.databases.pgbouncer.messages import PoolerSetup
 from hamgr.databases.pgbouncer.settings import ADMIN, PgbouncerSettings
 from hamgr.drivers.balancer.settings import parse_endpoint
@@ -61,8 +62,7 @@ def rejected_parameter(settings: PgbouncerSettings, file: Path) -> str:
     """
     # PgBouncer has no option to test a file. An unknown last setting makes it exit after reading.
     file.write_text(_section({**_parameters(settings), "hamgr_end": 1}))
-    result = subprocess.run([find_program(), file], capture_output=True, timeout=20, check=False)
-    names = re.findall(r"for parameter (\w+) in", result.stderr.decode(errors="replace"))
+    names = re.findall(r"for parameter (\w+) in", progress.run([find_program(), file], 20).stderr)
     return next((name for name in names if name in settings.parameters), "")
 
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr.adapters.process.progress import ProgressMeter
 from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles
 from hamgr.databases.postgresql.programs import WAL_FILE
 from hamgr.databases.runtime.system import ServerError, last_lines
@@ -147,11 +148,11 @@ class Postmaster:
         if layout.log is not None:
             argv = ["/bin/sh", "-c", _APPEND_OUTPUT, str(layout.log), *argv]
         await self._unit.start(argv)
-        deadline = time.monotonic() + START_S
+        meter = ProgressMeter(self.processes)
         while not ((process := self.find()) and process.status):
             if not self.processes():
                 raise ServerError(f"the server did not start: {await self.last_error()}")
-            if time.monotonic() > deadline:
+            if meter.stalled_s() > START_S:
                 await self._kill_all()
             await asyncio.sleep(_POLL_S)
 

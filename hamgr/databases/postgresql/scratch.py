@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.adapters.process import progress
 from hamgr.databases.postgresql import tls
 from hamgr.databases.postgresql.checks import Service
 from hamgr.databases.postgresql.layout import Layout, file_parameters, find_layout
@@ -76,7 +77,6 @@ class _Server:
     def __init__(self, service: Service, layout: Layout, directory: Path) -> None:
         self._service, self._layout, self._directory = service, layout, directory
         self._data, self._hba = directory / "data", directory / "rules/pg_hba"
-        self._deadline = time.monotonic() + TIMEOUT_S
 
     def create(self) -> None:
         user = self._service.settings.user
@@ -154,12 +154,13 @@ class _Server:
         argv = [str(self._layout.bin / "postgres"), "-D", str(self._data)]
         argv += [f"--{name}={value}" for name, value in options.items()]
         with log.open("wb") as out, subprocess.Popen(argv, stdout=out, stderr=out) as process:
+            limit = progress.CommandLimit(process.pid, TIMEOUT_S)
             try:
                 while not self._is_ready():
                     if process.poll() is not None:
                         raise ServerError(self._cause(log.read_text(errors="replace")))
-                    if time.monotonic() > self._deadline:
-                        raise TimeoutError(f"the server did not start within {TIMEOUT_S:g} s")
+                    if limit.is_exceeded():
+                        raise TimeoutError(f"the server made no progress for {TIMEOUT_S:g} s")
                     time.sleep(0.05)
                 self._run("psql", "-Xw", "-h", directory, "-p", 5432, "-d", "postgres", "-c", "")
             finally:
@@ -179,14 +180,8 @@ class _Server:
         )
 
     def _run(self, program: str, *arguments: object) -> str:
-        result = subprocess.run(
-            [str(each) for each in (self._layout.bin / program, *arguments)],
-            capture_output=True,
-            errors="replace",
-            env={**os.environ, "LC_ALL": "C"},
-            timeout=max(1.0, self._deadline - time.monotonic()),
-            check=False,
-        )
+        argv = self._layout.bin / program, *arguments
+        result = progress.run(argv, TIMEOUT_S, env={**os.environ, "LC_ALL": "C"})
         if result.returncode:
             # Without the time and the process ID, equal errors of several nodes are shown once.
             raise ServerError(last_lines(re.sub(r"(?m)^\d.*?\[\d+\] ", "", result.stderr)))

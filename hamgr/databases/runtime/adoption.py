@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Protocol
 
 from hamgr.adapters.net.port_owner import tcp_listeners
+from hamgr.adapters.process import progress
 from hamgr.databases.runtime.inspection import Inspection, NodeAssessment, Obstacle, assess
 from hamgr.databases.runtime.system import ServerError, last_lines
 
@@ -51,17 +52,9 @@ def output(*argv: str, error: str = "") -> str:
     """
     name = Path(argv[0]).name
     try:
-        result = subprocess.run(
-            argv,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            errors="replace",
-            cwd="/",
-            timeout=PROGRAM_TIMEOUT_S,
-            check=False,
-        )
+        result = progress.run(argv, PROGRAM_TIMEOUT_S, cwd="/")
     except subprocess.TimeoutExpired:
-        raise ServerError(f"{name} did not end in {PROGRAM_TIMEOUT_S} s") from None
+        raise ServerError(f"{name} made no progress for {PROGRAM_TIMEOUT_S} s") from None
     for line in result.stderr.splitlines():
         if error and error in line:
             raise ServerError(f"{name} failed: {last_lines(line)}")

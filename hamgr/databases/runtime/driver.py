@@ -188,13 +188,21 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         timeout_s = worker_stop_time_s(effect)
         if not (is_stop or effect.planned) and members(unit.cgroup):
             timeout_s = min(timeout_s, URGENT_DEMOTE_S)
-        result = await self._act(service, effect, timeout_s)
+        while True:
+            progress = self._stop_progress(service.key)
+            result = await self._act(service, effect, timeout_s)
+            if result.ok or not is_stop or self._stop_progress(service.key) <= progress:
+                break
+            self.report_progress(service.key, is_stop=True)
         if result.ok and not (is_stop and survivors(unit.cgroup)):
             return result
         if self.self_electing and not is_stop:
             return ActionResult(True)  # A demotion leaves such a server as it is (rule 30).
         cause = result.reason or "the worker has left processes running"
         return await self._stop_without_worker(service, effect, cause)
+
+    def _stop_progress(self, key: ServiceKey) -> int:
+        return status.stop_progress if (status := self._statuses.get(key)) else 0
 
     async def _stop_without_worker(
         self, service: ServiceConfig[SettingsT], effect: RunService, cause: str
@@ -326,6 +334,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             paused=may_pause and service.group in context.topology().maintenance,
             settings=self.worker_settings(service.settings),
             secrets=context.secrets.values(service),
+            timing=service.timing,
         )
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:

@@ -9,6 +9,7 @@ from hamgr.model.database.backups import Task
 from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import RunService
+from hamgr.model.timing import Timing
 from hamgr.model.types import Instant, NodeName, ObservedState
 
 
@@ -37,6 +38,7 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     """The values of the service's `secrets`."""
     should_run: bool = False
     """The agent has started or monitored the self-electing service, and not stopped it since."""
+    timing: Timing = Timing()
 
     def endpoint(self, node: NodeName, port: int) -> str:
         """Return "address:port" with the first address of a node."""
@@ -113,6 +115,8 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     summary: Summary
     progress: int = 0
     """Changes whenever the work advances for which a start or promotion waits."""
+    stop_progress: int = 0
+    """Changes whenever a shutdown advances that no other node waits for."""
     is_settled: bool = False
     """The member is a detached replica that has replayed its log, so only others can delay it."""
     primary_term: int = 0

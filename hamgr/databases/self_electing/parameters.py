@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from hamgr.adapters.process import progress
 from hamgr.options.values import Scalar
 
 TIMEOUT_S = 40.0
@@ -43,13 +44,5 @@ def rejection(argv: Sequence[str]) -> str:
 
     Raises OSError or TimeoutExpired.
     """
-    result = subprocess.run(
-        argv,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        errors="replace",
-        timeout=TIMEOUT_S,
-        check=False,
-    )
+    result = progress.run(argv, TIMEOUT_S, stderr=subprocess.STDOUT)
     return (result.stdout.strip() or f"status {result.returncode}") if result.returncode else ""

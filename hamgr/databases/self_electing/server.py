@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
+from hamgr.adapters.process.progress import ProgressMeter
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
 from hamgr.databases.bootstrap.membership import (
@@ -32,7 +33,9 @@ from hamgr.files import sync_directory, write_file
 from hamgr.model.types import NodeName
 
 STOP_S = 20.0
-"""The time after which a server that is shutting down is killed."""
+"""The time without progress after which a server that is shutting down is killed (rule M26)."""
+START_S = 60.0
+"""The same for a server that is starting. Both follow the timing."""
 QUERY_S = 5.0
 """The timeout of a query that needs no other member."""
 SWITCHOVER_S = 15.0
@@ -67,6 +70,11 @@ class SelfElectingServer(ABC):
         self._outside_pid = 0
         self._exit_error: str | None = ""
         """The result of `exit_error`, or None while the server is expected to run."""
+        self.is_starting = False
+        """The server has been started, and has not answered yet."""
+        self.start_progress = ProgressMeter(lambda: members(self.config.cgroup))
+        self.stop_progress = 0
+        """See `Status.stop_progress`."""
         self.configure(configure)
 
     def configure(self, configure: Configure) -> None:
@@ -185,6 +193,24 @@ class SelfElectingServer(ABC):
         own = members(self.config.cgroup)
         send_signal(own or filter(None, [self._outside_pid]), signal.SIGKILL)
 
+    def kill_if_start_hangs(self) -> str:
+        """Kill a starting server that makes no progress (rule M26). Return the reason, or ""."""
+        limit_s = START_S * self.config.timing.slowness
+        is_stalled = self.start_progress.stalled_s() > limit_s
+        if not (is_stalled and self.is_starting and members(self.config.cgroup)):
+            return ""
+        self.is_starting = False
+        self._exit_error = reason = (
+            f"hamgr has killed the server, because its start made no progress for {limit_s:g} s; "
+            f"{self.hung_start_remedy()}"
+        )
+        self.kill()
+        return reason
+
+    def hung_start_remedy(self) -> str:
+        """Return what an operator should check if the server hangs while it starts."""
+        return f"see {log_command(self.config)}"
+
     def has_argument(self, argument: str) -> bool:
         """Return whether the running server was started with this argument."""
         with suppress(OSError):
@@ -214,19 +240,32 @@ class SelfElectingServer(ABC):
         """Start the server's unit, and return without waiting until the server answers."""
         await self._unit.start([self.settings.program, *arguments])
         self._exit_error = None
+        self.begin_start()
+
+    def begin_start(self) -> None:
+        """Have the unit's processes killed if they make no progress before the server answers."""
+        self.start_progress.reset()
+        self.is_starting = True
 
     async def stop(self) -> None:
-        """Shut the server down, and kill it if that takes too long."""
+        """Shut the server down, and kill it if that makes no progress (rule M26)."""
         await self._unit.wait_for_start()
-        self._exit_error = ""
-        deadline, number = time.monotonic() + STOP_S, signal.SIGTERM
+        self._exit_error, self.is_starting = "", False
+        limit_s, number = STOP_S * self.config.timing.slowness, signal.SIGTERM
         while pid := await run_blocking(self.pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
-            runs = partial(self._runs, pid)
-            while await run_blocking(runs) and time.monotonic() < deadline:  # noqa: ASYNC110
+            meter = ProgressMeter(partial(list, [pid]))
+            stops = partial(self._is_stopping, pid, meter, limit_s)
+            while await run_blocking(stops):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            deadline, number = time.monotonic() + 1, signal.SIGKILL
+            limit_s, number = 1.0, signal.SIGKILL
+
+    def _is_stopping(self, pid: int, meter: ProgressMeter, limit_s: float) -> bool:
+        steps = meter.steps
+        is_stopping = self._runs(pid) and meter.stalled_s() < limit_s
+        self.stop_progress += meter.steps - steps
+        return is_stopping
 
     def _runs(self, pid: int) -> bool:
         # A server outside the unit can release its lock before it has closed its other files.

@@ -145,6 +145,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             self._spawn(self._maintain(server))
             self._spawn(self._evidence.prove_commits(server.prove_commit, self._may_write))
             self._spawn(self._supervise(server))
+            self._spawn(self._supervise_starts(server))
             self._spawn(self._check_adoption(server))
         else:
             self._is_observed, problem = True, self._unavailable if is_member else ""
@@ -283,6 +284,17 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 server.kill()
                 self._publish()
             await asyncio.sleep(REPORT_S / 2)
+
+    async def _supervise_starts(self, server: SelfElectingServer) -> None:
+        """Kill a server that hangs while it starts (rule M26). The member then starts it again."""
+        member = self._member
+        while True:
+            await self._until(lambda: server.is_starting or None)
+            if member.paused or member.awaited_copies(time.monotonic_ns()):
+                server.start_progress.reset()
+            elif reason := await run_blocking(server.kill_if_start_hangs):
+                log.warning("%s: %s", self._config.name, reason)
+            await asyncio.sleep(MAINTAIN_S)
 
     async def _check_adoption(self, server: SelfElectingServer) -> None:
         """Repeat the check of `config apply`, which may be outdated or may have been skipped."""
@@ -437,6 +449,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             summary=summarize(member, details, now).with_traffic(self._transport.traffic()),
             primary_term=member.report.server.term if score > 0 else 0,
             observed=self._observed_state(),
+            stop_progress=self._server.stop_progress if self._server else 0,
             last_flush=self._evidence.last_flush,
             crash_times=self._evidence.crash_times(),
         )
@@ -495,7 +508,7 @@ def _compare(
 
 
 def _observe(server: SelfElectingServer) -> BootstrapObservation:
-    began, is_outside = time.monotonic(), False
+    began, is_outside, was_starting = time.monotonic(), False, server.is_starting
     try:
         is_outside = bool(server.outside_pid())
         if is_running := bool(server.pid()):
@@ -504,6 +517,8 @@ def _observe(server: SelfElectingServer) -> BootstrapObservation:
                 server.worked_at = time.time()
         else:
             observation = BootstrapObservation(phase=ServerPhase.STOPPED)
+        if was_starting and observation.phase is not ServerPhase.UNKNOWN:
+            server.is_starting = False
         required = FREE_BYTES_MIN if is_running else FREE_BYTES_TO_START
         if shutil.disk_usage(server.data).free < required:
             problem = f"the disk of {server.data} is full; free some space"

@@ -15,6 +15,7 @@ from typing import ClassVar, NamedTuple, TypeVar
 from zlib import crc32
 
 from hamgr.adapters.net.port_owner import tcp_connections
+from hamgr.adapters.process import progress
 from hamgr.adapters.process.client import join_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
@@ -274,10 +275,10 @@ class ProxyProvider(Provider[SettingsT]):
 def _run(argv: Sequence[str]) -> tuple[int, str]:
     """Return a command's exit status, and its output as one line. Raises ProviderError."""
     try:
-        result = subprocess.run(argv, capture_output=True, timeout=COMMAND_TIMEOUT_S, check=False)
+        result = progress.run(argv, COMMAND_TIMEOUT_S)
     except subprocess.SubprocessError as error:
         raise ProviderError(str(error)) from None
-    lines = (result.stdout + result.stderr).decode(errors="replace").splitlines()
+    lines = (result.stdout + result.stderr).splitlines()
     return result.returncode, join_lines([line.strip() for line in lines if "[NOTICE]" not in line])
 
 

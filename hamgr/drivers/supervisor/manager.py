@@ -28,6 +28,7 @@ from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.supervisor.maintenance import MaintenanceMonitors, monitored_services
 from hamgr.drivers.supervisor.quiescing import Quiescing
+from hamgr.drivers.supervisor.slow_starts import prolong
 from hamgr.drivers.supervisor.steps import ActionSteps, check_uses
 from hamgr.drivers.supervisor.untried import UntriedChanges
 from hamgr.model.database.backups import Task, TaskState
@@ -49,7 +50,7 @@ from hamgr.model.events import (
     ServiceProgressed,
 )
 from hamgr.model.topology import ClusterTopology, single_node_topology
-from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState
+from hamgr.model.types import CLIENTS, GroupName, NodeName, ObservedState, ServiceAction
 from hamgr.ports import CheckStatus, Post, ServiceDetails
 
 log = logging.getLogger(__name__)
@@ -115,6 +116,8 @@ class DriverManager:
         """The monotonic start time in seconds of each state-changing action in progress."""
         self._next_progress: dict[ServiceKey, float] = {}
         """The monotonic time in seconds from which a service's progress is posted again."""
+        self._prolonging: dict[int, asyncio.Task[None]] = {}
+        """The task that watches each start in progress."""
         self._secrets = ServiceSecrets()
         self._untried = UntriedChanges(node, attributes)
         self.checks = CheckManager(config.cluster, node, post)
@@ -191,6 +194,11 @@ class DriverManager:
         ):
             self._fail(effect, ActionResult(False, ObservedState.ABSENT, missing))
             return
+        if effect.action is ServiceAction.START:
+            key = effect.group, effect.service
+            report = partial(self._drivers[name].report_progress, key)
+            work = prolong(effect.timeout, partial(self.service_control_groups, *key), report)
+            self._prolonging[effect.run] = asyncio.create_task(work)
         if not self._steps.begin(self._services[effect.group, effect.service], effect):
             self._run_driver(effect)
 
@@ -368,6 +376,8 @@ class DriverManager:
             with _log_exception(name, "shut down"):
                 await self._drivers[name].close()
 
+        for task in self._prolonging.values():
+            task.cancel()
         self._monitors.close()
         self._secrets.close()
         self.quiescing.close()
@@ -398,6 +408,7 @@ class DriverManager:
                 if name not in self._drivers:
                     context = self._context(config.cluster, name)
                     self._drivers[name] = registry.resolve(name)(context)
+                self._drivers[name].context.runner.slowness = config.slowness
                 self._drivers[name].configure(services.get(name, ()))
                 monitored += monitored_services(self._drivers[name])
         self._monitors.configure(monitored)
@@ -484,6 +495,8 @@ class DriverManager:
             if self._steps.take_answer(event):
                 return
             self._running.pop(event.run, None)
+            if task := self._prolonging.pop(event.run, None):
+                task.cancel()
             self._untried.end(event.run, ok=event.ok)
             event = replace(event, reason=self._secrets.mask(event.reason))
             if self._monitors.take_answer(event):

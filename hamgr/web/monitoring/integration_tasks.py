@@ -53,7 +53,7 @@ def _integrations(
     async def alerts() -> None:
         from hamgr.web.monitoring.alerts.alerter import Alerter
 
-        await Alerter(config.alerts, cluster, collector).run()
+        await Alerter(config.alerts, cluster, collector, config.timing.slowness).run()
 
     async def consul() -> None:
         from hamgr.web.monitoring.consul import ConsulRegistrar

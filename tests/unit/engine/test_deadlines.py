@@ -99,6 +99,14 @@ def test_progress_prolongs_only_starts_and_promotions(action: ServiceAction) -> 
     assert deadlines.wake == due and deadlines.take_overdue(due, [])
 
 
+@pytest.mark.parametrize("action", ServiceAction)
+def test_progress_of_a_stop_prolongs_nothing_else(action: ServiceAction) -> None:
+    deadlines = ActionDeadlines()
+    deadlines.track([service(1, action)], 0)
+    deadlines.note_progress(ev.ServiceProgressed(group="g", service="s", is_stop=True), SECOND)
+    assert bool(deadlines.take_overdue(LIMIT, [])) is (action is not ServiceAction.STOP)
+
+
 @pytest.mark.parametrize(("group", "name"), [("g", "other"), ("other", "s")])
 def test_progress_of_another_service_does_not_count(group: str, name: str) -> None:
     deadlines = ActionDeadlines()

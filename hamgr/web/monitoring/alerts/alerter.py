@@ -16,9 +16,11 @@ from hamgr.web.monitoring.event_log import is_in_contact
 class Alerter:
     """Sends this node's share of the cluster's notices. Each receiver has its own record."""
 
-    def __init__(self, settings: AlertSettings, cluster: str, collector: Collector) -> None:
+    def __init__(
+        self, settings: AlertSettings, cluster: str, collector: Collector, slowness: float = 1.0
+    ) -> None:
         """Raises IntegrationError if the receivers cannot be read."""
-        found = receivers(settings)
+        found = receivers(settings, slowness)
         self._outboxes = [Outbox(receiver) for receiver in found]
         self._policies = [
             AlertPolicy(cluster, settings.delay / SECOND, index, receiver.fingerprint)

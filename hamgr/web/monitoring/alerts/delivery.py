@@ -1,6 +1,6 @@
 """Delivers notices to each receiver in order, with retries.
 
-Every attempt runs in its own process. That gives it a firm time limit, and keeps Apprise's plugins
+Every attempt runs in its own process. That gives it a time limit, and keeps Apprise's plugins
 out of the web process's memory.
 """
 
@@ -22,6 +22,7 @@ from typing import NamedTuple, NoReturn
 
 import msgspec
 
+from hamgr.adapters.process.progress import SAMPLE_S, CommandLimit
 from hamgr.config.monitoring import AlertSettings
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND
@@ -31,6 +32,7 @@ from hamgr.web.monitoring.integration import IntegrationError, read_credential
 log = logging.getLogger(__name__)
 
 ATTEMPT_TIMEOUT_S = 60.0
+"""The time without progress. An attempt that waits for a CPU may already have been delivered."""
 RETRY = RetryPolicy(2 * SECOND, 120 * SECOND)
 GIVE_UP_S = 3600.0
 QUEUE_MAX = 1000
@@ -42,7 +44,17 @@ TEST_INTERVAL_S = 30.0
 """The pause between the attempts of a node that has no other notice for an unreachable receiver."""
 DIGEST_MAX = 1700
 """The characters of a digest's text. Chat services accept as few as 2,000 in a message."""
-_APPRISE = (sys.executable, "-P", "-c", "from apprise.cli import main; main()")
+_APPRISE = """
+import gc, os, sys
+gc.disable()
+from apprise.cli import main
+try:
+    main()
+except SystemExit as end:
+    sys.stdout.flush()
+    os._exit(end.code or 0)
+"""
+"""Garbage collection and the interpreter's shutdown would only prolong the short process."""
 _APPRISE_TYPES = {"info": "info", "warning": "warning", "critical": "failure"}
 
 
@@ -65,11 +77,11 @@ def _fingerprint(destination: str) -> str:
     return hashlib.sha256(public.encode()).hexdigest()[:6]
 
 
-def receivers(settings: AlertSettings) -> list[Receiver]:
-    """Return the configured receivers. Raises IntegrationError."""
-    found = []
+def receivers(settings: AlertSettings, slowness: float = 1.0) -> list[Receiver]:
+    """Return the receivers, given the `slowness` of the timing. Raises IntegrationError."""
+    found, limit_s = [], ATTEMPT_TIMEOUT_S * slowness
     if settings.command is not None:
-        program, send = settings.command[0], partial(_run_command, settings.command)
+        program, send = settings.command[0], partial(_run_command, settings.command, limit_s)
         found.append(Receiver(program, send, fingerprint=_fingerprint(" ".join(settings.command))))
     if settings.urls_file:
         if find_spec("apprise") is None:
@@ -80,7 +92,7 @@ def receivers(settings: AlertSettings) -> list[Receiver]:
         for number, url in enumerate(map(str.strip, lines), 1):
             if url and not url.startswith("#"):
                 name = f"line {number} of {settings.urls_file}"
-                send = partial(_run_apprise, url)
+                send = partial(_run_apprise, url, limit_s)
                 found.append(
                     Receiver(name, send, takes_digests=True, fingerprint=_fingerprint(url))
                 )
@@ -198,26 +210,29 @@ class Outbox:
         )
 
 
-async def _run_command(command: Sequence[str], notice: Notice) -> str:
+async def _run_command(command: Sequence[str], limit_s: float, notice: Notice) -> str:
     variables = {
         f"HAMGR_ALERT_{name.upper()}": getattr(notice, name)
         for name in ("state", "key", "severity", "title")
     }
-    return await _run(command, msgspec.json.encode(notice) + b"\n", variables)
+    return await _run(command, msgspec.json.encode(notice) + b"\n", variables, limit_s)
 
 
-async def _run_apprise(url: str, notice: Notice) -> str:
+async def _run_apprise(url: str, limit_s: float, notice: Notice) -> str:
     kind = "success" if notice.state == "resolved" else _APPRISE_TYPES[notice.severity]
     options = (f"--title={notice.title}", f"--notification-type={kind}", "--storage-mode=memory")
     when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(notice.time))
     body = f"{notice.text}\n\nReported by {notice.sender} at {when}."
     body += f"\nSee {notice.link}" if notice.link else ""
+    argv = sys.executable, "-P", "-c", _APPRISE, *options, "-v"
     # Other users can read a command line, but not the environment.
-    error = await _run((*_APPRISE, *options, "-v"), body.encode(), {"APPRISE_URLS": url})
+    error = await _run(argv, body.encode(), {"APPRISE_URLS": url}, limit_s)
     return error.replace(url, "the URL")
 
 
-async def _run(argv: Sequence[str], stdin: bytes, variables: Mapping[str, str]) -> str:
+async def _run(
+    argv: Sequence[str], stdin: bytes, variables: Mapping[str, str], limit_s: float
+) -> str:
     try:
         process = await asyncio.create_subprocess_exec(
             *argv,
@@ -229,12 +244,17 @@ async def _run(argv: Sequence[str], stdin: bytes, variables: Mapping[str, str]) 
         )
     except OSError as error:
         return f"cannot run {argv[0]}: {error.strerror}"
+    limit, work = (
+        CommandLimit(process.pid, limit_s),
+        asyncio.create_task(process.communicate(stdin)),
+    )
     try:
-        async with asyncio.timeout(ATTEMPT_TIMEOUT_S):
-            output, _ = await process.communicate(stdin)
-    except TimeoutError:
-        return f"no result within {ATTEMPT_TIMEOUT_S:g} s"
+        while not (await asyncio.wait([work], timeout=SAMPLE_S))[0]:
+            if limit.is_exceeded():
+                return f"no result within {limit_s:g} s"
+        output, _ = work.result()
     finally:
+        work.cancel()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         await process.wait()

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from hamgr.admin.changes.trial_rules import TrialAssessment, new_trial
 from hamgr.config.diff import guarded_removals, rollback_obstacle
 from hamgr.config.load import parse
+from hamgr.model.types import InstanceState
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -13,6 +14,7 @@ from hamgr.status.model import (
     NodeRow,
     NodeState,
     ProblemCode,
+    ServiceRow,
     degraded,
     failed,
     met,
@@ -77,6 +79,26 @@ def test_first_copy_of_a_new_database_is_no_failure():
     assert outcome(status(), *copying, new=database) == "passed"
     assert outcome(status(), *[status(DOWN)] * 20, new=database) == "failed"
     assert outcome(status(), *copying, old=database, new=changed) == "failed"
+
+
+def with_row(state, **details):
+    row = ServiceRow(name="db", node="n1", state=state, details=details)
+    return replace(status(DOWN), groups=(GroupRow(name="crm", services=(row,)),))
+
+
+def test_slow_first_start_of_a_database_is_no_failure():
+    database = parse(DATABASE).config
+    starting = with_row(InstanceState.STARTED, replication="starting")
+    assert outcome(status(), *[starting] * 300, new=database) == "passed"
+    assert outcome(status(), *[starting] * 3000, new=database) != "failed"
+    stopped = with_row(InstanceState.STARTED, replication="stopped")
+    assert outcome(status(), *[stopped] * 20, new=database) == "failed"
+
+
+def test_slow_start_is_judged_by_its_result():
+    slow = [with_row(InstanceState.STARTING)] * 200
+    assert outcome(status(), *slow) == "passed"
+    assert outcome(status(), *slow, *[status(DOWN)] * 15) == "failed"
 
 
 def test_intermittent_and_endless_problems_fail():

@@ -19,6 +19,8 @@ from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.driver import MariadbDriver
 from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
+from hamgr.model.timing import Timing, timing_for_interval
+from hamgr.model.types import SECOND
 
 pytestmark = pytest.mark.quick
 
@@ -110,9 +112,15 @@ def test_previous_data_returns_only_after_an_interrupted_copy(tmp_path, outcome)
 
 @pytest.mark.parametrize(("members", "timeout"), [("abc", "PT1.200S"), ("ab", "PT5.000S")])
 def test_default_timeout_outlasts_retransmissions_if_it_cannot_be_extended(members, timeout):
-    config = Mock(policy=Mock(members=members, voters="abc"))
+    config = Mock(policy=Mock(members=members, voters="abc"), timing=Timing())
     chosen = options.communication(MariadbSettings(), config, Path(), Path())
     assert chosen["evs.suspect_timeout"] == timeout
+
+
+@pytest.mark.parametrize(("interval_s", "timeout_s"), [(2, 7), (10, 10)])
+def test_default_timeout_follows_the_timing(interval_s, timeout_s):
+    timing = timing_for_interval(interval_s * SECOND)
+    assert MariadbSettings().suspect_timeout_s(timing, has_arbitrator=False) == timeout_s
 
 
 @pytest.mark.parametrize(

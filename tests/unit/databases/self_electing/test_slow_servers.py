@@ -1,0 +1,103 @@
+"""A start or shutdown is ended if it hangs, and only then (rule M26)."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from hamgr.adapters.process import progress
+from hamgr.databases.bootstrap.membership import (
+    Action,
+    BootstrapObservation,
+    BootstrapReport,
+    SelfElectingMember,
+)
+from hamgr.databases.mysql.server import MysqlServer
+from hamgr.databases.self_electing import server as servers
+from hamgr.model.timing import Timing
+
+pytestmark = pytest.mark.quick
+
+SLOW_SHUTDOWN = """
+import signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print(flush=True)
+signal.sigwait([signal.SIGTERM])
+time.sleep(1)
+"""
+
+
+@pytest.fixture
+def process():
+    argv = [sys.executable, "-S", "-c", SLOW_SHUTDOWN]
+    with subprocess.Popen(argv, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        yield process
+        process.kill()
+
+
+@pytest.fixture
+def server(process, tmp_path, monkeypatch):
+    monkeypatch.setattr(progress, "SAMPLE_S", 0.02)
+    monkeypatch.setattr(servers, "STOP_S", 0.2)
+    monkeypatch.setattr(servers, "START_S", 0.2)
+    (tmp_path / "cgroup.procs").write_text(str(process.pid))
+    server = MysqlServer(Mock(cgroup=str(tmp_path), settings={}, timing=Timing()), AsyncMock())
+    server.pid = lambda: process.pid if process.poll() is None else 0
+    return server
+
+
+def write_to_disk(monkeypatch):
+    amounts = iter(range(0, 1 << 60, progress.PROGRESS_BYTES))
+    monkeypatch.setattr(progress, "_disk_bytes", lambda pid: next(amounts))
+
+
+def test_shutdown_that_makes_progress_is_not_killed(server, process, monkeypatch):
+    write_to_disk(monkeypatch)
+    asyncio.run(server.stop())
+    assert process.wait() == 0
+    assert server.stop_progress
+
+
+def test_shutdown_that_hangs_is_killed(server, process):
+    process.send_signal(signal.SIGSTOP)
+    asyncio.run(server.stop())
+    assert process.wait() == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("has_progress", [False, True])
+def test_start_is_killed_only_if_it_hangs(server, has_progress, monkeypatch):
+    async def scenario():
+        await server.launch([])
+        for _ in range(20):
+            await asyncio.sleep(0.03)
+            if server.kill_if_start_hangs():
+                return await server.exit_error()
+        return ""
+
+    if has_progress:
+        write_to_disk(monkeypatch)
+    assert bool(asyncio.run(scenario())) is not has_progress
+
+
+def test_server_that_hamgr_has_not_started_is_never_killed(server, process):
+    server.start_progress = Mock(stalled_s=lambda: 1e9)
+    assert not server.kill_if_start_hangs()
+    assert Path(f"/proc/{process.pid}").exists()
+
+
+def test_only_a_member_without_a_donor_waits_for_the_copy_of_another():
+    member = SelfElectingMember("n3", ("n1", "n2", "n3"), "run", 0)
+    copying = BootstrapObservation(is_copying=True)
+    member.receive(BootstrapReport(node="n2", server=copying, action=Action.COPY), 0)
+    assert not member.awaited_copies(0)
+    member.report = BootstrapReport(node="n3", action=Action.COPY)
+    assert member.awaited_copies(0) == ["n2"]
+    member.decide(0)
+    assert "n2" in member.report.problem
+    member.observe(copying)
+    assert not member.awaited_copies(0)
