@@ -71,6 +71,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Monitor", "monitor = { ... }", schema.Monitor),
     ("Job", "[[group.NAME.job]]", schema.Job),
     ("Backends", "backends = { ... }", balancer.Backends),
+    ("Path route", "routes = [{ ... }]", balancer.PathRoute),
     ("Backend health check", "health_check = { ... }", balancer.HealthCheck),
 )
 """The heading, TOML syntax and struct of each table."""
@@ -95,6 +96,7 @@ TYPE_NAMES: dict[Any, str] = {
     values.HostAddress: "IP address",
     values.MacAddress: "string",
     schema.Route: "route",
+    balancer.PathRoute: "path route",
     schema.Rule: "rule",
     values.Preference: "score",
     schema.Vip: "VIP",

@@ -41,6 +41,7 @@ def used_checks(config: Config, name: GroupName) -> dict[str, Check]:
     names = [group.end_to_end_check]
     for service in group.service:
         names += (*service.monitor_checks, *service.ready_checks)
+    names += group.status_checks
     return group.tracked_checks(config.check) | {each: config.check[each] for each in names if each}
 
 

@@ -350,6 +350,9 @@ class Service(Struct, frozen=True, kw_only=True):
     """For a promotable service with `on_failure = "move"`: restart a failed primary on its node,
     up to `max_restarts` times. By default a replica takes over at once, because a restarted
     primary may have lost data that its replicas still have."""
+    restart_with_primary: Annotated[str, AT_NEXT_ACTION] = ""
+    """Name of a database's group. The service is restarted when that group has a new or restarted
+    primary, which counts as no failure. Use it for a scheduler that does not reconnect."""
     restart_window: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
         SERVICE_DEFAULTS.restart_window
     )
@@ -543,6 +546,9 @@ class Group(Struct, frozen=True, kw_only=True):
     end_to_end_check: str = ""
     """Name of a [check](#check) that uses the group as a client does, such as a URL with its VIP.
     Other nodes run it. Its failure makes the cluster `failed`, and moves or restarts nothing."""
+    status_checks: tuple[str, ...] = ()
+    """Names of [checks](#check) that run where the group is up, such as a `query` for the work of
+    a job. A failure makes the cluster `degraded`, and moves or restarts nothing."""
     prefer: dict[NodeName, Preference] = field(default_factory=dict)
     """Score of each node, such as `{ n1 = 100, n2 = "never" }`. Other nodes score 0."""
     stickiness: int = GROUP_DEFAULTS.stickiness

@@ -5,12 +5,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.config.quiescing import quiesce_timeouts, quiesced_groups
+from hamgr.config.probes import uses_vips_of
+from hamgr.config.quiescing import client_rings, pooled_group, quiesce_timeouts, quiesced_groups
 from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.config.web import parse_listener
-from hamgr.drivers.checks.settings import Check, ChecksConfig
+from hamgr.drivers.checks.settings import Check, ChecksConfig, QueriedDatabase
 from hamgr.drivers.protocols import as_database, as_proxy
-from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, ServiceConfig
+from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, QuiesceUse, ServiceConfig
 from hamgr.model.spec import (
     DENSE_NODES_MAX,
     CheckSpec,
@@ -33,10 +34,12 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
 
 def group_specs(config: Config) -> tuple[GroupSpec, ...]:
     """Return the engine's specifications of all groups."""
-    timeouts = quiesce_timeouts(config)
+    timeouts, rings = quiesce_timeouts(config), client_rings(config)
     return tuple(
-        replace(complete_group_spec(name, config), quiesce_timeout=timeouts.get(name, 0))
-        for name in config.group
+        replace(
+            spec, quiesce_timeout=timeouts.get(spec.name, 0), rings=rings.get(spec.name, spec.rings)
+        )
+        for spec in (complete_group_spec(name, config) for name in config.group)
     )
 
 
@@ -109,7 +112,20 @@ def _checks_config(config: Config) -> ChecksConfig:
         checks |= own
         for node in group.nodes:
             tracked.setdefault(node, {}).update(own)
-    return ChecksConfig(checks=checks, tracked={node: tuple(own) for node, own in tracked.items()})
+    names = {check.database_group for check in checks.values() if check.query}
+    return ChecksConfig(
+        checks=checks,
+        tracked={node: tuple(own) for node, own in tracked.items()},
+        reported={
+            name: group.status_checks for name, group in config.group.items() if group.status_checks
+        },
+        databases={
+            name: QueriedDatabase(*group.ports[0], dict(group.hosts))
+            for name in names
+            for group in pooled_group(config, QuiesceUse(0, name))
+            if group.ports
+        },
+    )
 
 
 def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:
@@ -170,7 +186,14 @@ def service_config(
         monitor=service.monitor,
         timeouts={action: int(getattr(service, f"{action}_timeout")) for action in service.actions},
         secrets=service.secrets,
+        vips=tuple(
+            str(vip.address.ip)
+            for owner, table in config.group.items()
+            if table.vips and uses_vips_of(config, name, owner)
+            for vip in table.vips
+        ),
         restart_primary=service.restart_primary,
+        restart_with_primary=service.restart_with_primary,
         after_vips=service.after_vips,
         monitor_checks=service.monitor_checks,
         ready_checks=service.ready_checks,

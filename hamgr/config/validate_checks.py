@@ -5,13 +5,20 @@ import re
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
+from hamgr.config.quiescing import pooled_group
 from hamgr.config.schema import Config, Group, Service
-from hamgr.drivers.checks.settings import KINDS, Check
+from hamgr.drivers.checks.settings import KINDS, QUERY_DRIVERS, Check
+from hamgr.drivers.settings import QuiesceUse
+from hamgr.model.spec import DENSE_NODES_MAX
 from hamgr.options.issues import Issues, KeyPath, closest_match
 from hamgr.options.values import ZooKeeperAddress
 
+_QUERY_USES = ("monitor_checks", "status_checks")
+_QUERY_KEYS = ("database_group", "database", "user", "password_file", "max_age")
 _KINDS_OF_KEY = {
-    **dict.fromkeys(("status", "body", "host", "ca_file", "verify"), ("http",)),
+    **dict.fromkeys(("status", "body", "host", "verify"), ("http",)),
+    **dict.fromkeys(_QUERY_KEYS, ("query",)),
+    "ca_file": ("http", "query"),
     "interface": ("ping", "arp"),
 }
 
@@ -22,7 +29,8 @@ def check_health_checks(config: Config, issues: Issues) -> None:
     for name, group in config.group.items():
         path: KeyPath = ("group", name)
         _references(config, group.track_checks, (*path, "track_checks"), issues)
-        used.update(group.track_checks)
+        _references(config, group.status_checks, (*path, "status_checks"), issues)
+        used.update(group.track_checks, group.status_checks)
         if group.end_to_end_check:
             _references(config, (group.end_to_end_check,), (*path, "end_to_end_check"), issues)
             used.add(group.end_to_end_check)
@@ -33,14 +41,17 @@ def check_health_checks(config: Config, issues: Issues) -> None:
         _order(group, path, issues)
         for here, service in issues.items((*path, "service"), group.service):
             _service(config, service, here, issues)
+            _restart_with_primary(config, name, service, here, issues)
             used.update(service.monitor_checks, service.ready_checks)
     for name, check in config.check.items():
         _kind(check, ("check", name), issues)
+        if check.kind == "query":
+            _query(config, check, ("check", name), issues)
         if name not in used:
             issues.warn(
                 ("check", name),
-                "is never run; name it in track_checks, monitor_checks, ready_checks or "
-                "end_to_end_check",
+                "is never run; name it in track_checks, monitor_checks, ready_checks, "
+                "status_checks or end_to_end_check",
             )
 
 
@@ -50,9 +61,10 @@ def check_health_check_files(config: Config, issues: Issues) -> None:
         if check.command and not os.access(check.command[0], os.X_OK):
             problem = f"{check.command[0]} is missing or not executable"
             issues.warn(("check", name, "command"), f"the check fails on this node: {problem}")
-        if check.ca_file and not os.path.isfile(check.ca_file):
-            problem = f"{check.ca_file} does not exist"
-            issues.warn(("check", name, "ca_file"), f"the check fails on this node: {problem}")
+        for key in ("ca_file", "password_file"):
+            if (file := getattr(check, key)) and not os.path.isfile(file):
+                problem = f"{file} does not exist"
+                issues.warn(("check", name, key), f"the check fails on this node: {problem}")
 
 
 def _references(config: Config, names: tuple[str, ...], path: KeyPath, issues: Issues) -> None:
@@ -63,10 +75,62 @@ def _references(config: Config, names: tuple[str, ...], path: KeyPath, issues: I
             match = closest_match(name, config.check)
             hint = f'did you mean "{match}"?' if match else f"add a table [check.{name}]"
             issues.error(path, f'no check is named "{name}"; {hint}')
+        elif config.check.get(name, Check()).query and path[-1] not in _QUERY_USES:
+            issues.error(
+                path,
+                f'"{name}" is a query, whose result is the same on all nodes; name it in '
+                + " or ".join(_QUERY_USES),
+            )
+
+
+def _query(config: Config, check: Check, path: KeyPath, issues: Issues) -> None:
+    for key in _QUERY_KEYS:
+        if not getattr(check, key) and not issues.rejected((*path, key)):
+            issues.error((*path, key), "is required for a query; add the key")
+    if (name := check.database_group) and not issues.rejected_below(("group", name)):
+        groups = pooled_group(config, QuiesceUse(0, name))
+        drivers = [driver for group in groups for driver, _ in group.ports]
+        if len(drivers) != 1 or drivers[0] not in QUERY_DRIVERS:
+            issues.error(
+                (*path, "database_group"),
+                f'"{name}" is not a group with one primary database; name one whose driver is '
+                + " or ".join(QUERY_DRIVERS),
+            )
+        else:
+            _visible(config, name, (*path, "database_group"), issues)
+
+
+def _restart_with_primary(
+    config: Config, name: str, service: Service, path: KeyPath, issues: Issues
+) -> None:
+    other, path = service.restart_with_primary, (*path, "restart_with_primary")
+    if not other or issues.rejected(("group", other)):
+        return
+    if other == name or other not in config.group or config.group[other].mode == "clone":
+        issues.error(path, f'"{other}" is not another active-passive group; name the database\'s')
+    elif config.group[name].mode == "clone" or service.promotable:
+        issues.error(
+            path,
+            "would restart the service on all nodes at once, or demote it; use an active-passive "
+            "group and a service that is not promotable",
+        )
+    else:
+        _visible(config, other, path, issues)
+
+
+def _visible(config: Config, name: str, path: KeyPath, issues: Issues) -> None:
+    """Require that all nodes learn where a group is up (rule 1.3)."""
+    nodes = (config.node[node] for node in config.group[name].nodes if node in config.node)
+    if len(config.node) > DENSE_NODES_MAX and not all(node.voter for node in nodes):
+        issues.error(
+            path,
+            "has non-voters, whose heartbeats reach only voters in a cluster of this size; run the "
+            "database on voters",
+        )
 
 
 def _interfaces(config: Config, name: str, group: Group, issues: Issues) -> None:
-    used = [*group.track_checks]
+    used = [*group.track_checks, *group.status_checks]
     for service in group.service:
         used += (*service.monitor_checks, *service.ready_checks)
     for check in dict.fromkeys(used):
@@ -130,7 +194,7 @@ def _kind(check: Check, path: KeyPath, issues: Issues) -> None:
     elif check.http:
         _url(check.http, (*path, "http"), issues)
         _http_options(check, path, issues)
-    elif not check.command:
+    elif check.ping or check.arp:
         _address(check.ping or check.arp, (*path, check.kind), issues, bool(check.interface))
     if check.arp and not check.interface:
         issues.error((*path, "arp"), 'needs an interface; write interface = "eth0"')

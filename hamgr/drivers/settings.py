@@ -86,6 +86,8 @@ class QuiesceUse(NamedTuple):
     """The time that running requests get to finish."""
     database_group: GroupName = ""
     """The group behind a pooler. If empty, the service is a proxy at the VIPs of its `Offer`."""
+    ring: int = 1
+    """The ring on which a pooler reaches a group without VIPs."""
 
 
 class QuiescedGroup(Struct, frozen=True, kw_only=True):
@@ -99,6 +101,9 @@ class QuiescedGroup(Struct, frozen=True, kw_only=True):
     ports: tuple[tuple[str, int], ...] = ()
     """The driver and the port of each database in the group."""
     nodes: tuple[NodeName, ...] = ()
+    hosts: tuple[tuple[NodeName, str], ...] = ()
+    """The address of the primary while it is on each node: the first VIP, or the node's own."""
+    ring: int = 1
     is_sparse: bool = False
     """As in `BackendGroup`."""
 
@@ -127,7 +132,10 @@ class ServiceConfig(Generic[SettingsT]):
     """Timeout in nanoseconds for each action that the service supports."""
     secrets: Mapping[str, str] = field(default_factory=dict)
     """The file or credential of each secret, by name. `DriverContext.secrets` has the values."""
+    vips: tuple[str, ...] = ()
+    """The addresses of the VIPs of its group, or of the groups that are colocated with it."""
     restart_primary: bool = False
+    restart_with_primary: GroupName = ""
     after_vips: bool = False
     monitor_checks: tuple[str, ...] = ()
     ready_checks: tuple[str, ...] = ()

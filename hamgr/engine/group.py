@@ -560,6 +560,8 @@ class LocalGroup:
         service = next((each for each in self.services if each.spec.name == event.service), None)
         if service is None or not service.is_probed or service.is_orphan:
             return []
+        if event.needs_restart:
+            return self._restart_service(service, event.reason, now)
         if service.action:
             # Without a monitor, nothing else would reveal an exit right after the start.
             if self._run and service.action in UP_ACTIONS and not service.spec.monitor_interval:
@@ -578,6 +580,18 @@ class LocalGroup:
         service.assume_role(Role.PROMOTED if promoted else Role.STARTED)
         log = self._log(Code.UNEXPECTED_INSTANCE(service=service.spec.name, detail=event.reason))
         return [log, *self._advance_inactive(now)]
+
+    def _restart_service(self, service: LocalService, cause: str, now: Instant) -> list[fx.Effect]:
+        """Restart a working service and those after it. This counts as no failure (rule 12.22)."""
+        if self.state is not Lifecycle.ACTIVE or not service.is_in(Role.STARTED):
+            return []
+        if service.is_optional:  # A recovery would not stop it.
+            return []
+        self._change_state(LifecycleEvent.RECOVER)
+        self.recovering = self._restarted = service
+        self._monitors.clear()
+        log = self._log(Code.SERVICE_RESTARTING(service=service.spec.name, detail=cause))
+        return [log, *self._advance_stop(now), *self._cancel_runs()]
 
     def service_scored(self, event: ServiceScored) -> None:
         """Store the promotion score that a service reported."""

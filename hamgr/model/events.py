@@ -138,6 +138,8 @@ class ServiceChanged(Struct, frozen=True, kw_only=True):
     service: ServiceName
     found: ObservedState
     reason: str = ""
+    needs_restart: bool = False
+    """The service has not failed, but is to be restarted (rule 12.22)."""
 
 
 class ServiceProgressed(Struct, frozen=True, kw_only=True):

@@ -66,6 +66,11 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     instances: Callable[[GroupName], tuple[Instance, ...] | None] = _unknown
     """Returns a group's state on each node where it is known, or None while no engine runs."""
 
+    def serving(self, group: GroupName) -> Instance | None:
+        """Return the instance that is up under the highest epoch, or None if none is known."""
+        up = (each for each in self.instances(group) or () if each.up)
+        return max(up, key=lambda each: each.epoch, default=None)
+
     def node_id(self, node: NodeName) -> int:
         """Return the 1-based position of a node in `nodes`, or 0 if the node is unknown."""
         return self.nodes.index(node) + 1 if node in self.nodes else 0

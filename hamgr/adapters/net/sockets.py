@@ -18,7 +18,7 @@ import socket
 import struct
 import sys
 from collections.abc import Collection, Sequence
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, ip_address
 
 from hamgr.adapters.net.netlink import HEADER, NLMSG_DONE, NLMSG_ERROR, error_number, split_messages
 
@@ -63,6 +63,16 @@ class SocketDestroyer:
             self._socket.close()
             self._socket = self._open()
             raise
+
+    def destroy_connection(self, local: tuple[str, int], remote: tuple[str, int]) -> bool:
+        """Destroy the socket with these addresses and ports. Return whether it existed.
+
+        Raises OSError, and ValueError for an invalid address.
+        """
+        source, target = (ip_address(host).packed for host, _ in (local, remote))
+        no_cookie = b"\xff" * 8
+        socket_id = struct.pack("!HH16s16s4x8s", local[1], remote[1], source, target, no_cookie)
+        return self._destroy(socket.AF_INET if len(source) == 4 else socket.AF_INET6, socket_id)
 
     def close(self) -> None:
         """Close the socket."""

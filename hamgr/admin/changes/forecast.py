@@ -258,6 +258,8 @@ def _changed(
         yield _effect("setting", f"{name}: the new stop_within takes effect immediately")
     if old.end_to_end_check != new.end_to_end_check:
         yield _effect("setting", f"the end-to-end check of {name} changes immediately")
+    if old.status_checks != new.status_checks:
+        yield _effect("setting", f"the changed status_checks of {name} are used at once")
     if (old.track_checks, old.track_gateway) != (new.track_checks, new.track_gateway):
         yield _effect(
             "setting", f"{name} tracks other checks; it moves only if its holder alone fails one"

@@ -6,6 +6,7 @@ from random import Random
 from typing import NamedTuple
 
 from hamgr.admin.drill.traffic import TrafficTarget
+from hamgr.config.quiescing import quiesced_groups
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.drivers.balancer.settings import BalancerSettings
@@ -121,7 +122,7 @@ def _fault(
 
 
 def _users(name: GroupName, config: Config) -> list[GroupName]:
-    """Return a group, then the groups that use it by colocation or balancing, nearest first."""
+    """Return a group, then the groups that use it by colocation or a proxy, nearest first."""
     found = [name]
     for used in found:
         for other, group in config.group.items():
@@ -130,6 +131,9 @@ def _users(name: GroupName, config: Config) -> list[GroupName]:
                 for service in group.service
                 if isinstance(service.settings, BalancerSettings)
             ]
+            for service in group.service:
+                uses = quiesced_groups(config, other, service)
+                targets += (each.name for each in uses if each.is_pooled)
             if used in targets and other not in found:
                 found.append(other)
     return found

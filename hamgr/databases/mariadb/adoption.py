@@ -28,7 +28,7 @@ _PRIVILEGES = ("CREATE", "INSERT", "PROCESS", "READ_ONLY ADMIN", "RELOAD", "SUPE
 _FILTER = re.compile(r"(replicate|binlog)_(wild_)?(do|ignore)_\w+")
 _NOTES = (
     "hamgr restarts the running server as a member of a Galera cluster",
-    "only the node with the VIP accepts writes, so clients must connect to the VIP",
+    "only the primary accepts writes, so clients must connect to its VIP or a local proxy",
     "the option files are not copied to the other nodes",
     "hamgr creates the schema hamgr, and updates it every second",
 )

@@ -42,7 +42,7 @@ LOCAL_ACCOUNTS: Check = (
     "SELECT user FROM mysql.global_priv "
     "WHERE user NOT IN ('', 'root', 'mariadb.sys', 'debian-sys-maint', '{user}') "
     "GROUP BY user HAVING MIN(host IN ('localhost', '127.0.0.1', '::1'))",
-    "some accounts exist only for localhost, and cannot connect through the VIP",
+    "some accounts exist only for localhost, and cannot connect through a VIP or proxy",
     "if an application uses one, create it for the application's addresses too",
 )
 HAZARDS: tuple[Check, ...] = (

@@ -68,7 +68,7 @@ def inspect(settings: MysqlSettings, config: Configure, query: Query) -> Inspect
     notes = [RESTART_NOTE, "hamgr creates the table hamgr.heartbeat, and updates it every second"]
     if users := ", ".join(user for (user,) in query(_LOCAL_ACCOUNTS)):
         notes.append(
-            f"some accounts exist only for localhost, and cannot connect through the VIP: {users}; "
+            f"some accounts exist only for localhost, and cannot use a VIP or proxy: {users}; "
             "if an application uses one, create it for the application's addresses too"
         )
     if GroupTls(Path(settings.data_directory), config, query).has_own_certificate():

@@ -8,6 +8,7 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.files import write_file
 
 PREPARED_STATEMENTS_SINCE = (1, 21)
+_HOST = re.compile(r" = host=(\S+) ")
 _DEFAULTS = {
     "ignore_startup_parameters": "extra_float_digits",
     "log_connections": 0,
@@ -29,8 +31,8 @@ _DEFAULTS = {
     "min_pool_size": 1,
     "server_login_retry": 0.1,
     "server_connect_timeout": 3,
-    # The VIP's new holder answers a probe with a reset. The timeout can therefore be long enough
-    # for a suspended primary.
+    # A failover closes the connections to the former primary. The timeout can therefore be long
+    # enough for a suspended one.
     "tcp_keepidle": 1,
     "tcp_keepintvl": 1,
     "tcp_keepcnt": 15,
@@ -112,6 +114,7 @@ class PoolerFiles:
         self.loaded_file = self.directory / "loaded"
         """A copy of `file` that is made when PgBouncer has read it."""
         self.parameters = _parameters(self.settings)
+        self.sessions = self.settings.session_databases
 
     def create_directory(self) -> None:
         """Create a directory that only root can change, and only PgBouncer's group can read."""
@@ -145,8 +148,27 @@ class PoolerFiles:
             **tls_values(self.settings, self._store),
             **self.parameters,
         }
-        host, port = self.setup.server
-        return f"[databases]\n* = host={host} port={port}\n{_section(values)}"
+        return self._databases() + _section(values)
+
+    def with_current_server(self, text: str) -> str:
+        """Return a text of `file` in which only the address of the primary is replaced."""
+        return _HOST.sub(lambda _: f" = host={self.server_host} ", text)
+
+    @property
+    def server_host(self) -> str:
+        """The address of the primary. Without one, it is a directory that has no socket."""
+        if self.setup.host is None:
+            with suppress(OSError):
+                if match := _HOST.search(self.loaded_file.read_text()):
+                    return match[1]
+        return self.setup.host or str(self.directory)
+
+    def _databases(self) -> str:
+        server, sessions = f"host={self.server_host} port={self.setup.port}", self.sessions
+        return "[databases]\n" + "".join(
+            f"{name} = {server}{' pool_mode=session' if name in sessions else ''}\n"
+            for name in dict.fromkeys((*sessions, "*"))
+        )
 
     def install(self, text: str) -> None:
         """Replace `file`."""

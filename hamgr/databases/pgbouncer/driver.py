@@ -233,29 +233,40 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
     def _epoch(self, service: Service) -> Epoch | None:
         """Return `PoolerRequest.epoch`. Lost heartbeats do not prove that a primary is down."""
         topology, name = self.context.topology(), service.settings.database_group
+        if primary := topology.serving(name):
+            self._primaries[service.key] = primary.node
+            return primary.epoch
         instances = topology.instances(name)
-        if up := [(each.epoch, each.node) for each in instances or () if each.up]:
-            epoch, self._primaries[service.key] = max(up)
-            return epoch
         if instances is None or not topology.quorate or name in topology.maintenance:
             return None
         last = self._primaries.get(service.key)
         is_unreported = last in topology.online and all(each.node != last for each in instances)
         return None if is_unreported else 0
 
+    def _host(self, service: Service, epoch: Epoch | None) -> str | None:
+        """Return `PoolerSetup.host`. A former primary is not kept: it may return as a replica."""
+        [group] = service.quiesced_groups
+        if group.vips:
+            return group.vips[0]
+        if epoch:
+            return dict(group.hosts).get(self._primaries[service.key])
+        return None if epoch is None else ""
+
     async def _call(self, service: Service, action: Action | None, timeout_s: float) -> str | None:
         context, ports = self.context, keys.server_ports(service)
-        if not ports or not service.quiesced_groups[0].vips:
+        if not ports:
             raise WorkerError("the pooler's database has been removed from the configuration")
+        epoch = self._epoch(service)
         setup = PoolerSetup(
             settings=to_builtins(service.settings, enc_hook=int),
-            server=(service.quiesced_groups[0].vips[0], ports[0]),
+            host=self._host(service, epoch),
+            port=ports[0],
             passwords=context.secrets.values(service),
             secret_error=context.secrets.error(service),
             directory=str(context.run_dir / "@".join(service.key)),
             unit=self._unit(service),
             in_maintenance=service.group in context.topology().maintenance,
         )
-        request = PoolerRequest(setup, self._epoch(service), action)
+        request = PoolerRequest(setup, epoch, action)
         worker = self._workers.ensure(service.key)
         return (await worker.call(request, PoolerReply, timeout_s, fail_fast=True)).obstacle

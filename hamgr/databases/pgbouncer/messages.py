@@ -12,8 +12,9 @@ class PoolerSetup(Struct, frozen=True, kw_only=True):
     """The configuration of one pooler."""
 
     settings: dict[str, Any]
-    server: tuple[str, int]
-    """The VIP and the port of the database."""
+    host: str | None
+    """The address of the primary, "" if there is none, or None if that is unknown."""
+    port: int
     passwords: dict[str, str]
     directory: str
     """A directory in memory for this pooler's files."""

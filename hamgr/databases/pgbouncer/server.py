@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from psycopg.rows import dict_row
 
 from hamgr.adapters.net.port_owner import tcp_listeners
+from hamgr.adapters.net.sockets import SocketDestroyer
 from hamgr.adapters.process.worker_server import abandonable, run_blocking
 from hamgr.databases.pgbouncer.configuration import (
     PoolerFiles,
@@ -95,6 +96,26 @@ class PoolerServer:
         await self.command("RELOAD")
         files.confirm(text)
 
+    async def follow(self) -> None:
+        """Send new transactions to the current primary, even if other settings are invalid."""
+        files = self.configuration
+        loaded = files.loaded_file.read_text()
+        if (text := files.with_current_server(loaded)) != loaded:
+            files.install(text)
+            await self.command("RELOAD")
+            files.confirm(text)
+
+    async def close_former(self) -> None:
+        """Close the connections to former primaries. A dead node sends no reset."""
+        host = self.configuration.server_host
+        rows = [row for row in await self.command("SHOW SERVERS") if row["addr"] != host]
+        with closing(SocketDestroyer()) as sockets:
+            for row in rows:
+                with suppress(ValueError):  # It is a Unix socket, or has no address yet.
+                    sockets.destroy_connection(
+                        (row["local_addr"], int(row["local_port"])), (row["addr"], int(row["port"]))
+                    )
+
     async def pause(self, limit_s: float, *, awaits_logins: bool) -> None:
         """Make new transactions wait. Another unit ends that after `limit_s`, without hamgr."""
         unit = self.configuration.setup.unit
@@ -114,10 +135,11 @@ class PoolerServer:
 
     async def wait_drained(self, within_s: float) -> int:
         """Wait until a paused pooler has no transaction. Return the number that remain."""
-        deadline = time.monotonic() + within_s
+        deadline, sessions = time.monotonic() + within_s, self.configuration.sessions
         while True:
             await asyncio.sleep(POLL_S)
-            remaining = len(await self.command("SHOW SERVERS"))
+            rows = [] if "*" in sessions else await self.command("SHOW SERVERS")
+            remaining = sum(row["database"] not in sessions for row in rows)
             if not remaining or time.monotonic() >= deadline:
                 return remaining
 
@@ -126,7 +148,8 @@ class PoolerServer:
 
         The pooler's open connections would hide a changed password until the primary moves.
         """
-        settings, (host, port) = self.configuration.settings, self.configuration.setup.server
+        files = self.configuration
+        settings, host, port = files.settings, files.server_host, files.setup.port
 
         def query() -> None:
             with closing(self._connect(settings.check_database, role, password)) as connection:

@@ -28,7 +28,11 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     """The keys of a service with `driver = "pgbouncer"`."""
 
     database_group: Annotated[str, Meta(examples=['"crm"'])]
-    """The group that has the `postgresql` service. The pooler connects to its first VIP."""
+    """The group that has the `postgresql` service. The pooler connects to its first VIP or, if it
+    has none, to the primary's address on the first ring."""
+    session_databases: tuple[str, ...] = ()
+    """Databases in which a client keeps its server connection, as `LISTEN` requires. `["*"]` means
+    all. A move of the primary closes these sessions without waiting for them."""
     listen: str = "127.0.0.1:6432"
     """Address and port for clients. Any address but loopback needs `cert_file`. Cannot be changed
     for an existing service."""
@@ -88,12 +92,13 @@ def validate(services: Sequence[Service], issues: Issues) -> None:
 
 def _database_error(service: Service) -> str:
     if not service.quiesced_groups:
-        return f'no group is named "{service.settings.database_group}"; correct the name'
+        name = service.settings.database_group
+        return f'no active-passive group is named "{name}"; correct the name'
     [group] = service.quiesced_groups
     if group.name == service.group:
         return "is the pooler's own group, so a move would stop it; use the application's group"
-    if len(server_ports(service)) != 1 or not group.vips:
-        return 'needs a VIP and exactly one service with driver = "postgresql"; name such a group'
+    if len(server_ports(service)) != 1:
+        return 'needs exactly one service with driver = "postgresql"; name such a group'
     all_vote = ({*nodes} <= {*service.voters} for nodes in (service.nodes, group.nodes))
     if group.is_sparse and not any(all_vote):
         return (
@@ -139,6 +144,12 @@ def _check_values(service: Service, issues: Issues) -> None:
     is_known = not issues.rejected((*path, "drain_timeout"))
     if is_known and settings.pause_timeout <= settings.drain_timeout:
         issues.error((*path, "pause_timeout"), "is too short; write more than drain_timeout")
+    for name in settings.session_databases:
+        if name == "pgbouncer" or not re.fullmatch(r"\*|\w[\w.-]*", name, re.ASCII):
+            issues.error(
+                (*path, "session_databases"),
+                f'"{name}" is not allowed; use letters, digits, "_", "-" and ".", or write "*"',
+            )
     for name, value in settings.parameters.items():
         here = (*path, "parameters", name)
         if _MANAGED.fullmatch(name):

@@ -62,7 +62,7 @@ class PgbouncerHandler(Handler):
             elif isinstance(request.action, Resume | StartPooler):
                 self._resume()
         if isinstance(request.action, StartPooler):
-            async with self._files_lock, self._pause_lock:
+            async with self._pause_lock, self._files_lock:
                 self._login_problem, self._login_due = _UNCHECKED, 0.0
                 self.push(ServiceDetails(warning=_UNCHECKED))
                 await self._server.start()
@@ -80,18 +80,22 @@ class PgbouncerHandler(Handler):
         if epoch is None or epoch == self._epoch:
             return
         before, self._epoch = self._epoch, epoch
-        if before is None or not self._server.processes:
+        server = self._server
+        if not server.processes:
             return
         try:
-            if self._deadline is not None:
-                if epoch:
-                    self._resume()
-            elif not epoch:
+            if before and not epoch and self._deadline is None:
                 await self._pause(is_planned=False)
-            elif before:  # No pause has closed the connections to the former primary.
-                await self._server.command("RECONNECT")
+            async with self._files_lock:
+                await server.follow()
+            if epoch:
+                await server.close_former()
+            if before and epoch and self._deadline is None:
+                await server.command("RECONNECT")  # No pause has closed the connections.
         except OSError as error:
             log.warning("the pooler cannot follow the failover, so queries may fail: %r", error)
+        if epoch and before is not None:
+            self._resume()
 
     async def _pause(self, *, is_planned: bool) -> None:
         limit_s = self._server.configuration.settings.pause_timeout / SECOND
@@ -122,14 +126,17 @@ class PgbouncerHandler(Handler):
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     async def _examine(self) -> ServiceDetails:
-        server, warning = self._server, ""
+        server, setup, warning = self._server, self._server.configuration.setup, ""
+        has_host = setup.host != ""
         try:
             async with self._files_lock:
-                if self._deadline is None and not server.configuration.setup.in_maintenance:
+                if setup.host:
+                    await server.follow()  # An earlier attempt may have failed.
+                if has_host and self._deadline is None and not setup.in_maintenance:
                     await server.reconfigure()
         except OSError as error:
             warning = f"the former settings remain in use: {error}"
-        if self._deadline is None and time.monotonic() >= self._login_due:
+        if has_host and self._deadline is None and time.monotonic() >= self._login_due:
             await self._check_logins()
         pools = [
             row for row in await server.command("SHOW POOLS") if row["database"] != "pgbouncer"

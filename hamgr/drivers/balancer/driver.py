@@ -33,6 +33,7 @@ from hamgr.drivers.balancer.messages import (
     BalancerReport,
     BalancerSetup,
     Drain,
+    Hold,
     Update,
 )
 from hamgr.drivers.balancer.pool import BackendGroupState, candidates, replica_lags
@@ -61,6 +62,7 @@ from hamgr.drivers.settings import (
     ServiceConfig,
     ServiceKey,
 )
+from hamgr.drivers.supervisor.quiescing import ANSWER_S
 from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
@@ -74,6 +76,8 @@ OBSERVE_INTERVAL_S = 0.05
 """How often the driver of a started balancer compares the cluster's state with the last one."""
 REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
 UPDATE_TIMEOUT_S = 60.0
+LOCAL_DRAIN_TIME: Duration = 5 * SECOND
+"""How long a planned move waits for the connections of a local proxy by default."""
 
 SettingsT = TypeVar("SettingsT", bound=BalancerSettings)
 ProxyT = TypeVar("ProxyT", bound=ProxySettings)
@@ -228,6 +232,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             group=group,
             directory=str(self.context.run_dir / "@".join(service.key)),
             unit=self.unit(service),
+            listens_on_vip=self._listens_on_vip(service),
             paused=service.group in topology.maintenance,
         )
         if group is None:
@@ -244,6 +249,10 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 lags=replica_lags(summary, group) if needs_lags else None,
             ),
         )
+
+    def _listens_on_vip(self, service: ServiceConfig[SettingsT]) -> bool:
+        listen = getattr(service.settings, "listen", "")
+        return listen.rpartition(":")[0].strip("[]") in service.vips
 
     def _on_report(self, key: ServiceKey, report: BalancerReport) -> None:
         if self._workers.get(key) is not None:
@@ -275,10 +284,7 @@ class ProxyDriver(BalancerDriver[ProxyT]):
             for other in services[:index]:
                 identity = cls.identity(other.settings)
                 is_same = identity is not None and identity == cls.identity(service.settings)
-                listeners = {other.settings.listen, other.settings.redirect_listen} - {""}
-                is_same |= bool(
-                    listeners & {service.settings.listen, service.settings.redirect_listen}
-                )
+                is_same |= validate.share_port(service.settings, other.settings)
                 if is_same and {*other.nodes} & {*service.nodes}:
                     issues.error(
                         (*service.path, "listen" if service.settings.listen else cls.own_key),
@@ -308,8 +314,8 @@ class ProxyDriver(BalancerDriver[ProxyT]):
         """Like Debian's units, start the proxy as root. It changes its user itself."""
         if not settings.listen:
             return None
-        port = parse_endpoint(settings.listen)[1]
-        return Profile(port=port, limits=settings.limits, is_forking=True)
+        address, port = parse_endpoint(settings.listen)
+        return Profile(port=port, address=address, limits=settings.limits, is_forking=True)
 
     @classmethod
     def capabilities(cls, settings: ProxyT) -> frozenset[Capability]:
@@ -427,6 +433,45 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
         possible = super().algorithms(settings)
         fixed = (Algorithm.LEAST_CONNECTIONS, Algorithm.IP_HASH) if settings.socket else ()
         return [each for each in possible if each not in fixed]
+
+    @classmethod
+    def validate(cls, services: Sequence[ServiceConfig[HaproxySettings]], issues: Issues) -> None:
+        """Also check the keys that only HAProxy has."""
+        super().validate(services, issues)
+        for service in services:
+            validate.check_haproxy(service, issues)
+
+    @classmethod
+    def quiesce_use(cls, settings: HaproxySettings) -> QuiesceUse | None:
+        """Have a local proxy take part in the moves of its backend, as a pooler does."""
+        if not settings.is_local_proxy:
+            return super().quiesce_use(settings)
+        timeout = LOCAL_DRAIN_TIME if settings.drain_timeout is None else settings.drain_time
+        return QuiesceUse(timeout, settings.backends.group, settings.backends.ring)
+
+    async def quiesce(
+        self, service: ServiceConfig[HaproxySettings], group: QuiescedGroup, within_s: float
+    ) -> str | None:
+        """Make new connections wait, and let the others end. Raises OSError and WorkerError."""
+        if not group.is_pooled:
+            return await super().quiesce(service, group, within_s)
+        if count := await self._hold_local(service, within_s):
+            return f"{count} of its connections have not ended; raise drain_timeout if they would"
+        return None
+
+    async def release(self, service: ServiceConfig[HaproxySettings], group: QuiescedGroup) -> None:
+        """Admit new connections. Raises WorkerError."""
+        if group.is_pooled:
+            await self._hold_local(service, None)
+        else:
+            await super().release(service, group)
+
+    async def _hold_local(
+        self, service: ServiceConfig[HaproxySettings], within_s: float | None
+    ) -> int:
+        # A worker that gets the request late must not hold the connections after the move.
+        request, timeout_s = Hold(self._update(service), within_s), (within_s or 0) + ANSWER_S
+        return await self._workers.ensure(service.key).call(request, int, timeout_s, fail_fast=True)
 
 
 class NginxDriver(ProxyDriver[NginxSettings]):

@@ -21,10 +21,26 @@ from hamgr.drivers.balancer.proxy import (
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.processes import send_signal
+from hamgr.files import write_file
 from hamgr.model.types import MILLISECOND, SECOND
 
 API_TIMEOUT_S = 10.0
 _CLOSING = "proc.hamgr_closing"
+WAIT_S = 15
+"""How long a new connection of a local proxy waits for a primary, and how long a hold lasts."""
+_HELD_UNTIL = "proc.hamgr_held_until"
+# HAProxy's own rules can wait only for a fixed time, or for data, which a MySQL client never sends
+# first. Both limits are in HAProxy, so they apply even if no process of hamgr survives.
+_WAIT_SCRIPT = f"""
+core.register_action("hamgr_wait", {{ "tcp-req" }}, function(txn, backend)
+    local limit = core.now().sec + {WAIT_S}
+    while core.now().sec < limit do
+        local is_held = core.now().sec < (txn:get_var("{_HELD_UNTIL}") or 0)
+        if not is_held and txn.f:nbsrv(backend) > 0 then return end
+        core.msleep(20)
+    end
+end, 1)
+"""
 _BALANCE: dict[str, tuple[str, ...]] = {
     Algorithm.LEAST_CONNECTIONS: ("balance leastconn",),
     Algorithm.IP_HASH: ("balance source", "hash-type consistent"),
@@ -68,6 +84,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             f"log /dev/log daemon {'info' if settings.access_log else 'notice'}",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
+        if settings.is_local_proxy:
+            header.append(f"lua-load {self._wait_script()}")
         servers = (
             f"server {_name(each)} {self._server(each)}"
             + ("" if each.is_active and each.name not in self._unhealthy else " disabled")
@@ -82,15 +100,26 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             for title, lines in sections.items()
         )
 
+    def _wait_script(self) -> Path:
+        file = self.directory / f"wait-{crc32(_WAIT_SCRIPT.encode()):08x}.lua"
+        if not file.exists():
+            write_file(file, _WAIT_SCRIPT.encode(), durable=False)
+        return file
+
+    def _bind(self, endpoint: str) -> str:
+        """The option `transparent` lets HAProxy start on a node that does not have the VIP."""
+        options = " v4v6" if endpoint.startswith("[::]") else ""
+        return f"bind {endpoint}{options}{' transparent' if self.setup.listens_on_vip else ''}"
+
     def _proxy_lines(self) -> Iterator[str]:
         settings, check = self.settings, self.settings.health_check
         tls = f" ssl crt {self.certificate()} ssl-min-ver TLSv1.2" if settings.cert_file else ""
-        yield f"{_bind(settings.listen)}{tls}"
+        yield f"{self._bind(settings.listen)}{tls}"
         yield f"mode {settings.protocol}"
         yield from _BALANCE.get(settings.algorithm, ("balance roundrobin",))
         yield from ("log global", "retries 3", "option redispatch 1", "timeout connect 2s")
         yield f"timeout client {settings.idle_time // MILLISECOND}ms"
-        yield f"timeout server {settings.idle_time // MILLISECOND}ms"
+        yield f"timeout server {(settings.response_timeout or settings.idle_time) // MILLISECOND}ms"
         yield f"timeout check {check.timeout // MILLISECOND}ms"
         if check.path:
             host = f" ver HTTP/1.1 hdr Host {check.host}" if check.host else ""
@@ -99,6 +128,9 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             request = " %HM %HPO %ST" if settings.is_http else ""
             yield "option dontlognull"  # The other nodes probe the VIP with empty connections.
             yield f"log-format '%ci{request} %B %si:%sp %{'Ta' if settings.is_http else 'Tt'}'"
+        if settings.is_local_proxy:
+            yield f"tcp-request inspect-delay {WAIT_S + 2}s"
+            yield f"tcp-request content lua.hamgr_wait {self._backend}"
         if settings.is_http:
             yield from ("timeout http-request 10s", "timeout tunnel 1h", "option forwardfor")
             yield f"http-request set-header X-Forwarded-Proto {'https' if tls else 'http'}"
@@ -107,6 +139,14 @@ class Haproxy(ProxyProvider[HaproxySettings]):
     def _http_lines(self) -> Iterator[str]:
         is_closing = f"{{ var({_CLOSING}) -m bool }} !{{ status 101 }}"
         yield f"http-after-response set-header Connection close if {is_closing}"
+        yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"
+        if self.settings.routes:
+            # All ports share a backend's server, so its health, draining and cookie apply to all.
+            yield f"http-request set-dst-port int({self.settings.backends.port})"
+        for route in sorted(self.settings.routes, key=lambda each: len(each.path)):
+            path = route.path.rstrip("/")
+            condition = f"{{ path {path} }} || {{ path_beg {path}/ }}"
+            yield f"http-request set-dst-port int({route.port}) if {condition}"
         if self.settings.retry_requests:
             yield "retry-on conn-failure empty-response"
             yield "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
@@ -117,7 +157,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             yield f"dynamic-cookie-key {self.cookie}"
 
     def _redirect_lines(self) -> Iterator[str]:
-        yield _bind(self.settings.redirect_listen)
+        yield self._bind(self.settings.redirect_listen)
         yield from (
             "mode http",
             "option httpclose",
@@ -134,14 +174,22 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         self._command(f"experimental-mode on; set var {_CLOSING} bool({is_closing:d})")
         super().set_closing(is_closing)
 
+    def set_holding(self, is_holding: bool) -> None:
+        """Make new connections wait for at most WAIT_S from now, or admit them."""
+        until = int(time.time()) + WAIT_S if is_holding else 0
+        if answer := self._command(f"experimental-mode on; set var {_HELD_UNTIL} int({until})"):
+            raise ProviderError(f"cannot hold the connections: {answer}")
+
     def _server(self, backend: Backend) -> str:
         """Return a server's address and options.
 
         Consistent hashing depends on the ID, which must therefore be the same on all nodes.
         """
-        check = self.settings.health_check
+        check, address = self.settings.health_check, backend.endpoint
+        if self.settings.routes:  # An offset makes HAProxy use the port of `set-dst-port`.
+            address = f"{address.rpartition(':')[0]}:+0 port {backend.port}"
         return (
-            f"{backend.endpoint} id {crc32(backend.name.encode()) % 2**30 + 1} "
+            f"{address} id {crc32(backend.name.encode()) % 2**30 + 1} "
             f"weight {backend.weight} check inter {check.interval // MILLISECOND}ms "
             f"rise {check.rise} fall {check.fall}"
         )
@@ -231,7 +279,11 @@ class Haproxy(ProxyProvider[HaproxySettings]):
                 yield f"enable health {server}"
                 yield join
         elif backend.is_active:
-            if row["addr"] != backend.endpoint:
+            # With routes, the server has no port, and a reload applies a change of the port.
+            has_routes = bool(self.settings.routes)
+            if has_routes and row["addr"].rpartition(":")[0].strip("[]") != backend.host:
+                yield f"set server {server} addr {backend.host}"
+            elif not has_routes and row["addr"] != backend.endpoint:
                 yield f"set server {server} addr {backend.host} port {backend.port}"
             sets_weight = self.settings.has_weights or self.settings.listen
             if sets_weight and row["uweight"] != str(backend.weight):
@@ -296,10 +348,6 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         except OSError as error:
             cause = error.strerror or error
             raise ProviderError(f"HAProxy does not answer on {self._socket}: {cause}") from None
-
-
-def _bind(endpoint: str) -> str:
-    return f"bind {endpoint}{' v4v6' if endpoint.startswith('[::]') else ''}"
 
 
 def _is_up(row: Row | None) -> bool:

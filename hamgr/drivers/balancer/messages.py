@@ -28,6 +28,7 @@ class BalancerSetup(Struct, frozen=True, kw_only=True):
     """A directory in memory for this balancer's files."""
     unit: Unit | None = None
     """The unit of the proxy, if hamgr runs it."""
+    listens_on_vip: bool = False
     paused: bool = False
     """The balancer's own group is in maintenance, so only its backends may change."""
 
@@ -53,6 +54,14 @@ class Drain(Struct, frozen=True, tag=True):
     update: Update
     vips: tuple[str, ...]
     within_s: float
+
+
+class Hold(Struct, frozen=True, tag=True):
+    """Request: make a local proxy's new connections wait. The result is how many did not end."""
+
+    update: Update
+    within_s: float | None
+    """How long the open connections may take. None ends the hold."""
 
 
 class BalancerReport(Struct, frozen=True):

@@ -10,7 +10,7 @@ from hamgr.drivers.settings import BackendGroup
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import Summary
 from hamgr.model.topology import Instance
-from hamgr.model.types import NodeName
+from hamgr.model.types import Epoch, NodeName
 
 WEIGHT_MAX = 100
 
@@ -61,6 +61,11 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""
+
+    @property
+    def serving_epoch(self) -> Epoch:
+        """The epoch under which the group is up, or 0."""
+        return max((each.epoch for each in self.instances if each.up), default=0)
 
 
 def replica_lags(summary: Summary | None, group: BackendGroup) -> dict[NodeName, int | None]:

@@ -88,6 +88,9 @@ class Provider(ABC, Generic[SettingsT]):
     def configure(self, pool: Pool) -> None:  # noqa: B027
         """Apply changed settings. After an error, the balancer keeps its former settings."""
 
+    def set_holding(self, is_holding: bool) -> None:  # noqa: B027
+        """Make the new connections of a local proxy wait for a limited time, or admit them."""
+
     def close_old_connections(self) -> None:  # noqa: B027
         """Close all connections from before the last reload, which `apply` cannot reach."""
 

@@ -20,7 +20,7 @@ from hamgr.adapters.process.client import join_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.provider import Provider, ProviderError
-from hamgr.drivers.balancer.settings import ProxySettings
+from hamgr.drivers.balancer.settings import ProxySettings, parse_endpoint
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.definition import Unit, UnitError
 from hamgr.drivers.units.processes import find_member, members, send_signal
@@ -163,6 +163,8 @@ class ProxyProvider(Provider[SettingsT]):
             if wait_until(is_done, max(deadline - time.monotonic(), LAST_REQUEST_S)):
                 return 0
             remaining = list(tcp_connections(ports))
+            if (host := parse_endpoint(self.settings.listen)[0]) in vips:
+                remaining = [each for each in remaining if each == host]  # Others share the port.
             if {*remaining} <= {*vips}:
                 # After the move, nothing could tell these clients to stop waiting.
                 self.close_old_connections()

@@ -36,11 +36,11 @@ from hamgr.drivers.balancer.provider import (
     Provider,
     ProviderError,
 )
-from hamgr.drivers.balancer.proxy import ProxyProvider
+from hamgr.drivers.balancer.proxy import ProxyProvider, wait_until
 from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.settings import BackendRole, HealthCheck, ProxySettings
 from hamgr.drivers.balancer.weights import Weights
-from hamgr.model.types import SECOND, ObservedState
+from hamgr.model.types import SECOND, Epoch, ObservedState
 from hamgr.ports import BackendState, BackendStatus, ServiceDetails
 
 log = logging.getLogger(__name__)
@@ -82,6 +82,8 @@ class BalancerReconciler:
         """The number of consecutive samples that contradict `_failing`, by name."""
         self._rates: dict[str, tuple[float, int, float]] = {}
         """The time and the request counter at the end of the last window, and its rate."""
+        self._held_under: Epoch | None = None
+        """While a local proxy holds new connections, the epoch of the primary that is to move."""
         self._problem = ""
         self.report = STOPPED
         self._has_failed = False
@@ -147,6 +149,8 @@ class BalancerReconciler:
                 if failure:
                     raise ProviderError(failure)
                 self._describe(*self._apply(pool))
+                if self._held_under not in (None, observation.serving_epoch):
+                    self._set_hold(None)  # Without a backend, the connections continue to wait.
             except (ProviderError, OSError) as error:
                 self._forget_states()
                 self.interval_s = max(provider.transition_interval_s, 1.0)
@@ -170,6 +174,25 @@ class BalancerReconciler:
                     proxy.replace_processes(self._checked(self._pool))
 
         return proxy.drain(request.vips, request.within_s, replace_processes, cancelled.is_set)
+
+    def hold(self, within_s: float | None) -> int:
+        """Perform `Hold`. Raises ProviderError or OSError."""
+
+        def connections() -> int:
+            with self._lock:
+                traffic = self._apply(self._pool)[1] if self.is_started else {}
+            return sum(each.connections or 0 for each in traffic.values())
+
+        with self._lock:
+            if not self.is_started:
+                return 0
+            self._set_hold(None if within_s is None else self._observation().serving_epoch or None)
+        is_drained = not within_s or wait_until(lambda: not connections(), within_s)
+        return 0 if is_drained else connections()
+
+    def _set_hold(self, epoch: Epoch | None) -> None:
+        self.provider.set_holding(epoch is not None)
+        self._held_under = epoch
 
     def probe_targets(self) -> tuple[HealthCheck, Pool]:
         """Return the health check, and the backends on which the worker has to run it."""
@@ -260,6 +283,7 @@ class BalancerReconciler:
             is_overdue = (
                 now - self._left_at[backend.endpoint] >= provider.settings.drain_time / SECOND
             )
+            is_overdue |= self._held_under is not None  # They have had their time.
             return is_overdue or (is_primary and backend.desired is DesiredUse.CLOSE)
 
         def with_closed(closed: set[str]) -> Pool:

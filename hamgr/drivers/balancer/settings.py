@@ -9,6 +9,7 @@ from msgspec import Meta, Struct, field
 from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
+    PORT,
     OneOf,
     Range,
 )
@@ -70,6 +71,15 @@ class HealthCheck(Struct, frozen=True, kw_only=True):
     """Number of consecutive failed checks after which a backend is not used."""
 
 
+class PathRoute(Struct, frozen=True, kw_only=True):
+    """An entry of HAProxy's `routes`."""
+
+    path: Annotated[str, Meta(examples=['"/websocket"'])]
+    """The route applies to this path and to those below it. The longest path wins."""
+    port: Annotated[int, Meta(examples=["8072"]), PORT]
+    """The port of the backends that gets these requests. It has no health check of its own."""
+
+
 class BalancerSettings(Struct, frozen=True, kw_only=True):
     """The keys that all load balancer drivers have."""
 
@@ -83,7 +93,8 @@ class BalancerSettings(Struct, frozen=True, kw_only=True):
     generated configuration uses round robin, and any other balancer keeps its own setting."""
     drain_timeout: TimeSpan | None = None
     """Time that the open connections of a leaving backend get to finish. The default is 10 s for
-    HTTP, and 1 s for TCP, whose pooled connections never finish."""
+    HTTP, and 1 s for TCP, whose pooled connections never finish. A [local
+    proxy](drivers/balancers.md#a-local-proxy-to-the-primary) waits 5 s before a planned move."""
 
     @property
     def drain_time(self) -> Duration:
@@ -170,11 +181,24 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
 class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     """Keys of a service with `driver = "haproxy"`."""
 
+    routes: tuple[PathRoute, ...] = ()
+    """Paths that go to another port of the same backends, such as
+    `[{ path = "/websocket", port = 8072 }]`. See [Path route](#path-route)."""
+    response_timeout: TimeSpan | None = None
+    """Time for which a backend may be silent during a request, which then fails with status 504.
+    The default is `idle_timeout`."""
     socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"']), ABSOLUTE_PATH] = ""
     """Instead of `listen`: the runtime API socket of your own HAProxy, with `level admin`."""
     backend: str = ""
     """Name of the `backend` or `listen` section in your own HAProxy configuration (see `socket`).
     hamgr enables and disables the servers of that section. The default is the service's name."""
+
+    @property
+    def is_local_proxy(self) -> bool:
+        """Whether it passes the TCP connections of its own node to a group's primary."""
+        is_loopback = self.listen.startswith(("127.", "[::1]:"))
+        has_primary = bool(self.backends.group) and self.backends.role in ("", BackendRole.PRIMARY)
+        return is_loopback and has_primary and not self.is_http
 
 
 class NginxSettings(ProxySettings, frozen=True, kw_only=True):

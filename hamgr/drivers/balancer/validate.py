@@ -13,6 +13,7 @@ from hamgr.drivers.balancer.settings import (
     BackendRole,
     Backends,
     GcpSettings,
+    HaproxySettings,
     HealthCheck,
     ProxySettings,
     parse_endpoint,
@@ -163,7 +164,12 @@ def _listener(service: Service, issues: Issues) -> None:
     settings, path = service.settings, service.path
     listener = _endpoint(settings.listen, (*path, "listen"), issues)
     group = service.backend_group
-    if listener and group and ip_address(listener[0]).is_unspecified:
+    # A database listens on all addresses, including that of a local proxy.
+    is_shared = listener and (
+        ip_address(listener[0]).is_unspecified
+        or any(listener[1] == port for each in service.quiesced_groups for _, port in each.ports)
+    )
+    if listener and group and is_shared:
         shares_node = not group.addresses.keys().isdisjoint(service.nodes)
         if shares_node and listener[1] == settings.backends.port:
             issues.error(
@@ -190,6 +196,36 @@ def _web_keys(service: Service, issues: Issues) -> None:
             issues.error(here, "must be a port other than that of listen; write 80")
         elif shares_node and port == settings.backends.port:
             issues.error(here, "is the port of the backends on the same nodes; choose another")
+
+
+def share_port(first: ProxySettings, second: ProxySettings) -> bool:
+    """Return whether two proxies could not both open their listeners on one node."""
+    try:
+        hosts = [ip_address(parse_endpoint(each.listen)[0]) for each in (first, second)]
+    except ValueError:
+        return False
+    is_covered = any(a.is_unspecified and a.version >= b.version for a, b in (hosts, hosts[::-1]))
+    return (hosts[0] == hosts[1] or is_covered) and not {*first.ports}.isdisjoint(second.ports)
+
+
+def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> None:
+    """Check the keys that only HAProxy has."""
+    settings, path = service.settings, service.path
+    for key in ("routes", "response_timeout"):
+        if getattr(settings, key) and not (settings.listen and settings.is_http):
+            issues.error((*path, key), 'needs listen and protocol = "http"; remove it')
+    if settings.routes and settings.backends.addresses:
+        issues.error((*path, "routes"), "needs backends with a group; remove it, or name a group")
+    paths = [route.path.rstrip("/") for route in settings.routes]
+    for here, route in issues.items((*path, "routes"), settings.routes):
+        if not re.fullmatch(r"(/[\w.~%@:+-]+)+/?", route.path, re.ASCII):
+            issues.error((*here, "path"), 'is not a path below "/"; write one such as "/websocket"')
+        elif paths.count(route.path.rstrip("/")) > 1:
+            issues.error((*here, "path"), "has two routes; remove one")
+    if settings.is_local_proxy and settings.drain_time > 10 * SECOND:
+        issues.error(
+            (*path, "drain_timeout"), 'is too long for the waiting clients; write at most "10s"'
+        )
 
 
 def check_nginx(service: Service, issues: Issues) -> None:

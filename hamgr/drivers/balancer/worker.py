@@ -12,7 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
-from hamgr.drivers.balancer.messages import BalancerAction, BalancerReport, Drain, Update
+from hamgr.drivers.balancer.messages import BalancerAction, BalancerReport, Drain, Hold, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.provider import NotInstalledError
 from hamgr.drivers.balancer.reconciler import STOPPED, BalancerReconciler
@@ -22,11 +22,13 @@ from hamgr.model.types import SECOND, ObservedState
 
 log = logging.getLogger(__name__)
 
+Request = Update | BalancerAction | Drain | Hold
+
 
 class BalancerHandler(Handler):
     """Reconciles one balancer whenever the agent reports a change, and periodically."""
 
-    request_type = Update | BalancerAction | Drain
+    request_type = Request
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
@@ -39,7 +41,7 @@ class BalancerHandler(Handler):
         self._pushed: BalancerReport | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def handle(self, request: Update | BalancerAction | Drain) -> ObservedState | int | None:
+    async def handle(self, request: Request) -> ObservedState | int | None:
         """Record an update, and return the result of an action."""
         update = request if isinstance(request, Update) else request.update
         try:
@@ -55,6 +57,8 @@ class BalancerHandler(Handler):
             self._changed.set()
         if isinstance(request, Update):
             return None
+        if isinstance(request, Hold):
+            return await run_blocking(lambda: reconciler.hold(request.within_s))
         if isinstance(request, Drain):
             cancelled = threading.Event()
             try:

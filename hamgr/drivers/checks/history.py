@@ -56,7 +56,7 @@ class CheckHistory:
             kind=check.kind,
             group=group,
             service=service,
-            weight=0 if service else check.weight,
+            weight=0 if group else check.weight,
             state=CheckState.UNKNOWN if is_unknown else self.state,
             consecutive_failures=self.failures,
             last_error=self.last_error,

@@ -2,6 +2,7 @@
 
 A check that groups track runs all the time, and its changes become `CheckChanged` events. A check
 of a service runs while the service starts or is up, and its failure becomes `ServiceChanged`.
+One of a group's `status_checks` runs while the group is up, and is only displayed.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 
 from hamgr.drivers.checks.history import CheckHistory
 from hamgr.drivers.checks.sampler import CheckSampler
-from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig
+from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig, Primary, QueriedDatabase
 from hamgr.model.events import CheckChanged, ServiceChanged
 from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import CheckStatus, Post
@@ -27,7 +28,7 @@ READY_INTERVAL_S = 0.5
 
 
 class Use(NamedTuple):
-    """A check and the service for which it runs. Without a service, groups track it."""
+    """A check and the group or service for which it runs. Without a group, groups track it."""
 
     check: str
     group: GroupName = ""
@@ -43,6 +44,9 @@ class _Entry:
     starts: int = 0
     """Counts the service's starts, so that a sample from before a restart can be discarded."""
     is_awaited: bool = False
+    primary: Primary | None = None
+    """For a query: the primary that the scheduler has been able to use since `usable_since`."""
+    usable_since: float = 0.0
 
 
 class CheckManager:
@@ -58,6 +62,9 @@ class CheckManager:
         self._is_started = False
         self.is_service_up: Callable[[GroupName, ServiceName], bool] = lambda group, service: False
         """Returns whether the engine considers a service to be working in its active role."""
+        self.is_group_up: Callable[[GroupName], bool] = lambda group: False
+        self.primary_of: Callable[[GroupName], Primary | None] = lambda group: None
+        self._databases: Mapping[GroupName, QueriedDatabase] = {}
 
     def configure(
         self, config: ChecksConfig, monitors: Iterable[Use], ready: Iterable[Use]
@@ -66,7 +73,11 @@ class CheckManager:
 
         A service that is being removed may name a check that no longer exists. That use is ignored.
         """
+        self._databases = config.databases
         continuous = [*map(Use, config.tracked.get(self._node, ())), *monitors]
+        continuous += (
+            Use(name, group) for group, names in config.reported.items() for name in names
+        )
         uses = {**dict.fromkeys(ready, False), **dict.fromkeys(continuous, True)}
         self._wanted = {
             use: (config.checks[use.check], repeats)
@@ -97,7 +108,7 @@ class CheckManager:
     def repost_state(self) -> None:
         """Report the state of all tracked checks again, to a new engine."""
         for use, entry in self._entries.items():
-            if not use.service:
+            if not use.group:
                 self._report(use, entry.history)
 
     async def wait_ready(self, uses: Iterable[Use], deadline: Callable[[], float]) -> str:
@@ -140,24 +151,51 @@ class CheckManager:
         entry = self._entries.pop(use)
         if entry.task is not None:
             entry.task.cancel()
-        if not use.service:
+        if not use.group:
             self._post(CheckChanged(name=use.check))
 
     def _applies(self, use: Use) -> bool:
-        return not use.service or self.is_service_up(use.group, use.service)
+        if use.service:
+            return self.is_service_up(use.group, use.service)
+        return not use.group or self.is_group_up(use.group)
 
     async def _repeat(self, use: Use, entry: _Entry) -> None:
         while True:
             began, starts = time.monotonic(), entry.starts
-            if self._applies(use):
+            if entry.check.query:
+                await self._query(use, entry)
+            elif self._applies(use):
                 sample = await self._sample(use, entry.check)
-                if not use.service:
+                if not use.group:
                     self._track(use, entry, sample)
                 elif starts == entry.starts and self._applies(use):
                     self._monitor(use, entry, sample)
             elif not entry.is_awaited:
                 entry.history.reset()
             await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())
+
+    async def _query(self, use: Use, entry: _Entry) -> None:
+        """Sample a query. Only an old result fails a service, and only once it could have run.
+
+        A failed check stays failed across a restart, until the query shows a run.
+        """
+        check, history, starts = entry.check, entry.history, entry.starts
+        database = self._databases.get(check.database_group)
+        primary = self.primary_of(check.database_group) if self._applies(use) else None
+        if primary != entry.primary:
+            entry.primary, entry.usable_since = primary, time.monotonic()
+        if primary is None or database is None:
+            return
+        sample = await self.sampler.query(check, database, primary.node)
+        if starts != entry.starts or primary != self.primary_of(check.database_group):
+            return
+        is_early = time.monotonic() - entry.usable_since < check.max_age / SECOND
+        if sample.is_overdue and not is_early:
+            self._monitor(use, entry, sample)
+        elif sample.is_overdue and history.state is not CheckState.FAILING:
+            history.note(replace(sample, error=""))
+        else:
+            history.add(sample, check)
 
     def _track(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
         """Record a sample of a tracked check, and report a change of its state.
@@ -183,7 +221,7 @@ class CheckManager:
             entry.history.note(sample)
             return
         entry.history.add(sample, entry.check)
-        if entry.history.state is CheckState.FAILING:
+        if use.service and entry.history.state is CheckState.FAILING:
             # This is repeated with every sample, because the engine ignores it in maintenance.
             self._post(
                 ServiceChanged(
@@ -196,6 +234,9 @@ class CheckManager:
 
     async def _await(self, use: Use, entry: _Entry) -> None:
         entry.starts += 1
+        if entry.check.query:  # A scheduler need not run at once.
+            entry.primary = None
+            return
         entry.is_awaited = True
         entry.history.reset()
         try:

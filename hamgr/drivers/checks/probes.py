@@ -9,7 +9,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from urllib.parse import urlsplit
 
 import hamgr
@@ -19,6 +19,7 @@ from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
 from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
 from hamgr.drivers.checks.probe_batch import run_batch
+from hamgr.drivers.checks.query import OverdueError, check_query
 from hamgr.drivers.checks.settings import (
     BODY_BYTES_MAX,
     SERVER_TIMEOUT_S,
@@ -26,6 +27,7 @@ from hamgr.drivers.checks.settings import (
     Probe,
     ProbeAnswer,
     ProbeBatch,
+    QueryProbe,
     ServerQuery,
 )
 from hamgr.model.probes import ProbeReply
@@ -47,11 +49,11 @@ class ProbeError(Exception):
 class ProbeHandler(Handler):
     """Takes one sample per request, each in its own thread."""
 
-    request_type = Probe | ProbeBatch | ServerQuery
+    request_type = Probe | QueryProbe | ProbeBatch | ServerQuery
     _macs: Mapping[str, NodeName] = {}
 
     async def handle(
-        self, request: Probe | ProbeBatch | ServerQuery
+        self, request: Probe | QueryProbe | ProbeBatch | ServerQuery
     ) -> CheckSample | list[ProbeAnswer]:
         """Return the sample of a check, or the answers to the agent's own probes."""
         if isinstance(request, ProbeBatch):
@@ -71,19 +73,24 @@ class ProbeHandler(Handler):
             )
         return answers
 
-    async def sample(self, request: Probe) -> CheckSample:
+    async def sample(self, request: Probe | QueryProbe) -> CheckSample:
         """Return the result and the latency of a check."""
         connections: list[socket.socket] = []
-        probe, started, error = _PROBES[request.kind], time.monotonic(), ""
+        started, error, is_overdue = time.monotonic(), "", False
+        if isinstance(request, QueryProbe):
+            probe, target = partial(check_query, request), f"database {request.database}"
+        else:
+            probe = partial(_PROBES[request.kind], request, connections.append)
+            target = request.target
         try:
             async with asyncio.timeout(request.timeout_s):
-                await abandonable(run_blocking(lambda: probe(request, connections.append)))
+                await abandonable(run_blocking(probe))
         except TimeoutError:
             error = f"no answer in {request.timeout_s:g} s"
         except OSError as failure:
             error = failure.strerror or str(failure)
-        except (ProbeError, ValueError) as failure:
-            error = str(failure)
+        except (ProbeError, OverdueError, ValueError) as failure:
+            error, is_overdue = str(failure), isinstance(failure, OverdueError)
         except http.client.HTTPException as failure:
             error = f"invalid HTTP response: {failure!r}"
         finally:
@@ -91,7 +98,7 @@ class ProbeHandler(Handler):
                 with contextlib.suppress(OSError):
                     socket.socket.shutdown(connection, socket.SHUT_RDWR)
         error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
-        return CheckSample(error and f"{request.target}: {error}", time.monotonic() - started)
+        return CheckSample(error and f"{target}: {error}", time.monotonic() - started, is_overdue)
 
 
 def _ask_server(request: ServerQuery) -> ProbeAnswer:

@@ -13,6 +13,8 @@ from hamgr.drivers.checks.settings import (
     Probe,
     ProbeAnswer,
     ProbeBatch,
+    QueriedDatabase,
+    QueryProbe,
     ServerQuery,
 )
 from hamgr.model.types import SECOND, NodeName
@@ -45,13 +47,30 @@ class CheckSampler:
         timeout_s = check.timeout / SECOND
         if check.command:
             return await self._run_command(check.command, environment, timeout_s)
+        return await self._call(check, probe_of(check, self._node))
+
+    async def query(self, check: Check, database: QueriedDatabase, node: NodeName) -> CheckSample:
+        """Run a `query` once, on the primary on `node`. Raises no exception."""
+        request = QueryProbe(
+            driver=database.driver,
+            host=database.hosts.get(node, node),
+            port=database.port,
+            query=check.query,
+            database=check.database,
+            user=check.user,
+            password_file=check.password_file,
+            ca_file=check.ca_file,
+            max_age_s=check.max_age / SECOND,
+            timeout_s=check.timeout / SECOND,
+        )
+        return await self._call(check, request)
+
+    async def _call(self, check: Check, request: Probe | QueryProbe) -> CheckSample:
         self.prepare([check])
         with contextlib.suppress(WorkerTimeoutError):
             await self._worker.wait_ready((self._startup_ends or 0) - time.monotonic())
         try:
-            return await self._worker.call(
-                probe_of(check, self._node), CheckSample, timeout_s + GRACE_S
-            )
+            return await self._worker.call(request, CheckSample, request.timeout_s + GRACE_S)
         except WorkerError as error:
             return CheckSample(f"the check could not be run: {error}")
 
@@ -83,7 +102,7 @@ class CheckSampler:
 
 
 def probe_of(check: Check, node: NodeName) -> Probe:
-    """Return the worker's request for a check that is not a command."""
+    """Return the worker's request for a check that is neither a command nor a query."""
     return Probe(
         kind=check.kind,
         target=getattr(check, check.kind),

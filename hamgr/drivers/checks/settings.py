@@ -5,22 +5,23 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
 from hamgr.model.probes import Expectations, ProbeReply, Target
 from hamgr.model.spec import MANDATORY
-from hamgr.model.types import MILLISECOND, SECOND, Duration, GroupName, NodeName
+from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName, NodeName
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     POSITIVE,
     Range,
 )
-from hamgr.options.values import Command, LinkName, TimeSpan
+from hamgr.options.values import Command, LinkName, LongTimeSpan, TimeSpan
 
-KINDS = ("tcp", "http", "command", "ping", "arp")
+KINDS = ("tcp", "http", "command", "ping", "arp", "query")
 """The keys that select the kind of a check. A check has exactly one of them."""
+QUERY_DRIVERS = ("postgresql", "mariadb", "mysql")
 BODY_BYTES_MAX = 64 * 1024
 BATCH_TIMEOUT_S = 1.6
 SERVER_TIMEOUT_S = 4.0
@@ -30,8 +31,9 @@ TlsFiles = tuple[str | None, str | None, str | None]
 
 
 class Check(Struct, frozen=True, kw_only=True):
-    """One health check. Set exactly one of `tcp`, `http`, `command`, `ping` and `arp`. A check runs
-    only where a group or service names it. See [Add health checks](../how-to/health-checks.md).
+    """One health check. Set exactly one of `tcp`, `http`, `command`, `ping`, `arp` and `query`. A
+    check runs only where a group or service names it. See
+    [Add health checks](../how-to/health-checks.md).
     """
 
     tcp: Annotated[str, Meta(examples=['"127.0.0.1:5432"'])] = ""
@@ -46,6 +48,20 @@ class Check(Struct, frozen=True, kw_only=True):
     arp: str = ""
     """IP address that must answer an ARP request or, for IPv6, a neighbor solicitation. Requires
     `interface`. The node needs no IPv4 address in that subnet."""
+    query: Annotated[str, Meta(examples=['"SELECT max(finished) FROM task"'])] = ""
+    """Query whose result shows when a scheduler last ran: a timestamp, which is UTC if it has no
+    time zone, or seconds since 1970. It needs the next five keys."""
+    max_age: LongTimeSpan = LongTimeSpan(0)
+    """Age at which the result of `query` fails. A scheduler also gets this time after its start,
+    and after the database has returned."""
+    database_group: str = ""
+    """The group on whose PostgreSQL, MariaDB or MySQL primary `query` runs, read-only."""
+    database: str = ""
+    """The database for `query`."""
+    user: str = ""
+    """The role or account for `query`."""
+    password_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """File with the password of `user`, which only root can read."""
     interface: LinkName = LinkName()
     """Interface on which `ping` and `arp` send their requests: a name, or a table with the name on
     each node."""
@@ -56,7 +72,8 @@ class Check(Struct, frozen=True, kw_only=True):
     host: str = ""
     """Name for the HTTP `Host` header and for TLS, if it differs from the host in the URL."""
     ca_file: Annotated[str, ABSOLUTE_PATH] = ""
-    """Path of the CA certificates (PEM) for HTTPS. The default is the system's certificates."""
+    """Path of the CA certificates (PEM) for HTTPS. The default is the system's certificates. A
+    `query` verifies its server only with this key."""
     verify: bool = True
     """Verify the HTTPS server's certificate and name."""
     interval: Annotated[TimeSpan, Range(TimeSpan(100 * MILLISECOND))] = TimeSpan(2 * SECOND)
@@ -88,6 +105,23 @@ def gateway_check(address: str) -> tuple[str, Check]:
     return f"gateway {address}", Check(ping=address, interval=second, timeout=second)
 
 
+class QueriedDatabase(NamedTuple):
+    """Where a `query` runs."""
+
+    driver: str
+    port: int
+    hosts: Mapping[NodeName, str]
+    """The address of the primary while it is on each node."""
+
+
+class Primary(NamedTuple):
+    """One run of a group's primary. A later one compares greater."""
+
+    epoch: Epoch
+    restart_ordered: int
+    node: NodeName
+
+
 @dataclass(frozen=True, kw_only=True)
 class ChecksConfig:
     """The checks of a configuration."""
@@ -96,6 +130,9 @@ class ChecksConfig:
     """All checks by name, including those of gateways."""
     tracked: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
     """The checks that each node runs for its groups."""
+    reported: Mapping[GroupName, tuple[str, ...]] = field(default_factory=dict)
+    """The `status_checks` of each group."""
+    databases: Mapping[GroupName, QueriedDatabase] = field(default_factory=dict)
 
 
 class Probe(Struct, frozen=True, kw_only=True, tag=True):
@@ -112,6 +149,21 @@ class Probe(Struct, frozen=True, kw_only=True, tag=True):
     verify: bool = True
 
 
+class QueryProbe(Struct, frozen=True, kw_only=True, tag=True):
+    """The request for one sample of a `query`. The other fields are those of `Check`."""
+
+    driver: str
+    host: str
+    port: int
+    query: str
+    database: str
+    user: str
+    password_file: str
+    ca_file: str
+    max_age_s: float
+    timeout_s: float
+
+
 class CheckSample(Struct, frozen=True):
     """The result of running a check once."""
 
@@ -119,6 +171,8 @@ class CheckSample(Struct, frozen=True):
     """Empty if the sample succeeded."""
     latency_s: float | None = None
     """None if hamgr could not take the sample, so that it says nothing about the target."""
+    is_overdue: bool = False
+    """A `query` has run, and its result is too old."""
 
 
 class ProbePlan(Struct, frozen=True, kw_only=True):

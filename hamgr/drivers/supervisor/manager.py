@@ -21,12 +21,14 @@ from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.manager import CheckManager
+from hamgr.drivers.checks.settings import Primary
 from hamgr.drivers.context import LocalJobs, answer
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.protocols import Database
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.supervisor.maintenance import MaintenanceMonitors, monitored_services
+from hamgr.drivers.supervisor.primaries import PrimaryRestarts, working_primary
 from hamgr.drivers.supervisor.quiescing import Quiescing
 from hamgr.drivers.supervisor.slow_starts import prolong
 from hamgr.drivers.supervisor.steps import ActionSteps, check_uses
@@ -121,6 +123,8 @@ class DriverManager:
         self._secrets = ServiceSecrets()
         self._untried = UntriedChanges(node, attributes)
         self.checks = CheckManager(config.cluster, node, post)
+        self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
+        self._restarts = PrimaryRestarts(self.checks, post)
         self._draining = Draining(node, attributes, self._current_topology)
         self.quiescing = Quiescing(
             node,
@@ -170,6 +174,7 @@ class DriverManager:
             raise next(iter(errors.values()))
         self.checks.start()
         self._monitors.start()
+        self._restarts.start()
 
     async def start_usable(self) -> None:
         """Start the drivers that work. All actions of the others will fail with their error."""
@@ -182,6 +187,7 @@ class DriverManager:
             return
         name = self._running[effect.run] = self._driver_of[effect.group, effect.service]
         self._monitors.begin(effect)
+        self._restarts.begin(effect)
         if name in self._unusable:
             self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
             return
@@ -295,6 +301,14 @@ class DriverManager:
                 return driver.summary(service)
         return None
 
+    def _primary_of(self, group: GroupName) -> Primary | None:
+        summaries = (self._summary(key) for key in self._driver_of if key[0] == group)
+        return working_primary(self._topology().serving(group), filter(None, summaries))
+
+    def _is_group_up(self, group: GroupName) -> bool:
+        instances = self._topology().instances(group) or ()
+        return any(each.up and each.node == self._node for each in instances)
+
     async def operate(
         self, group: GroupName, service: str, request: DatabaseRequest, node: NodeName
     ) -> TaskState | None:
@@ -379,6 +393,7 @@ class DriverManager:
         for task in self._prolonging.values():
             task.cancel()
         self._monitors.close()
+        self._restarts.close()
         self._secrets.close()
         self.quiescing.close()
         await asyncio.gather(self._steps.close(), self.checks.close())
@@ -394,6 +409,7 @@ class DriverManager:
         self._draining.configure(config.services)
         self.quiescing.configure(config.services)
         local = self._local_services()
+        self._restarts.configure(local)
         self.checks.configure(
             config.checks,
             [use for service in local for use in check_uses(service, service.monitor_checks)],

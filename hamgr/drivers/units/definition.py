@@ -32,6 +32,8 @@ class Profile(Struct, frozen=True, kw_only=True):
     user: str = "root"
     port: int
     """The TCP port on which the server listens."""
+    address: str = "::"
+    """Its address. Another server can have the same port on another address."""
     limits: dict[str, int] = {}
     is_forking: bool = False
     """The command starts a daemon, and exits when that is ready."""

@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 
 from hamgr.adapters.net.port_owner import tcp_listeners
@@ -110,7 +111,9 @@ async def _end_all(directory: str, number: int, grace_s: float, awaits_exit: boo
 def _is_listening(profile: Profile) -> bool:
     """Return whether the server's user listens on its port. Other users cannot fail a stop."""
     with suppress(KeyError):
-        return any(tcp_listeners(profile.port, pwd.getpwnam(profile.user).pw_uid))
+        own = ip_address(profile.address)
+        found = tcp_listeners(profile.port, pwd.getpwnam(profile.user).pw_uid)
+        return any(own.is_unspecified or each.is_unspecified or each == own for each in found)
     return False
 
 

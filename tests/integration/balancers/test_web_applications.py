@@ -17,7 +17,13 @@ from hamgr.drivers.balancer import connection_hold
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.settings import QuiescedGroup
 from tests.integration.balancers.client import browsing, request
-from tests.integration.balancers.support import NODES, Balancer, free_port, running_balancer
+from tests.integration.balancers.support import (
+    NODES,
+    Balancer,
+    free_port,
+    running_backends,
+    running_balancer,
+)
 from tests.integration.field.support import wait_until
 from tests.support import certificates
 
@@ -217,6 +223,76 @@ def test_websocket_outlasts_the_idle_timeout(balancer, listen, keys):
         assert get(listen, "/slow")[0].status == 504
         tunnel.sendall(b"ping\n")
         assert tunnel.recv(4096) == b"ping\n"
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_routes_reach_another_port_of_the_working_backends(balancer, listen, keys):
+    def paths_at_main_port(*paths):
+        seen.clear()
+        with closing(HTTPConnection(listen, timeout=30)) as connection:
+            for path in paths * 3:
+                connection.request("GET", path)
+                assert connection.getresponse().read() in (b"n1", b"n2", b"n3")
+        return {each[1] for each in seen}
+
+    with running_backends(dict.fromkeys(NODES, 0)) as other:
+        balancer.start(keys)
+        balancer.configure(keys + f'routes = [{{ path = "/bus", port = {other} }}]')
+        wait_until(lambda: not paths_at_main_port("/bus"), "the route")
+        assert paths_at_main_port("/bus?a", "/", "/bus/a", "/busy") == {"/", "/busy"}
+        assert seen[0][2]["x-forwarded-host"] == [listen]
+        balancer.up["n1"] = False
+        balancer.wait_states(n1="out", n2="up", n3="up")
+        assert {get(listen, "/bus")[1] for _ in range(6)} == {"n2", "n3"}
+        balancer.configure(keys)
+        wait_until(lambda: paths_at_main_port("/bus"), "the end of the route")
+        assert not balancer.details.problem
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_routed_websocket_outlasts_the_limit_for_responses(balancer, listen, port):
+    with running_backends(dict.fromkeys(NODES, 0)) as main:
+        balancer.start(
+            f'listen = "{listen}"\nbackends = {{ group = "app", port = {main} }}\n'
+            f'routes = [{{ path = "/socket", port = {port} }}]\n'
+            'idle_timeout = "1s"\nresponse_timeout = "4s"'
+        )
+        with socket.create_connection(parse_endpoint(listen), 30) as tunnel:
+            upgrade = b"Upgrade: echo\r\nConnection: upgrade"
+            tunnel.sendall(b"GET /socket HTTP/1.1\r\nHost: a\r\n%s\r\n\r\n" % upgrade)
+            assert b" 101 " in tunnel.recv(4096)
+            assert get(listen, "/sleep/1500")[0].status == 200
+            assert get(listen, "/sleep/9000")[0].status == 504
+            tunnel.sendall(b"ping\n")
+            assert tunnel.recv(4096) == b"ping\n"
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_local_proxy_holds_new_connections_until_the_primary_has_moved(balancer, listen, port):
+    def hold(within_s):
+        [group] = balancer.service.quiesced_groups
+        return balancer.call(balancer.driver.quiesce(balancer.service, group, within_s))
+
+    balancer.up, balancer.epoch = {"n1": True}, 1
+    balancer.start(
+        f'listen = "{listen}"\nprotocol = "tcp"\nbackends = {{ group = "db", port = {port} }}'
+    )
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(get, listen, "/slow")
+        wait_until(lambda: seen, "the request")
+        assert hold(0.2)
+        waiting = pool.submit(get, listen)
+        proceed.set()
+        assert not hold(10)
+        assert running.result()[1] == "n1"
+        balancer.up = {"n1": False}
+        balancer.wait_states(n1="out")
+        assert not waiting.done()
+        balancer.epoch, balancer.up = 2, {"n2": True}
+        assert waiting.result(8)[1] == "n2"
+        assert not hold(1)
+        balancer.kill_worker()
+        assert get(listen)[1] == "n2"  # HAProxy ends the hold by itself.
 
 
 def test_drain_finishes_requests_and_closes_idle_connections(balancer, listen, keys):

@@ -49,6 +49,8 @@ def test_proxy_drains_the_vips_on_which_it_listens(keys, is_drained):
         'listen = "127.0.0.1:432"',
         'user = "root"',
         "pool_size = 0",
+        'session_databases = ["a = host=b"]',
+        'session_databases = ["pgbouncer"]',
         'pause_timeout = "1s"',
         'drain_timeout = "1h"',
         'key_file = "/etc/key"',
@@ -69,7 +71,6 @@ def test_error_names_its_key(line):
         (KEY, 'database_group = "none"', "database_group"),
         (KEY, 'database_group = ""', "database_group"),
         (KEY, 'database_group = "tryton"', "database_group"),
-        ("vips =", "# vips =", "database_group"),
         ("secrets =", "# secrets =", "secrets"),
     ],
 )

@@ -293,6 +293,18 @@ def test_rule_12_20_maintenance_discards_an_exit_reported_during_a_start(mainten
     assert group.services[0].failures(0) == (0 if maintenance else 1)
 
 
+def test_rule_12_22_restart_for_a_new_primary_is_no_failure() -> None:
+    service = ServiceSpec(name="app", actions=("start", "stop"), max_restarts=0)
+    spec = GroupSpec(name="crm", nodes=("n1",), has_addresses=False, services=(service,))
+    group = LocalGroup(spec, count(1).__next__)
+    group.adopt(1, 0)
+    event = replace(EXIT, found=ObservedState.STARTED, needs_restart=True)
+    stops = group.service_changed(event, 0)
+    assert not group.is_up() and not group.service_changed(event, 0)
+    _succeed(group, _succeed(group, stops, 0), 0)
+    assert group.is_up() and not group.services[0].failures(0)
+
+
 def test_rule_12_12_new_service_that_keeps_exiting_leaves_the_group_running() -> None:
     group, start = _add_service_to_active_group()
     now, effects = 0, [start]
