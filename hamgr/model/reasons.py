@@ -330,9 +330,7 @@ class Code(Enum):
     CONDITION = "a local precondition of the group is not met"
     ATTRIBUTE = "node attribute {attribute} is {value}, but the group requires {required}"
     ATTRIBUTE_UNSET = "node attribute {attribute} is not set, but the group requires {required}"
-    RING_CUT = (
-        "no heartbeats pass on ring {ring}, which the clients use and which works for other nodes"
-    )
+    RING_CUT = "no heartbeats pass on ring {ring}, which carries a VIP and works for other nodes"
     UNHEALTHY = "health attribute {attribute} is red"
     CHECK = "check {check} failed: {detail}"
     CHECK_PENDING = "check {check} has not passed yet"

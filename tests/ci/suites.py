@@ -118,7 +118,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "tests/lab": _ALL,
     "tests/soak": _DATABASES,
     "tests/support": _ALL,
-    "tests/support/databases": _SELF_ELECTING,
+    "tests/support/databases": _DATABASES,
     "vagrant": ("vagrant",),
     **{f"tests/integration/{suite}": () for suite in ("acceptance", "deadman", "network")},
     **{f"tests/integration/{suite}": (suite,) for suite in SECONDS},
