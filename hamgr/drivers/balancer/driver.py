@@ -62,7 +62,6 @@ from hamgr.drivers.settings import (
     ServiceConfig,
     ServiceKey,
 )
-from hamgr.drivers.supervisor.quiescing import ANSWER_S
 from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
 from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
@@ -76,6 +75,7 @@ OBSERVE_INTERVAL_S = 0.05
 """How often the driver of a started balancer compares the cluster's state with the last one."""
 REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
 UPDATE_TIMEOUT_S = 60.0
+HOLD_ANSWER_S = 2.0
 LOCAL_DRAIN_TIME: Duration = 5 * SECOND
 """How long a planned move waits for the connections of a local proxy by default."""
 
@@ -470,7 +470,7 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
         self, service: ServiceConfig[HaproxySettings], within_s: float | None
     ) -> int:
         # A worker that gets the request late must not hold the connections after the move.
-        request, timeout_s = Hold(self._update(service), within_s), (within_s or 0) + ANSWER_S
+        request, timeout_s = Hold(self._update(service), within_s), (within_s or 0) + HOLD_ANSWER_S
         return await self._workers.ensure(service.key).call(request, int, timeout_s, fail_fast=True)
 
 

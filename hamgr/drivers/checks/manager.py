@@ -16,7 +16,13 @@ from msgspec.structs import replace
 
 from hamgr.drivers.checks.history import CheckHistory
 from hamgr.drivers.checks.sampler import CheckSampler
-from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig, Primary, QueriedDatabase
+from hamgr.drivers.checks.settings import (
+    Check,
+    CheckSample,
+    ChecksConfig,
+    PrimaryRun,
+    QueriedDatabase,
+)
 from hamgr.model.events import CheckChanged, ServiceChanged
 from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import CheckStatus, Post
@@ -44,7 +50,7 @@ class _Entry:
     starts: int = 0
     """Counts the service's starts, so that a sample from before a restart can be discarded."""
     is_awaited: bool = False
-    primary: Primary | None = None
+    primary: PrimaryRun | None = None
     """For a query: the primary that the scheduler has been able to use since `usable_since`."""
     usable_since: float = 0.0
 
@@ -63,7 +69,7 @@ class CheckManager:
         self.is_service_up: Callable[[GroupName, ServiceName], bool] = lambda group, service: False
         """Returns whether the engine considers a service to be working in its active role."""
         self.is_group_up: Callable[[GroupName], bool] = lambda group: False
-        self.primary_of: Callable[[GroupName], Primary | None] = lambda group: None
+        self.primary_of: Callable[[GroupName], PrimaryRun | None] = lambda group: None
         self._databases: Mapping[GroupName, QueriedDatabase] = {}
 
     def configure(

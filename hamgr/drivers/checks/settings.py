@@ -114,7 +114,7 @@ class QueriedDatabase(NamedTuple):
     """The address of the primary while it is on each node."""
 
 
-class Primary(NamedTuple):
+class PrimaryRun(NamedTuple):
     """One run of a group's primary. A later one compares greater."""
 
     epoch: Epoch

@@ -21,7 +21,7 @@ from hamgr.control import Attribute, AttributesCommand
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.manager import CheckManager
-from hamgr.drivers.checks.settings import Primary
+from hamgr.drivers.checks.settings import PrimaryRun
 from hamgr.drivers.context import LocalJobs, answer
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.protocols import Database
@@ -301,7 +301,7 @@ class DriverManager:
                 return driver.summary(service)
         return None
 
-    def _primary_of(self, group: GroupName) -> Primary | None:
+    def _primary_of(self, group: GroupName) -> PrimaryRun | None:
         summaries = (self._summary(key) for key in self._driver_of if key[0] == group)
         return working_primary(self._topology().serving(group), filter(None, summaries))
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from hamgr.adapters.runtime.periodic import PeriodicTask
 from hamgr.drivers.checks.manager import CheckManager
-from hamgr.drivers.checks.settings import Primary
+from hamgr.drivers.checks.settings import PrimaryRun
 from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, Summary
@@ -18,7 +18,7 @@ from hamgr.ports import Post
 POLL_S = 1.0
 
 
-def working_primary(instance: Instance | None, summaries: Iterable[Summary]) -> Primary | None:
+def working_primary(instance: Instance | None, summaries: Iterable[Summary]) -> PrimaryRun | None:
     """Return the primary of a group that is up as `instance`, or None if it does not work.
 
     A primary that `hamgr database restart` restarts keeps its epoch, and its group stays up.
@@ -30,7 +30,7 @@ def working_primary(instance: Instance | None, summaries: Iterable[Summary]) -> 
     if any(each.state is not State.PRIMARY or OPERATION in each.details for each in own):
         return None
     ordered = max((int(each.details.get(RESTART_ORDERED, 0)) for each in own), default=0)
-    return Primary(instance.epoch, ordered, instance.node)
+    return PrimaryRun(instance.epoch, ordered, instance.node)
 
 
 class PrimaryRestarts:
@@ -40,7 +40,7 @@ class PrimaryRestarts:
         """`checks` supplies the state of the primaries and of the local services."""
         self._checks, self._post = checks, post
         self._databases: dict[ServiceKey, GroupName] = {}
-        self._started_with: dict[tuple[ServiceKey, GroupName], Primary] = {}
+        self._started_with: dict[tuple[ServiceKey, GroupName], PrimaryRun] = {}
         self._task = PeriodicTask(POLL_S, self.compare)
 
     def configure(self, services: Iterable[ServiceConfig[Any]]) -> None:
@@ -62,7 +62,7 @@ class PrimaryRestarts:
         """Take note of an action. A service that starts without a primary may give up on it."""
         key = effect.group, effect.service
         if effect.action is ServiceAction.START and (name := self._databases.get(key)):
-            self._started_with[key, name] = self._checks.primary_of(name) or Primary(0, 0, "")
+            self._started_with[key, name] = self._checks.primary_of(name) or PrimaryRun(0, 0, "")
 
     def compare(self) -> None:
         """Ask for the restarts that are due. The engine ignores that in maintenance."""

@@ -10,7 +10,13 @@ import pytest
 from hamgr.drivers.checks import manager
 from hamgr.drivers.checks.manager import CheckManager, Use
 from hamgr.drivers.checks.query import unix_time
-from hamgr.drivers.checks.settings import Check, CheckSample, ChecksConfig, Primary, QueriedDatabase
+from hamgr.drivers.checks.settings import (
+    Check,
+    CheckSample,
+    ChecksConfig,
+    PrimaryRun,
+    QueriedDatabase,
+)
 from hamgr.model.types import SECOND
 from hamgr.options.values import LongTimeSpan, TimeSpan
 
@@ -36,7 +42,7 @@ def play(monkeypatch, script, *, is_service=True):
     """Take a step a second. `_` has no primary, `n` gets a new one, and `s` starts the service."""
 
     async def main():
-        clock, events, primary = SimpleNamespace(now=0), [], Primary(1, 0, "n1")
+        clock, events, primary = SimpleNamespace(now=0), [], PrimaryRun(1, 0, "n1")
         monkeypatch.setattr(manager, "time", SimpleNamespace(monotonic=lambda: clock.now))
 
         async def query(check, database, node):
@@ -58,7 +64,7 @@ def play(monkeypatch, script, *, is_service=True):
         for step in script:
             clock.now += 1
             if step == "n":
-                primary = Primary(2, 0, "n2")
+                primary = PrimaryRun(2, 0, "n2")
             elif step == "s":
                 assert not await checks.wait_ready([SERVICE], lambda: clock.now + 60)
             else:
