@@ -71,7 +71,6 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Monitor", "monitor = { ... }", schema.Monitor),
     ("Job", "[[group.NAME.job]]", schema.Job),
     ("Backends", "backends = { ... }", balancer.Backends),
-    ("Path route", "routes = [{ ... }]", balancer.PathRoute),
     ("Backend health check", "health_check = { ... }", balancer.HealthCheck),
 )
 """The heading, TOML syntax and struct of each table."""
@@ -96,7 +95,7 @@ TYPE_NAMES: dict[Any, str] = {
     values.HostAddress: "IP address",
     values.MacAddress: "string",
     schema.Route: "route",
-    balancer.PathRoute: "path route",
+    balancer.PathRoute: "table",
     schema.Rule: "rule",
     values.Preference: "score",
     schema.Vip: "VIP",

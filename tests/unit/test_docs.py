@@ -195,7 +195,7 @@ def test_configuration_example_is_valid(text: str) -> None:
             group.update(nodes=["n1"], vips=[] if "service" in group else ["10.0.0.99/24"])
     for name in [name for group in groups.values() for name in group.get("start_after", ())]:
         groups.setdefault(name, {"nodes": ["n1"], "vips": ["10.0.0.98/24"]})
-    if "database_group" in text:
+    if 'group = "crm"' in text:
         example = tomllib.loads((ROOT / "etc/examples/postgresql.toml").read_text())
         groups.setdefault("crm", example["group"]["crm"])
     base = tomllib.loads(GOOD.replace("witness = true", ""))

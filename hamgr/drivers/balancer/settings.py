@@ -183,7 +183,7 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
 
     routes: tuple[PathRoute, ...] = ()
     """Paths that go to another port of the same backends, such as
-    `[{ path = "/websocket", port = 8072 }]`. See [Path route](#path-route)."""
+    `[{ path = "/websocket", port = 8072 }]`."""
     response_timeout: TimeSpan | None = None
     """Time for which a backend may be silent during a request, which then fails with status 504.
     The default is `idle_timeout`."""

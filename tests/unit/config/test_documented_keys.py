@@ -79,6 +79,7 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
         'name = "a"\ncommand = "/bin/true"\nschedule = "0 2 * * *"',
     ),
     "Backends": ((*SERVICE, "backends"), ""),
+    "haproxy.routes": ((*SERVICE, "routes", 0), 'path = "/websocket"\nport = 8072'),
     "Backend health check": ((*SERVICE, "health_check"), 'path = "/health"'),
     "hook": (SERVICE, HOOK),
     "systemd": (SERVICE, 'unit = "app.service"'),
@@ -136,6 +137,8 @@ VALUES: dict[str, list[str]] = {
     "Check": [
         'http = false\ntcp = "127.0.0.1:80"',
         'http = false\ncommand = "/bin/true"',
+        'http = false\nquery = "SELECT 1"\nmax_age = "5m"\ndatabase_group = "db"\n'
+        'database = "crm"\nuser = "crm"\npassword_file = "/etc/password"',
         'http = false\nping = "10.0.0.1"',
         'http = false\narp = "10.0.0.1"\ninterface = "eth0"',
         'status = [200]\nbody = "ok"\nhost = "crm.example.com"\nca_file = "/etc/ca.pem"',
@@ -148,6 +151,7 @@ VALUES: dict[str, list[str]] = {
         'stop_within = "1m"',
         'node_attributes.site = "a"',
         'track_checks = ["alive"]',
+        'status_checks = ["alive"]',
         'track_gateway = "10.0.0.1"',
         'end_to_end_check = "alive"',
         "prefer.n1 = 100",
@@ -163,6 +167,7 @@ VALUES: dict[str, list[str]] = {
         'monitor.command = "/bin/true"',
         'secrets.password = "/etc/password"',
         'monitor_checks = ["alive"]',
+        'restart_with_primary = "db"',
         "private_ports = [8000]",
         'ready_checks = ["alive"]',
     ],
@@ -205,6 +210,7 @@ VALUES: dict[str, list[str]] = {
     "haproxy": [
         *PROXIES,
         'directives = ["option dontlognull"]',
+        'routes = [{ path = "/websocket", port = 8072 }]\nresponse_timeout = "5m"',
         'listen = false\nsocket = "/run/haproxy/admin.sock"\nbackend = "app"',
     ],
     "nginx": [
@@ -218,7 +224,13 @@ VALUES: dict[str, list[str]] = {
         'endpoint = "https://elb.example.com"',
     ],
     "gcp-lb": [*BALANCER, 'region = "europe-west1"', 'endpoint = "https://compute.example.com"'],
-    "pgbouncer": [CERTIFICATE, 'server_ca_file = "/etc/ca.pem"', "parameters.verbose = 1", LIMITS],
+    "pgbouncer": [
+        CERTIFICATE,
+        'server_ca_file = "/etc/ca.pem"',
+        "parameters.verbose = 1",
+        LIMITS,
+        'session_databases = ["postgres"]',
+    ],
     "shared-mount": ['copies_command = "/bin/true"'],
 }
 """Groups of keys that are valid together. `false` removes a key that the table would have."""
