@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from datetime import datetime
 
+from msgspec.structs import replace
 from rich.text import Text
 
 from hamgr.cli.layout import printable, styled_table, wrap
@@ -24,7 +25,7 @@ from hamgr.status.model import (
     RequirementState,
     ServiceRole,
 )
-from hamgr.status.user_impact import CAUSES, unserved_groups
+from hamgr.status.user_impact import CAUSES, outage_origins
 
 COLOURS = {
     Health.HEALTHY: "green",
@@ -36,6 +37,30 @@ PROBLEM_LINES_MAX = 10
 """The lines that problems may fill on a terminal, unless --verbose is given."""
 CONSEQUENCES_MAX = 2
 """The consequences that are shown there for one problem."""
+
+
+def applications(status: ClusterStatus, width: int | None) -> Iterator[Text]:
+    """Yield for each application what its users experience, and a line for each part."""
+    for each in status.applications:
+        title = Text(
+            printable(wrap(f"{each.name}: {each.text}", width)), f"bold {COLOURS[each.health]}"
+        )
+        rows = ((f"  {part.name}", _part_state(part.health), part.text) for part in each.parts)
+        yield Text("\n").join([title, styled_table(None, rows, width)]) if each.parts else title
+
+
+def _part_state(health: Health | None) -> Text:
+    return Text(health or "none", COLOURS[health or Health.DEGRADED])
+
+
+def without_applications(status: ClusterStatus) -> ClusterStatus:
+    """Return a status without the groups and jobs that `applications` has described."""
+    described = {name for each in status.applications for name in each.groups}
+    return replace(
+        status,
+        groups=tuple(each for each in status.groups if each.name not in described),
+        jobs=tuple(each for each in status.jobs if each.group not in described),
+    )
 
 
 def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
@@ -121,8 +146,8 @@ def _headline(status: ClusterStatus) -> str:
     cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
     if any(each.code is ProblemCode.NO_QUORUM for each in problems):
         text = f"{status.node} has lost contact with the majority of {cluster}"
-    elif down := unserved_groups(status):
-        text = f"{cluster} does not serve the users of {', '.join(down)}"
+    elif down := [each.name for each in status.groups if each.name in outage_origins(status)]:
+        text = f"{cluster} has an outage of {', '.join(down)}"
     elif any(each.state is RequirementState.VIOLATED for each in problems):
         text = f"{cluster} has {plural(len(by_cause(problems)), 'problem')}"
     elif problems:

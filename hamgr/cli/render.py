@@ -83,6 +83,9 @@ def _job_row(job: JobStatus, now: float) -> Cells:
 
 
 def _sections(status: ClusterStatus, width: int | None, verbose: bool) -> Iterator[Text]:
+    yield from overview.applications(status, width)
+    if not verbose:
+        status = overview.without_applications(status)
     yield overview.summary(status, width, verbose=verbose)
     yield from (_details if verbose else overview.tables)(status, width)
     if status.jobs:

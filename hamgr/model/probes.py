@@ -92,6 +92,18 @@ class ProbeStatus(Struct, frozen=True, kw_only=True):
     replies: tuple[ProbeReply, ...] = ()
 
 
+class ExpectedApplication(Struct, frozen=True, kw_only=True):
+    """An application, and the groups into which its table was expanded."""
+
+    name: str
+    url: str
+    is_installed: bool
+    groups: tuple[GroupName, ...]
+    parts: dict[str, tuple[str, ...]]
+    """For each part, in the order of display: its groups, its services as "GROUP/SERVICE", and its
+    checks. The first of them says where the part runs."""
+
+
 class Expectations(Struct, frozen=True, kw_only=True):
     """What the configuration requires beyond the nodes, groups and services of `ClusterSpec`."""
 
@@ -108,5 +120,6 @@ class Expectations(Struct, frozen=True, kw_only=True):
     replicated_files: tuple[tuple[GroupName, ServiceName], ...] = ()
     needs: dict[GroupName, tuple[GroupName, ...]] = {}
     """The groups without which a group cannot serve, including those that they need in turn."""
+    applications: tuple[ExpectedApplication, ...] = ()
     needs_web: bool = False
     """`hamgr web` must run on each node except witnesses."""

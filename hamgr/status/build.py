@@ -26,6 +26,7 @@ from hamgr.model.types import (
 )
 from hamgr.ports import WatchdogStatus
 from hamgr.status import peers
+from hamgr.status.applications import application_rows
 from hamgr.status.causes import with_causes
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.jobs import job_rows
@@ -82,6 +83,8 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         status = _with_records(status, records)
     if agent is not None and agent.snapshot is not None:
         status = _with_agent(status, agent, agent.snapshot)
+        applications = application_rows(status, inputs.expected, agent.wall_clock)
+        status = replace(status, applications=tuple(applications))
     return status
 
 

@@ -242,6 +242,29 @@ Problem = Requirement
 """A requirement that is violated or unknown."""
 
 
+class PartRow(Struct, frozen=True, kw_only=True):
+    """The status of a part of an application, such as its proxy or its backups."""
+
+    name: str
+    group: GroupName
+    """The group that runs the part."""
+    health: Health | None
+    """None if the part is not configured."""
+    text: str
+
+
+class ApplicationRow(Struct, frozen=True, kw_only=True):
+    """The status of one application."""
+
+    name: str
+    url: str
+    health: Health
+    text: str
+    """What users experience, such as "served at https://crm.example.com"."""
+    groups: tuple[GroupName, ...]
+    parts: tuple[PartRow, ...]
+
+
 class LastFailover(Struct, frozen=True, kw_only=True):
     """The latest move of a group that any running agent has observed."""
 
@@ -290,6 +313,8 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     voters: int | None = None
     failure_tolerance: int | None = None
     """The number of additional voters that can fail before the majority is lost."""
+    applications: tuple[ApplicationRow, ...] = ()
+    """Empty if the agent does not answer."""
     nodes: tuple[NodeRow, ...] = ()
     groups: tuple[GroupRow, ...] = ()
     jobs: tuple[JobStatus, ...] = ()

@@ -76,6 +76,8 @@ class DashboardView:
         """The answer to whether users are served."""
         if not self.is_known:
             return Label(self.health, "This node cannot tell whether users are served")
+        if label := self._application_headline():
+            return label
         if self.unserved:
             origins = listed(outage_origins(self.status))
             return Label(Health.FAILED, f"Users are affected by an outage of {origins}")
@@ -88,6 +90,22 @@ class DashboardView:
         if self.status.problems:
             return Label(self.status.health, "Users are served, but the cluster needs attention")
         return Label(self.status.health, "Users are served")
+
+    def _application_headline(self) -> Label | None:
+        """Return the state of the worst application, unless the cluster has something worse."""
+        rows = sorted(self.status.applications, key=lambda each: -SEVERITIES.index(each.health))
+        if not rows or {*self.unserved, *self._unverified} & {*self.other_groups}:
+            return None
+        if self.status.health is Health.FAILED and rows[0].health is not Health.FAILED:
+            return None
+        level = max(rows[0].health, self.status.health, key=SEVERITIES.index)
+        return Label(level, f"{rows[0].name}: {rows[0].text}")
+
+    @cached_property
+    def other_groups(self) -> list[GroupName]:
+        """The groups that belong to no application, the worst first."""
+        described = {name for each in self.status.applications for name in each.groups}
+        return [name for name in self.states if name not in described]
 
     @property
     def evidence(self) -> list[list[Requirement]]:

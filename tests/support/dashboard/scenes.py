@@ -126,8 +126,13 @@ class Scene:
     def _probes(self) -> ProbePlan:
         return probe_plan(self.config)
 
+    @cached_property
+    def database(self) -> str:
+        """The group of the database, whose service is named db."""
+        return self._probes.expected.databases[0][0]
+
     def _agent(self, node: str, now: float, lasted_s: float) -> AgentStatus:
-        names = self.config.node
+        names, [(proxy, balancer)] = self.config.node, self._probes.expected.balancers
         snapshot = cluster.snapshot(
             node=node,
             plan=self.plan,
@@ -167,15 +172,17 @@ class Scene:
                 for vip in self.config.group[name].vips
             ),
             probes=tuple(self._results(node, lasted_s)),
-            jobs=(JobStatus(group="crm", name="db-backup", runs=(run,), last_success=run),),
+            jobs=(JobStatus(group=self.database, name="db-backup", runs=(run,), last_success=run),),
             databases={
-                "crm": {
-                    "db": Summary(members=tuple(map(self._member, self.config.group["crm"].nodes)))
+                self.database: {
+                    "db": Summary(
+                        members=tuple(map(self._member, self.config.group[self.database].nodes))
+                    )
                 }
             },
             service_details={
-                "crm": {"db": self._database(node, now, lasted_s)},
-                "lb": {"tryton": self._pool()},
+                self.database: {"db": self._database(node, now, lasted_s)},
+                proxy: {balancer: self._pool(self._probes.expected.needs[proxy][0])},
             },
         )
 
@@ -227,9 +234,9 @@ class Scene:
     def _member(self, node: str) -> MemberSummary:
         if node in self.down:
             return MemberSummary(node=node, state=None)
-        if node == self.placed["crm"].holder:
+        if node == self.placed[self.database].holder:
             return MemberSummary(node=node, state=State.PRIMARY, problem=self.commit_error)
-        if "crm" in self.waiting:
+        if self.database in self.waiting:
             return MemberSummary(node=node, state=State.WAITING, in_sync_set=True)
         member = MemberSummary(node=node, state=State.STREAMING, lag=0, in_sync_set=True)
         if node not in self.lagging:
@@ -254,8 +261,8 @@ class Scene:
             values |= {backups.BACKUP_ERROR: self.backup_error} if self.backup_error else {}
         return ServiceDetails(values=values, problem=member.problem)
 
-    def _pool(self) -> ServiceDetails:
-        active = self.placed["tryton"].active
+    def _pool(self, servers: str) -> ServiceDetails:
+        active = self.placed[servers].active
         backends = (
             BackendStatus(
                 name=n,
@@ -263,7 +270,7 @@ class Scene:
                 state=BackendState("up" if n in active else "down"),
                 weight=100,
             )
-            for n in self.config.group["tryton"].nodes
+            for n in self.config.group[servers].nodes
         )
         return ServiceDetails(backends=tuple(backends))
 

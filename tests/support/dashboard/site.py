@@ -62,7 +62,7 @@ class ScriptedAgent(AgentSource):
         self.changed_at = self.clock()
         for name, at in scene.placed.items():
             if at.holder not in ("", origin := self.scene.placed[name].holder):
-                outage = _outage(name, self.changed_at - 2, 1.9 if name == "crm" else 0.41)
+                outage = _outage(name, self.changed_at - 2, 1.9 if name == scene.database else 0.41)
                 self.outages.append(
                     replace(outage, origin=origin, target=at.holder, epoch=at.epoch)
                 )
@@ -174,9 +174,9 @@ def _outage(group: str, at: float, down_s: float) -> Outage:
 
 def _store_past(agent: ScriptedAgent, directory: Path) -> None:
     """Store measurements, a switchover and a change of the configuration."""
-    start = agent.started_at
+    start, group = agent.started_at, agent.scene.database
     move = replace(
-        _outage("crm", start + 5000, 0.84),
+        _outage(group, start + 5000, 0.84),
         cause=OutageCause.PLANNED,
         origin="n3",
         target="n1",
@@ -184,7 +184,7 @@ def _store_past(agent: ScriptedAgent, directory: Path) -> None:
     )
     agent.outages.append(move)
     entries = (
-        new_entry(EntryKind.SWITCHOVER, "crm", start + 5000, describe(move)),
+        new_entry(EntryKind.SWITCHOVER, group, start + 5000, describe(move)),
         new_entry(
             EntryKind.CONFIGURATION, "12", start + 12000, "configuration 12 was applied by ana@n1"
         ),
@@ -195,8 +195,8 @@ def _store_past(agent: ScriptedAgent, directory: Path) -> None:
         for at in range(0, RECORDED_S, 60):
             load = 3 + math.sin(at / 3000) + math.sin(at / 170) / 4
             samples = {
-                Series(Metric.THROUGHPUT_PER_S, "crm", "db@n1"): Sample(60 * load),
-                Series(Metric.LAG_BYTES, "crm", "db@n2"): Sample(900 * load),
-                Series(Metric.LAG_BYTES, "crm", "db@n3"): Sample(500 * load**2),
+                Series(Metric.THROUGHPUT_PER_S, group, "db@n1"): Sample(60 * load),
+                Series(Metric.LAG_BYTES, group, "db@n2"): Sample(900 * load),
+                Series(Metric.LAG_BYTES, group, "db@n3"): Sample(500 * load**2),
             }
             store.add_samples(start + at, (), samples)

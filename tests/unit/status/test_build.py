@@ -87,6 +87,7 @@ def test_json_schema() -> None:
         ],
         "problems": [],
         "jobs": [],
+        "applications": [],
         "health": "healthy",
         "notes": [],
         "counters": {},

@@ -12,8 +12,8 @@ from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
 from hamgr.status.causes import Cause, by_cause
 from hamgr.status.codes import Trait
-from hamgr.status.formatting import MANUAL, format_duration
-from hamgr.status.model import Health, ProblemCode
+from hamgr.status.formatting import MANUAL, format_duration, listed
+from hamgr.status.model import ApplicationRow, ClusterStatus, Health, ProblemCode
 from hamgr.status.subject import Subject, split_key
 from hamgr.web.monitoring.collector import PollResult
 
@@ -39,12 +39,15 @@ class Notice(Struct, frozen=True, kw_only=True):
     text: str
     link: str = ""
     """The entry of the troubleshooting page, if there is one."""
+    applications: tuple[str, ...] = ()
+    """The applications that the notice concerns."""
 
     @property
     def title(self) -> str:
         """A subject line."""
         label = "resolved" if self.state == "resolved" else self.severity
-        return f"[hamgr {self.cluster}] {label}: {self.key}"
+        subject = ": ".join(filter(None, (listed(self.applications), self.key)))
+        return f"[hamgr {self.cluster}] {label}: {subject}"
 
 
 class AlertCondition(NamedTuple):
@@ -72,6 +75,16 @@ def conditions(observation: PollResult) -> dict[str, AlertCondition]:
         else:
             found[key] = condition
     return found
+
+
+def concerned_applications(status: ClusterStatus, key: str) -> list[ApplicationRow]:
+    """Return the application that a key is about. A key about a node concerns them all."""
+    name = Subject.parse(split_key(key)[1]).group
+    if any(each.name == name for each in status.groups):
+        return [each for each in status.applications if name in each.groups]
+    # The name of a generated check begins with that of its application.
+    own = [each for each in status.applications if f"{name}-".startswith(f"{each.name}-")]
+    return own or list(status.applications)
 
 
 def ended_problems(

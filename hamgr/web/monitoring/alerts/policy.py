@@ -20,6 +20,7 @@ from hamgr.web.monitoring.alerts.notices import (
     AlertCondition,
     Notice,
     combined,
+    concerned_applications,
     conditions,
     ended_problems,
     recovery_text,
@@ -327,9 +328,18 @@ class AlertPolicy:
         self._has_reported_no_contact = not self.can_send
         yield Due(self._notice(observation, key=f"no_contact/{node}", **fields))
 
-    def _notice(self, observation: PollResult, **fields: Any) -> Notice:
+    def _notice(self, observation: PollResult, text: str, **fields: Any) -> Notice:
         sender = self._node or observation.host
-        return Notice(cluster=self._cluster, sender=sender, time=observation.time, **fields)
+        concerned = concerned_applications(observation.status, fields["key"])
+        states = (f"{each.name}: {each.text}" for each in concerned)
+        return Notice(
+            cluster=self._cluster,
+            sender=sender,
+            time=observation.time,
+            text="\n".join((*states, text)),
+            applications=tuple(each.name for each in concerned),
+            **fields,
+        )
 
     def _due(self, notice: Notice, **changes: Any) -> Due:
         self._record = replace(self._record, sequence=self._record.sequence + 1, **changes)

@@ -1,0 +1,148 @@
+"""Describes each application and its parts. The requirements have decided what is a problem."""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from itertools import chain
+
+from hamgr.model.database.backups import LAST_BACKUP
+from hamgr.model.probes import Expectations, ExpectedApplication
+from hamgr.status.codes import Trait
+from hamgr.status.formatting import format_duration, listed
+from hamgr.status.model import (
+    ApplicationRow,
+    ClusterStatus,
+    GroupRow,
+    Health,
+    PartRow,
+    Problem,
+    ProblemCode,
+    RequirementState,
+    overall_health,
+)
+from hamgr.status.services import RUNNING_STATES
+from hamgr.status.subject import Subject
+from hamgr.status.user_impact import can_judge, unverified_groups
+
+_ABOUT_BACKUPS = (ProblemCode.NOT_RECOVERABLE, ProblemCode.ARCHIVE_FAILING)
+_ABOUT_JOBS = (ProblemCode.JOB_FAILED, ProblemCode.JOB_OVERDUE)
+
+
+def application_rows(
+    status: ClusterStatus, expected: Expectations, now: str
+) -> Iterator[ApplicationRow]:
+    """Yield a row for each application. `now` is the time of the status in ISO 8601 format."""
+    groups = {each.name: each for each in status.groups}
+    for application in expected.applications:
+        # An unfinished installation lacks some groups.
+        parts = [
+            _part(status, name, subjects, groups[group])
+            for name, subjects in application.parts.items()
+            if (group := Subject.parse(subjects[0]).group) in groups
+        ]
+        if "database" in application.parts:
+            database = groups.get(application.parts["database"][0])
+            parts += [_backups(status, application, database, expected, now)] if database else []
+        health, text = _verdict(status, application)
+        yield ApplicationRow(
+            name=application.name,
+            url=application.url,
+            health=health,
+            text=text,
+            groups=application.groups,
+            parts=tuple(parts),
+        )
+
+
+def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[Health, str]:
+    """Return what users experience. Only evidence makes an application count as served."""
+    names = {application.name, *application.groups, *chain(*application.parts.values())}
+    own = [each for each in status.problems if each.about.group in names]
+    for_users = set(application.groups).difference(application.parts.get("scheduler", ()))
+    outages = {each.code for each in own if each.is_outage and each.about.group in for_users}
+    served = f"served at {application.url}"
+    if not can_judge(status):
+        return Health.UNKNOWN, "this node cannot tell whether it is served"
+    if not application.is_installed:
+        return Health.DEGRADED, "not served, because its installation is unfinished"
+    if ProblemCode.GROUP_STOPPED in outages:
+        return Health.FAILED, "not served, because an operator has stopped it"
+    if outages == {ProblemCode.NOT_COMMITTING}:
+        return Health.FAILED, f"users cannot save their work at {application.url}"
+    if outages:
+        return Health.FAILED, f"not {served}"
+    if for_users.intersection(unverified_groups(status)):
+        return Health.UNKNOWN, f"nothing confirms that it is {served}"
+    if any(each.is_outage for each in own):
+        return Health.FAILED, f"{served}, but its scheduled tasks do not run"
+    if overall_health(own) is Health.FAILED:
+        return Health.FAILED, f"{served}, but users or their data are at risk"
+    return overall_health(own), served
+
+
+def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: GroupRow) -> PartRow:
+    """Return a part. Its first subject, a group or a service of `group`, says where it runs."""
+    service = subjects[0].partition("/")[2]
+    running = [
+        row.node
+        for row in group.services
+        if row.state in RUNNING_STATES and row.name == (service or row.name)
+    ]
+    nodes = running if service else group.active or ()
+    text = f"on {listed(nodes)}" if nodes else "not running"
+    if vips := [vip.address.partition("/")[0] for vip in group.vips]:
+        text = f"{listed(vips)} {text}"
+    if name == "database" and nodes:
+        replicas = dict.fromkeys(node for node in running if node not in nodes)
+        text = f"primary {text}, " + (
+            f"replicated to {listed(replicas)}" if replicas else "no replica"
+        )
+    problems = [
+        each
+        for each in status.problems
+        if _is_fault_of(each, subjects) and not (name == "database" and each.code in _ABOUT_JOBS)
+    ]
+    health = overall_health(problems) if nodes else Health.FAILED
+    lost = {node.name for node in status.nodes if not node.alive}
+    if group.clone or name == "database":
+        missing = sorted(lost.intersection(row.node for row in group.services))
+        text += f"; {listed(missing)} down" if missing and nodes else ""
+        health = Health.DEGRADED if missing and health is Health.HEALTHY else health
+    if not can_judge(status):
+        health, text = Health.UNKNOWN, "no contact"
+    return PartRow(name=name, group=group.name, health=health, text=text)
+
+
+def _is_fault_of(problem: Problem, subjects: Sequence[str]) -> bool:
+    """Return whether a problem lies in a part, and is not only noticed there."""
+    is_passed_on = bool(problem.cause) and problem.code.has(Trait.CAUSED_BY_OTHER_GROUPS)
+    if is_passed_on or problem.code in (ProblemCode.END_TO_END_FAILING, *_ABOUT_BACKUPS):
+        return False
+    return any(f"{problem.subject}/".startswith(f"{subject}/") for subject in subjects)
+
+
+def _backups(
+    status: ClusterStatus,
+    application: ExpectedApplication,
+    database: GroupRow,
+    expected: Expectations,
+    now: str,
+) -> PartRow:
+    def row(health: Health | None, text: str) -> PartRow:
+        return PartRow(name="backups", group=database.name, health=health, text=text)
+
+    if all(group != database.name for group, _ in expected.backups):
+        return row(None, "hamgr takes no backups, so deleted data cannot be restored")
+    scope = "database only, not the files" if "files" in application.parts else "database"
+    findings = [
+        each
+        for each in (*status.problems, *status.met)
+        if each.code in _ABOUT_BACKUPS + _ABOUT_JOBS and each.about.group == database.name
+    ]
+    if any(p.code in _ABOUT_BACKUPS and p.state is RequirementState.VIOLATED for p in findings):
+        return row(overall_health(findings), f"{scope}; the latest changes cannot be restored")
+    times = [str(at) for each in database.services if (at := each.details.get(LAST_BACKUP))]
+    if not (times and can_judge(status)):
+        return row(Health.UNKNOWN, f"{scope}; no primary reports a backup")
+    age = datetime.fromisoformat(now) - max(map(datetime.fromisoformat, times))
+    last = format_duration(max(0, age.total_seconds()))
+    return row(overall_health(findings), f"{scope}; last backup {last} ago")
