@@ -79,6 +79,7 @@ nav:
           - reference/drivers/postgresql.md
           - reference/drivers/mariadb.md
           - reference/drivers/pgbouncer.md
+          - reference/drivers/replicated-directory.md
           - reference/drivers/shared-mount.md
           - reference/drivers/mysql.md
           - reference/drivers/mongodb.md

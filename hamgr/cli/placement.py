@@ -62,7 +62,7 @@ def standby(node: str, force: bool, **options: Any) -> None:
     have been drained and stopped.
 
     The command refuses if a database could not commit without the node's member, or if a local
-    `shared-mount` service reports a missing copy.
+    service reports a missing copy of its files.
 
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.

@@ -112,7 +112,21 @@ def unsupported_changes(
         )
         for name, vip, owner in _moved_vips(old, new)
     ]
+    errors += _replaced_copies(old, new)
     return (*requires_cluster_restart(old, new, running), *errors, *immutable_key_changes(old, new))
+
+
+def _replaced_copies(old: Config, new: Config) -> Iterator[ConfigIssue]:
+    """Yield an error if several copies of files would move, because the rest may be outdated."""
+    for name, group in new.group.items():
+        for service in old.group[name].service if name in old.group else ():
+            count = service.driver_class.offer(service.settings).copy_hosts
+            if len({*old.group[name].nodes[:count]} - {*group.nodes[:count]}) > 1:
+                yield _error(
+                    ("group", name, "nodes"),
+                    f"the first {count} nodes have the copies of {service.name}; replace one at a "
+                    "time, and wait until the cluster is healthy",
+                )
 
 
 def requires_cluster_restart(

@@ -35,6 +35,7 @@ BUILTIN = {
     "aws-elb": "hamgr.drivers.balancer.driver:AwsDriver",
     "gcp-lb": "hamgr.drivers.balancer.driver:GcpDriver",
     "pgbouncer": "hamgr.databases.pgbouncer.driver:PgbouncerDriver",
+    "replicated-directory": "hamgr.drivers.replicated_directory.driver:ReplicatedDirectoryDriver",
     "shared-mount": "hamgr.drivers.shared_mount:SharedMountDriver",
 }
 """The drivers that ship with hamgr, as "module:class"."""

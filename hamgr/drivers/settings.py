@@ -225,5 +225,7 @@ class Offer(Struct, frozen=True, kw_only=True):
     """The primary reports the details of `model.database.backups`."""
     has_copies: bool = False
     """The driver reports a problem or warning unless all copies of the files are current."""
+    copy_hosts: int = 0
+    """The number of the group's first nodes that store those copies, if hamgr places them."""
     is_balancer: bool = False
     """The driver reports `backends`."""

@@ -9,11 +9,12 @@ import math
 import os
 import pwd
 import time
+from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from msgspec import Meta, Struct
 
@@ -39,14 +40,21 @@ _PLAIN_PATH = Pattern(r"(/\w[\w.@+-]*)+", "a plain absolute path, without spaces
 _USER = Pattern(r"[A-Za-z_][\w.@-]*", "the name of a user")
 
 
-class SharedMountSettings(Struct, frozen=True, kw_only=True):
+class MountSettings(Struct, frozen=True, kw_only=True):
+    """The keys of all drivers that mount a file system."""
+
+    path: str
+    user: Annotated[str, Meta(examples=['"www-data"']), _USER]
+    """The application's system user, which needs the same numeric ID on all nodes. As that user,
+    hamgr writes the file `.hamgr-NODE` in `path`."""
+
+
+class SharedMountSettings(MountSettings, frozen=True, kw_only=True):
     """Keys of a service with `driver = "shared-mount"`."""
 
     path: Annotated[str, Meta(examples=['"/srv/files"']), _PLAIN_PATH]
     """The mount point, without symbolic links. Each node needs a mount unit or a line in
     `/etc/fstab` for it. Cannot be changed for an existing service."""
-    user: Annotated[str, Meta(examples=['"www-data"']), _USER]
-    """The application's system user, as whom hamgr writes the file `.hamgr-NODE` in `path`."""
     copies_command: Command | None = None
     """Command that exits with status 0 if every copy of the files is online and current. Otherwise
     the status shows its output."""
@@ -54,6 +62,7 @@ class SharedMountSettings(Struct, frozen=True, kw_only=True):
     """Time between two runs of `copies_command`."""
 
 
+MountT = TypeVar("MountT", bound=MountSettings)
 Service = ServiceConfig[SharedMountSettings]
 
 
@@ -72,37 +81,29 @@ class _State:
     copies_error: str = "the copies have not been checked yet"
 
 
-class SharedMountDriver(AsyncDriver[SharedMountSettings]):
+class MountDriver(AsyncDriver[MountT]):
     """Mounts a file system through systemd, and keeps testing it. A stop leaves it mounted."""
 
-    settings_type = SharedMountSettings
-    immutable_keys = ("path",)
     accepts_secrets = False
     default_monitor = Monitor(timeout=TimeSpan(20 * SECOND), fall=2)
 
     @classmethod
-    def stop_time(cls, settings: SharedMountSettings) -> Duration:
+    def stop_time(cls, settings: MountT) -> Duration:
         """Return 0, because all nodes may have the mount."""
         return 0
 
     @classmethod
-    def offer(cls, settings: SharedMountSettings) -> Offer:
-        """Return whether the copies are checked."""
-        return Offer(has_copies=bool(settings.copies_command))
-
-    @classmethod
-    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
-        """Report a missing user or program."""
+    def missing_prerequisites(
+        cls, services: Sequence[ServiceConfig[MountT]]
+    ) -> Iterator[Diagnosis]:
+        """Report a missing user."""
         for service in services:
-            user, command = service.settings.user, service.settings.copies_command
+            user = service.settings.user
             try:
                 pwd.getpwnam(user)
             except KeyError:
                 remedy = "create it with the same numeric ID on each node"
                 yield Diagnosis(service.key, "user", f"user {user} does not exist", remedy)
-            if command and not os.access(command[0], os.X_OK):
-                error = f"{command[0]} is missing or not executable"
-                yield Diagnosis(service.key, "copies_command", error, "install it on each node")
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
@@ -110,7 +111,7 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
         self._mount_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._background: set[asyncio.Task[Any]] = set()
 
-    def configure(self, services: Sequence[Service]) -> None:
+    def configure(self, services: Sequence[ServiceConfig[MountT]]) -> None:
         """Replace the services."""
         super().configure(services)
         self._states = {key: self._states.get(key, _State()) for key in self.services}
@@ -123,14 +124,14 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
             task.cancel()
         await super().close()
 
-    async def execute(self, service: Service, effect: RunService) -> ActionResult:
+    async def execute(self, service: ServiceConfig[MountT], effect: RunService) -> ActionResult:
         """Perform an action."""
-        marker = self.context.run_dir / "@".join(service.key)
+        marker = self._marker(service)
         if effect.action is ServiceAction.STOP:
             marker.unlink(missing_ok=True)
             return ActionResult(True, ObservedState.STOPPED)
         if effect.action is ServiceAction.PROBE:
-            is_started = marker.exists() and await _is_mounted(service.settings.path)
+            is_started = marker.exists() and await is_mounted(service.settings.path)
             return ActionResult(
                 True, ObservedState.STARTED if is_started else ObservedState.STOPPED
             )
@@ -150,17 +151,27 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
         """Return why the file system cannot be used."""
         return self.details.get((effect.group, effect.service), ServiceDetails()).problem
 
-    async def _start(self, service: Service) -> str:
+    @abstractmethod
+    async def _refusal(self, service: ServiceConfig[MountT]) -> str:
+        """Return why the file system must not be mounted, or ""."""
+
+    @abstractmethod
+    async def _mount(self, service: ServiceConfig[MountT]) -> None:
+        """Try once to mount the file system."""
+
+    @abstractmethod
+    def _copies_warning(self, service: ServiceConfig[MountT], *, is_usable: bool) -> str:
+        """Return why a copy of the files is missing or unverified, or ""."""
+
+    def _marker(self, service: ServiceConfig[MountT]) -> Path:
+        """Return the file that exists while a service is started."""
+        return self.context.run_dir / "@".join(service.key)
+
+    async def _start(self, service: ServiceConfig[MountT]) -> str:
         """Wait until the file system answers. Return why it must not be used, or ""."""
         path = service.settings.path
-        shown = await self._run("/bin/systemctl", "show", "--property=What", "--value", path)
-        if not shown.ok:
-            return f"systemd does not describe {path}: {shown.reason}"
-        if shown.output.startswith("/dev/"):
-            return (
-                f"{path} is on a block device, which this driver would never unmount; use the "
-                "driver systemd with its mount unit"
-            )
+        if refusal := await self._refusal(service):
+            return refusal
         self._states[service.key] = _State(test=self._states[service.key].test)
         mount_at = 0.0
         while True:
@@ -175,11 +186,11 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
                     if result.is_mounted:
                         # A restart would also restart the units that require the mount.
                         await self._run("/bin/systemctl", "stop", path)
-                    await self._run("/bin/systemctl", "start", path)
+                    await self._mount(service)
                     continue
             await asyncio.sleep(mount_at - time.monotonic())
 
-    async def _examine(self, service: Service, within_s: float) -> _Result | None:
+    async def _examine(self, service: ServiceConfig[MountT], within_s: float) -> _Result | None:
         """Test the file system, and report its details. Return None if it hangs."""
         settings, state = service.settings, self._states[service.key]
         if state.test is None or state.test.done():
@@ -187,45 +198,36 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
         test = state.test
         await asyncio.wait([test], timeout=within_s)
         result = test.result() if test.done() else None
-        is_due = time.monotonic() >= state.copies_due and not (result and result.needs_mount)
-        if is_due and (state.copies is None or state.copies.done()):
-            state.copies = self._spawn(self._check_copies(settings, state))
         hung = f"a write to {settings.path} hangs; check the file servers and their disks"
         details = ServiceDetails(
             problem=hung if result is None else result.error,
-            warning=state.copies_error if settings.copies_command else "",
+            warning=self._copies_warning(service, is_usable=not (result and result.needs_mount)),
         )
         self.report_details(service.key, details)
         return result
 
-    async def _test(self, service: Service) -> _Result:
+    async def _test(self, service: ServiceConfig[MountT]) -> _Result:
         path, user = service.settings.path, service.settings.user
-        if not await _is_mounted(path):
+        if not await is_mounted(path):
             error = f"{path} is not mounted; see `systemctl status {path}`"
             return _Result(error, needs_mount=True, is_mounted=False)
         script = ("/bin/sh", "-c", _TEST, "sh", path, f".hamgr-{self.context.node}")
-        result = await self._run("/bin/sh", "-c", _AS_USER, user, *script, timeout_s=math.inf)
+        result = await self._run_as(user, *script, timeout_s=math.inf)
         if result.ok:
             return _Result()
         error = f"user {user} cannot write to {path}: {result.summary or result.status}"
         return _Result(error, result.code == _UNUSABLE)
-
-    async def _check_copies(self, settings: SharedMountSettings, state: _State) -> None:
-        if not settings.copies_command:
-            return
-        result = await self._run(*settings.copies_command)
-        if not (result.ok or result.abort_reason or state.copies_error):
-            await asyncio.sleep(RETRY_S)  # A file that is being written can appear outdated.
-            result = await self._run(*settings.copies_command)
-        error = f"a copy of {settings.path} is missing or unverified: {result.reason}"
-        state.copies_error = "" if result.ok else error
-        state.copies_due = time.monotonic() + settings.copies_interval / SECOND
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
+
+    async def _run_as(
+        self, user: str, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S
+    ) -> CommandResult:
+        return await self._run("/bin/sh", "-c", _AS_USER, user, *argv, timeout_s=timeout_s)
 
     async def _run(self, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
@@ -238,7 +240,62 @@ class SharedMountDriver(AsyncDriver[SharedMountSettings]):
             runner.cancel(number)
 
 
-async def _is_mounted(path: str) -> bool:
+class SharedMountDriver(MountDriver[SharedMountSettings]):
+    """Uses a file system for which the administrator has defined the mount."""
+
+    settings_type = SharedMountSettings
+    immutable_keys = ("path",)
+
+    @classmethod
+    def offer(cls, settings: SharedMountSettings) -> Offer:
+        """Return whether the copies are checked."""
+        return Offer(has_copies=bool(settings.copies_command))
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
+        """Report a missing user or program."""
+        yield from super().missing_prerequisites(services)
+        for service in services:
+            command = service.settings.copies_command
+            if command and not os.access(command[0], os.X_OK):
+                error = f"{command[0]} is missing or not executable"
+                yield Diagnosis(service.key, "copies_command", error, "install it on each node")
+
+    async def _refusal(self, service: Service) -> str:
+        path = service.settings.path
+        shown = await self._run("/bin/systemctl", "show", "--property=What", "--value", path)
+        if not shown.ok:
+            return f"systemd does not describe {path}: {shown.reason}"
+        if shown.output.startswith("/dev/"):
+            return (
+                f"{path} is on a block device, which this driver would never unmount; use the "
+                "driver systemd with its mount unit"
+            )
+        return ""
+
+    async def _mount(self, service: Service) -> None:
+        await self._run("/bin/systemctl", "start", service.settings.path)
+
+    def _copies_warning(self, service: Service, *, is_usable: bool) -> str:
+        settings, state = service.settings, self._states[service.key]
+        is_due = is_usable and time.monotonic() >= state.copies_due
+        if is_due and (state.copies is None or state.copies.done()):
+            state.copies = self._spawn(self._check_copies(settings, state))
+        return state.copies_error if settings.copies_command else ""
+
+    async def _check_copies(self, settings: SharedMountSettings, state: _State) -> None:
+        if not settings.copies_command:
+            return
+        result = await self._run(*settings.copies_command)
+        if not (result.ok or result.abort_reason or state.copies_error):
+            await asyncio.sleep(RETRY_S)  # A file that is being written can appear outdated.
+            result = await self._run(*settings.copies_command)
+        error = f"a copy of {settings.path} is missing or unverified: {result.reason}"
+        state.copies_error = "" if result.ok else error
+        state.copies_due = time.monotonic() + settings.copies_interval / SECOND
+
+
+async def is_mounted(path: str) -> bool:
     """Return whether a mount point has a file system other than an automounter (proc(5))."""
     table = await asyncio.to_thread(Path("/proc/thread-self/mountinfo").read_bytes)
     lines = os.fsdecode(table).split("\n")

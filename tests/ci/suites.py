@@ -90,6 +90,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/drivers/balancer": ("balancers",),
     "hamgr/drivers/checks": ("field", "lab"),
     "hamgr/drivers/ocf": ("ocf", "databases"),
+    "hamgr/drivers/replicated_directory": ("crm",),
     "hamgr/drivers/shared_mount.py": ("crm",),
     "hamgr/drivers/systemd": ("systemd", "lab"),
     "hamgr/drivers/units": ("security", "systemd", *_DATABASES),

@@ -17,7 +17,7 @@ from tests.soak.background import repeating
 from tests.soak.crm import WEB_VIP, Crm
 from tests.soak.database import example
 
-BRICK = "/srv/brick"
+FILES_DISK = "/var/lib/hamgr-files"
 _PROXY = 'driver = "haproxy"\n'
 
 
@@ -26,7 +26,7 @@ class CrmSite(OperatedCluster):
 
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "nftables", "python3-venv", "curl"),
-        *("glusterfs-server", "e2fsprogs", "redis-server"),
+        *("glusterfs-client", "e2fsprogs", "redis-server"),
     )
     example_name: ClassVar[str]
     job_group: ClassVar[str]
@@ -86,14 +86,13 @@ class CremeSite(CrmSite):
     """etc/examples/creme.toml. The cache replaces the slow steps of its guide."""
 
     example_name, job_group, job_pattern = "creme", "jobs", r"creme_job_manager|job_type_registry"
-    more_volumes = {BRICK: 512}
+    more_volumes = {FILES_DISK: 512}
 
     @classmethod
     def shared(cls) -> list[Path]:
         return [Path(f"{creme_cache.installation().environment}:{creme_cache.PREFIX}")]
 
     def prepare_site(self) -> None:
-        self.follow(guide.section("crm.md", "A replicated directory"))
         self.follow(guide.section("creme.md", "Configure Creme"))
         password = self.nodes[0].read("/etc/creme/pooler-password").strip()
         restore_dump(self.nodes[0], creme_cache.installation().dump, password)

@@ -7,7 +7,7 @@ import pytest
 from tests.integration.crm.browsers import CremeUser
 from tests.integration.crm.clients import CremeClient
 from tests.integration.crm.scenarios import Scenarios, Uploads
-from tests.integration.crm.sites import BRICK, CremeSite
+from tests.integration.crm.sites import FILES_DISK, CremeSite
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 
@@ -24,7 +24,8 @@ def wait_reported(crm: CremeSite, node: Node) -> None:
 
 
 def missing_on(node: Node, uploads: Uploads) -> list[int]:
-    stored = {each.read_bytes() for each in node.file(f"{BRICK}/files/upload").glob("*/*")}
+    directory = node.file(f"{FILES_DISK}/srv-files/brick/upload")
+    stored = {each.read_bytes() for each in directory.glob("*/*")}
     return [number for number, content in uploads.files if content not in stored]
 
 
@@ -34,9 +35,12 @@ class TestCreme(Scenarios):
     def test_missing_copy_is_reported_until_it_has_every_file(self, crm: CremeSite) -> None:
         node = crm.nodes[1]
         with self.uploading() as uploads:
-            node.signal(node.processes("glusterfsd"), signal.SIGKILL)
-            wait_reported(crm, node)
-        node.run("gluster volume start files force")
+            node.run("chmod -x /usr/sbin/glusterfsd")
+            try:
+                node.signal(node.processes("glusterfsd"), signal.SIGKILL)
+                wait_reported(crm, node)
+            finally:
+                node.run("chmod +x /usr/sbin/glusterfsd")
         crm.wait_healthy()
         assert missing_on(node, uploads) == []
 
@@ -44,7 +48,7 @@ class TestCreme(Scenarios):
         node = crm.nodes[0]
         servers = [each.processes(SERVER) for each in crm.nodes]
         with self.uploading() as uploads:
-            node.disks[BRICK].hang()
+            node.disks[FILES_DISK].hang()
             try:
                 uploads.wait_more(within_s=60)
                 wait_reported(crm, node)
@@ -67,7 +71,7 @@ class TestCreme(Scenarios):
 
     def test_server_waits_until_a_dead_mount_is_replaced(self, crm: CremeSite) -> None:
         node = next(filter(crm.runs_jobs, crm.nodes))
-        node.run("chmod -x /sbin/mount.glusterfs")
+        node.run("chmod -x /usr/sbin/glusterfs")
         try:
             node.signal(node.processes(MOUNT_PROCESS), signal.SIGKILL)
             wait_for(lambda: not node.processes(SERVER), "the server to stop")
@@ -76,5 +80,5 @@ class TestCreme(Scenarios):
                 wait_for(lambda: any(map(crm.runs_jobs, crm.others(node))), "the jobs to move")
             assert not node.processes(SERVER)
         finally:
-            node.run("chmod +x /sbin/mount.glusterfs")
+            node.run("chmod +x /usr/sbin/glusterfs")
         wait_for(lambda: node.processes(SERVER), "the server to start")

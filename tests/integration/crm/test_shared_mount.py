@@ -1,4 +1,4 @@
-"""The driver shared-mount on file systems that the test mounts. test_creme.py has GlusterFS."""
+"""The driver shared-mount on file systems that the test mounts."""
 
 import asyncio
 import itertools

@@ -44,6 +44,10 @@ driver = "postgresql"
 promotable = true
 port = 5433
 cluster = "other"
+[group.clones]
+nodes = ["n1", "n2", "n3"]
+mode = "clone"
+service = [{ name = "a", driver = "hook", start = "/bin/true", stop = "/bin/true" }]
 [group.app]
 nodes = ["n1", "n2", "n3"]
 vips = ["10.0.0.102/24"]
@@ -105,6 +109,10 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
         'instances = { n1 = "zone-a/vm1", n2 = "zone-b/vm2" }',
     ),
     "pgbouncer": (SERVICE, 'database_group = "db"\nsecrets.app = "/etc/password"'),
+    "replicated-directory": (
+        ("group", "clones", "service", 1),
+        'path = "/srv/files"\nuser = "www-data"',
+    ),
     "shared-mount": (SERVICE, 'path = "/srv/files"\nuser = "www-data"'),
 }
 """The path of each table in the file, and the keys that it needs."""

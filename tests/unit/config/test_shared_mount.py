@@ -1,4 +1,4 @@
-"""The keys of the driver shared-mount, in the example that uses it."""
+"""The keys of the drivers that mount a file system, in the example that uses one."""
 
 from pathlib import Path
 
@@ -18,6 +18,8 @@ def test_example_is_valid():
 
 
 @pytest.mark.parametrize("path", ["files", "/", "/srv/files/", "/srv/../files", "/srv/my files"])
-def test_path_must_be_as_the_kernel_lists_it(path):
-    [error] = parse(SAMPLE.replace('"/srv/files"', f'"{path}"')).errors
+@pytest.mark.parametrize("driver", ["replicated-directory", "shared-mount"])
+def test_path_must_be_as_the_kernel_lists_it(path, driver):
+    sample = SAMPLE.replace("replicated-directory", driver)
+    [error] = parse(sample.replace('"/srv/files"', f'"{path}"')).errors
     assert "path" in str(error)

@@ -45,7 +45,7 @@ def test_groups_with_the_same_path_mount_it_once(state, expected, monkeypatch, t
             driver.run(RunService(run=number, group=name, epoch=0, **start))
         assert [(await answers.get()).ok for _ in "ab"] == [True, True]
 
-    monkeypatch.setattr(shared_mount, "_is_mounted", is_mounted)
+    monkeypatch.setattr(shared_mount, "is_mounted", is_mounted)
     monkeypatch.setattr(shared_mount.SharedMountDriver, "_run", run)
     asyncio.run(scenario())
     assert jobs == expected

@@ -1,0 +1,334 @@
+"""The agent's part of the driver: it runs `repair`, exchanges the reports and watches the copies.
+
+A copy works whenever its node is in the cluster, even if the service is stopped or the node is in
+standby, because the other nodes rely on it.
+"""
+
+import asyncio
+import logging
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from hamgr import files
+from hamgr.adapters.attributes.store import Lifetime
+from hamgr.adapters.process import cgroup
+from hamgr.drivers.base import DriverContext
+from hamgr.drivers.replicated_directory import repair
+from hamgr.drivers.replicated_directory.copies import Report
+from hamgr.drivers.replicated_directory.repair import Outcome, Request
+from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
+from hamgr.drivers.replicated_directory.volume import CLIENT, COPIES, DATA, Volume, client_name
+from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
+from hamgr.drivers.shared_mount import MountDriver, MountSettings, is_mounted
+from hamgr.drivers.systemd.diagnostics import BOOTED
+from hamgr.drivers.units import processes
+from hamgr.drivers.units.definition import SLICE, missing_systemd
+from hamgr.model.types import NodeName
+from hamgr.options.constraints import UNPRIVILEGED_PORT, Pattern
+from hamgr.options.issues import Issues
+from hamgr.ports import ServiceDetails
+
+log = logging.getLogger(__name__)
+
+CHECK_S = 5.0
+"""The time between two checks of the copies, and the longest acceptable write to the disk."""
+_STEP_S = 1.0
+"""The time between two steps while the node waits for the others."""
+_REPEAT_S = 30.0
+"""The time after which a repair is repeated although nothing has changed, if a fault persists."""
+_REPAIR_S = 60
+_PATH = Pattern(
+    r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
+)
+_DISK_TEST = """
+dd if=/dev/zero of="$0/test" count=1 conv=notrunc,fsync status=none
+ls -f "$0/indices/xattrop" | grep -qv -e '^[.]' -e '^xattrop-'
+"""
+"""Writes to the disk, and succeeds if the index names a file that another copy lacks."""
+
+
+class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
+    """Keys of a service with `driver = "replicated-directory"`."""
+
+    path: Annotated[str, Meta(examples=['"/srv/files"']), _PATH]
+    """Where the files appear on each node. It must be missing or empty, and contain no symbolic
+    link. Cannot be changed for an existing service."""
+    port: Annotated[int, UNPRIVILEGED_PORT] = 24010
+    """The TCP port of the copies. Each directory needs its own. Cannot be changed for an existing
+    service."""
+
+
+Service = ServiceConfig[ReplicatedDirectorySettings]
+
+
+@dataclass
+class _Directory:
+    """The state of one path on this node."""
+
+    service: Service
+    is_configured: bool = True
+    request: Request | None = None
+    """The input of the latest repair."""
+    repeat_at: float = 0.0
+    outcome: Outcome | None = None
+    """The result of the latest successful repair."""
+    error: str = ""
+    has_backlog: bool = False
+    warning: str = "the copies have not been checked yet"
+    connected: dict[NodeName, bool] = field(default_factory=dict)
+    """The copies that the mount knows, and whether it reaches them."""
+
+
+class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
+    """Creates, mounts and repairs replicated directories. A stop leaves them mounted."""
+
+    settings_type = ReplicatedDirectorySettings
+    immutable_keys = ("path", "user", "port")
+
+    @classmethod
+    def validate(cls, services: Sequence[Service], issues: Issues) -> None:
+        """Require three nodes of a clone group, and a path and port that no other service has."""
+        for number, service in enumerate(services):
+            own = service.settings
+            if not service.clone or len(service.nodes) < COPIES:
+                issues.error(
+                    (*service.path, "driver"),
+                    f'needs a group with mode = "clone" and at least {COPIES} nodes, because two '
+                    "copies have no majority after a failure, and a witness stores no files; add "
+                    'a node, or mount a file server with the driver "shared-mount"',
+                )
+            for other in services[:number]:
+                name, paths = "/".join(other.key), (own.path, other.settings.path)
+                if os.path.commonpath(paths) in paths:
+                    issues.error(
+                        (*service.path, "path"), f"overlaps that of {name}; choose another"
+                    )
+                elif own.port == other.settings.port:
+                    issues.error((*service.path, "port"), f"is used by {name}; choose another")
+
+    @classmethod
+    def offer(cls, settings: ReplicatedDirectorySettings) -> Offer:
+        """Return the copies and their port."""
+        return Offer(has_copies=True, copy_hosts=COPIES, private_ports=(settings.port,))
+
+    @classmethod
+    def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
+        """Report a missing user or program, and an unusable mount point."""
+        yield from super().missing_prerequisites(services)
+        yield from missing_systemd(services)
+        for service in services:
+            if not os.access(CLIENT, os.X_OK) or not os.access("/usr/bin/chattr", os.X_OK):
+                remedy = "run `apt-get install glusterfs-client e2fsprogs`"
+                yield Diagnosis(service.key, "driver", "GlusterFS or chattr is missing", remedy)
+            with suppress(PermissionError):  # The repair has more privileges, and checks again.
+                if error := repair.mount_point_error(service.settings.path):
+                    message, _, remedy = error.partition("; ")
+                    yield Diagnosis(service.key, "path", message, remedy)
+
+    def __init__(self, context: DriverContext) -> None:
+        super().__init__(context)
+        self._directories: dict[str, _Directory] = {}
+        self._volfiles = VolfileServer(context.run_dir)
+
+    def configure(self, services: Sequence[Service]) -> None:
+        """Replace the services."""
+        super().configure(services)
+        local = {each.settings.path: each for each in services if self.context.node in each.nodes}
+        for path, directory in self._directories.items():
+            directory.service = local.get(path, directory.service)
+            directory.is_configured = path in local
+
+    async def start(self) -> None:
+        """Begin to maintain the new directories."""
+        await super().start()
+        for service in self.services.values():
+            path = service.settings.path
+            if self.context.node in service.nodes and path not in self._directories:
+                self._directories[path] = _Directory(service)
+                self._spawn(self._maintain(self._directories[path]))
+
+    async def close(self) -> None:
+        """End the maintenance. The copies and mounts keep working."""
+        self._volfiles.close()
+        await super().close()
+
+    async def _refusal(self, service: Service) -> str:
+        """Wait until the volume exists."""
+        directory = self._directories[service.settings.path]
+        while not ((outcome := directory.outcome) and (outcome.may_mount or outcome.refusal)):
+            self.report_details(service.key, ServiceDetails(problem=directory.warning))
+            await asyncio.sleep(_STEP_S / 4)
+        return outcome.refusal
+
+    async def _mount(self, service: Service) -> None:
+        await self._run("/bin/systemctl", "start", self._volume(service).unit("mount"))
+
+    def _copies_warning(self, service: Service, *, is_usable: bool) -> str:
+        return self._directories[service.settings.path].warning
+
+    async def _maintain(self, directory: _Directory) -> None:
+        """Keep a directory in the configured state, until it has been removed."""
+        watch = self._spawn(self._watch_disk(directory))
+        try:
+            while True:
+                try:
+                    await asyncio.sleep(await self._step(directory))
+                except (OSError, ValueError) as error:
+                    directory.warning = f"the copies cannot be checked: {error}"
+                    await asyncio.sleep(CHECK_S)
+                is_removed = directory.request and directory.request.removes and not directory.error
+                if is_removed and not directory.is_configured:
+                    del self._directories[directory.service.settings.path]
+                    return
+        finally:
+            watch.cancel()
+
+    async def _step(self, directory: _Directory) -> float:
+        """Repair, check and report once. Return the seconds until the next step."""
+        service, topology = directory.service, self.context.topology()
+        if directory.is_configured and topology.instances(service.group) is None:
+            return _STEP_S  # The agent is cleaning up, and knows nothing of the other nodes.
+        await self._volfiles.open()
+        volume, attribute = self._volume(service), f"files:{service.settings.path}"
+        reports = {
+            node: msgspec.json.decode(
+                self.context.attributes.get(node, attribute, Lifetime.REBOOT) or "{}", type=Report
+            )
+            for node in service.nodes
+            if node != volume.node and node in topology.online
+        }
+        request = Request(
+            volume=volume,
+            reports={node: replace(each, has_backlog=False) for node, each in reports.items()},
+            removes=not directory.is_configured and not self._marker(service).exists(),
+        )
+        is_due = request != directory.request
+        is_due |= bool(directory.warning) and time.monotonic() >= directory.repeat_at
+        if is_due and service.group not in topology.maintenance:
+            await self._repair(directory, request)
+        if (outcome := directory.outcome) is None:
+            directory.warning = directory.error or directory.warning
+            return _STEP_S
+        directory.connected = await self._connections(volume)
+        # After a failed repair, the next mount could get an outdated volume file.
+        hosts = (
+            (*directory.connected,) if directory.request == request and not directory.error else ()
+        )
+        report = Report(copy=outcome.copy, hosts=hosts, has_backlog=directory.has_backlog)
+        value = None if request.removes else msgspec.json.encode(report).decode()
+        if value != self.context.attributes.get(volume.node, attribute, Lifetime.REBOOT):
+            self.context.attributes.set(volume.node, attribute, value, Lifetime.REBOOT)
+        directory.warning = (
+            directory.error
+            or outcome.refusal
+            or outcome.warning
+            or _missing_copy(volume, directory, reports)
+        )
+        if details := self.details.get(service.key):
+            self.report_details(service.key, replace(details, warning=directory.warning))
+        return _STEP_S if is_due or outcome.warning or not outcome.may_mount else CHECK_S
+
+    async def _repair(self, directory: _Directory, request: Request) -> None:
+        volume = request.volume
+        file = volume.run_file("json")
+        files.write_file(file, msgspec.json.encode(request), durable=False)
+        result = await self._run(
+            # The fixed name excludes a second repair, also after a restart of the agent.
+            *("/usr/bin/systemd-run", f"--unit={volume.unit('repair')}"),
+            *("--quiet", "--wait", "--pipe", "--collect", "--property=PrivateMounts=yes"),
+            *(f"--property=RuntimeMaxSec={_REPAIR_S}", f"--property=RequiresMountsFor={DATA}"),
+            *(sys.executable, "-I", "-m", repair.__name__, str(file)),
+            timeout_s=_REPAIR_S,
+        )
+        former, directory.request = directory.request, request
+        directory.error = f"{volume.path} cannot be repaired: {result.reason}"
+        directory.repeat_at = time.monotonic() + CHECK_S
+        if (
+            former is None
+            or former.volume != volume
+            or directory.connected.keys() != {*volume.hosts}
+        ):
+            self._volfiles.reload()
+        if result.ok:
+            directory.outcome = msgspec.json.decode(file.read_bytes(), type=Outcome)
+            directory.error = ""
+            if not directory.outcome.refusal:
+                directory.repeat_at = time.monotonic() + _REPEAT_S
+
+    async def _connections(self, volume: Volume) -> dict[NodeName, bool]:
+        """Return the hosts that the mount knows, and whether it reaches them."""
+        if not await is_mounted(volume.path):
+            return dict.fromkeys(volume.hosts, False)
+        graph = f"{volume.path}/.meta/graphs/active"
+        states = {node: f"{graph}/{client_name(node)}/private" for node in volume.hosts}
+        search = ("grep", "--no-messages", "^connected = ", *states.values())
+        lines = (await self._run_as(volume.user, *search)).output.splitlines()
+        found = dict(line.partition(":connected = ")[::2] for line in lines)
+        return {node: found[file] == "1" for node, file in states.items() if file in found}
+
+    async def _watch_disk(self, directory: _Directory) -> None:
+        """Suspend the brick while its disk hangs, and read its backlog.
+
+        Such a brick still answers pings, so the writes of all nodes would wait for it. A suspended
+        one is left out after the ping timeout, and receives the missing files when it continues.
+        """
+        while True:
+            volume = self._volume(directory.service)
+            if directory.outcome and directory.outcome.copy and volume.node in volume.hosts:
+                command = ("/bin/sh", "-c", _DISK_TEST, str(volume.directory))
+                test = self._spawn(self._run(*command, timeout_s=math.inf))
+                try:
+                    if not (await asyncio.wait([test], timeout=CHECK_S))[0]:
+                        log.warning("the disk of %s hangs; suspending its copy", volume.directory)
+                    while not test.done():
+                        self._signal_brick(volume, signal.SIGSTOP)
+                        await asyncio.wait([test], timeout=_STEP_S)
+                finally:
+                    self._signal_brick(volume, signal.SIGCONT)
+                directory.has_backlog = test.result().code != 1
+            else:
+                directory.has_backlog = False
+            await asyncio.sleep(CHECK_S / 2)
+
+    def _signal_brick(self, volume: Volume, number: int) -> None:
+        """Signal the brick without a program or systemd, which may need the hung disk."""
+        with suppress(OSError):
+            processes.send_signal(
+                processes.members(f"{self._slice}/{volume.unit('brick')}"), number
+            )
+
+    @cached_property
+    def _slice(self) -> str:
+        return f"{cgroup.mount_point()}/{cgroup.systemd_root(BOOTED.parent)}/{SLICE}"
+
+    def _volume(self, service: Service) -> Volume:
+        return Volume(
+            path=service.settings.path,
+            user=service.settings.user,
+            port=service.settings.port,
+            node=self.context.node,
+            addresses={node: service.addresses[node][0] for node in service.nodes},
+            run_dir=str(self.context.run_dir),
+        )
+
+
+def _missing_copy(volume: Volume, directory: _Directory, reports: dict[NodeName, Report]) -> str:
+    """Return why the directory does not have three current copies, or ""."""
+    if absent := [node for node in volume.hosts if not directory.connected.get(node)]:
+        return f"{volume.path} lacks its copy on {', '.join(absent)}; see the status of that node"
+    others = [reports.get(node, Report()) for node in volume.hosts if node != volume.node]
+    if directory.has_backlog or any(each.has_backlog or not each.copy for each in others):
+        return f"a copy of {volume.path} is receiving the files that it has missed; wait for that"
+    return ""

@@ -1,0 +1,238 @@
+"""The program that brings a node's part of a volume into the configured state.
+
+It runs as a transient unit, because the agent may neither mount nor wait for a disk. Each step can
+be repeated, so a power cut between any two is harmless. The argument names a file with a `Request`,
+which the program replaces with the `Outcome`.
+"""
+
+import os
+import pwd
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from hamgr import files
+from hamgr.drivers.replicated_directory import copies
+from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.copies import Copy, Report, Reports
+from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.drivers.systemd import dropin
+from hamgr.model.types import NodeName
+
+_STATE = ".glusterfs/hamgr.json"
+"""The location of the `Copy` in its brick. GlusterFS hides this directory from the mounts."""
+_MARKING_CLIENT = -12
+"""GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """The input of the program."""
+
+    volume: Volume
+    reports: dict[NodeName, Report] = {}
+    removes: bool = False
+    """End the volume's processes on this node, and keep its files."""
+
+
+class Outcome(Struct, frozen=True, kw_only=True):
+    """The state in which the program has left the node."""
+
+    copy: Copy | None = None
+    may_mount: bool = False
+    refusal: str = ""
+    """Why the node cannot use the directory until the administrator acts."""
+    warning: str = ""
+    """Why the local copy does not work yet."""
+
+
+def repair(volume: Volume, reports: Reports) -> Outcome:
+    """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
+    account, refusal, warning = pwd.getpwnam(volume.user), _lock_mount_point(volume.path), ""
+    own = _load(volume)
+    is_host = volume.node in volume.hosts
+    try:
+        if is_host:
+            own = _prepare_copy(volume, reports, own, account.pw_uid)
+    except OSError as error:  # The node can still use the other copies.
+        warning, is_host = f"the copy on {volume.node} does not work: {error}", False
+    _install(volume)
+    owners = copies.owners(own, volume, reports)
+    for node, owner in owners.items():
+        if owner != account.pw_uid:
+            refusal = (
+                f"user {volume.user} has the ID {account.pw_uid} on {volume.node} and {owner} on "
+                f"{node}; give it one ID on all nodes with `usermod --uid`, and chown its files"
+            )
+    if own is not None and is_host:
+        own = _record(volume, reports, own)
+        if not own.has_joined:
+            warning = refusal or copies.join_obstacle(own, volume, reports)
+            if not warning:
+                os.chown(volume.directory / "brick", account.pw_uid, account.pw_gid)
+                own = _save(volume, replace(own, has_joined=True))
+                _start_brick(volume)
+    elif volume.node not in volume.hosts:
+        _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+    exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
+    return Outcome(copy=own, may_mount=exists and not refusal, refusal=refusal, warning=warning)
+
+
+def remove(volume: Volume) -> None:
+    """Unmount the directory and remove its units. Raises OSError."""
+    for unit in map(volume.unit, ("mount", "heal", "brick")):
+        if (dropin.DIRECTORY / unit).exists():
+            _run("systemctl", "stop", unit)
+            (dropin.DIRECTORY / unit).unlink()
+    dropin.DropIns(dropin.DIRECTORY).remove(_mount_unit(volume))
+    _run("systemctl", "daemon-reload")
+    if not _mounted_source(volume.path) and not mount_point_error(volume.path):
+        with suppress(OSError):
+            _run("chattr", "-i", volume.path)
+
+
+def mount_point_error(path: str) -> str:
+    """Return why a path cannot become the mount point, or "". Raises OSError."""
+    if source := _mounted_source(path):
+        is_ours = source == volumes.SOURCE
+        return "" if is_ours else f"{source} is mounted at {path}; use the driver shared-mount"
+    if os.path.realpath(path) != path:
+        return f"{path} contains a symbolic link; write {os.path.realpath(path)}"
+    if os.path.exists(path) and os.listdir(path):
+        return f"{path} is not empty; move its files away, and copy them back once it is mounted"
+    return ""
+
+
+def _lock_mount_point(path: str) -> str:
+    """Keep all users, including root, from writing below the mount. Return a refusal, or ""."""
+    error = mount_point_error(path)
+    if not error and not _mounted_source(path):
+        files.make_directory(Path(path), 0o555)
+        _run("chattr", "+i", path)
+    return error
+
+
+def _mounted_source(path: str) -> str:
+    """Return what is mounted at a path, or "". This does not touch a file system that may hang."""
+    lines = Path("/proc/self/mounts").read_text(errors="replace").splitlines()
+    return next((each[0] for each in map(str.split, lines) if each[1] == path), "")
+
+
+def _load(volume: Volume) -> Copy | None:
+    with suppress(FileNotFoundError):
+        return msgspec.json.decode((volume.directory / "brick" / _STATE).read_bytes(), type=Copy)
+    return None
+
+
+def _save(volume: Volume, copy: Copy) -> Copy:
+    if copy != _load(volume):
+        files.write_file(volume.directory / "brick" / _STATE, msgspec.json.encode(copy))
+    return copy
+
+
+def _prepare_copy(volume: Volume, reports: Reports, own: Copy | None, user: int) -> Copy:
+    """Return the local copy, after creating it or replacing one that was dropped."""
+    brick = volume.directory / "brick"
+    if own is not None:
+        own = copies.with_dropped(own, volume, reports)
+    if own is None or own.id in own.dropped:
+        if (dropin.DIRECTORY / volume.unit("brick")).exists():
+            _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+        if own is not None:
+            brick.rename(volume.directory / time.strftime("outdated-%Y%m%d-%H%M%S"))
+        elif brick.exists() and {*os.listdir(brick)} - {".glusterfs"}:
+            raise OSError(f"{brick} has files, but no {_STATE}; move that directory away")
+        files.make_directory(volume.directory)
+        # With this attribute, which new files inherit, the kernel flushes every change at once.
+        _run("chattr", "+S", str(volume.directory))
+        for directory in (volume.directory / "indices", brick, (brick / _STATE).parent):
+            files.make_directory(directory)
+        own = Copy(id=os.urandom(4).hex(), owner=user)
+    if "S" not in _run("lsattr", "-d", str((brick / _STATE).parent)).split()[0]:
+        raise OSError(
+            f"{brick} is not written synchronously; it needs ext4 or XFS, and `chattr -Rf +S`"
+        )
+    return _save(volume, own if own.has_joined else replace(own, owner=user))
+
+
+def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
+    """Start a joined copy's brick, and record the new copies of the other hosts."""
+    # Only another host can tell whether this copy was dropped while its node was down.
+    if own.has_joined and copies.other_copies(volume, reports):
+        _start_brick(volume)
+    for node, identity in copies.unrecorded(own, volume, reports).items():
+        if own.has_joined:
+            _mark_empty(volume, node)
+        own = _save(volume, replace(own, recorded=own.recorded | {node: identity}))
+    return own
+
+
+def _mark_empty(volume: Volume, node: NodeName) -> None:
+    """Record in the local brick that a node lacks all files, as `replace-brick` would."""
+    volfile, mount = volume.run_file("marking.vol"), volume.run_file("marking")
+    volfile.write_text(volumes.marking_volfile(volume, node))
+    mount.mkdir(exist_ok=True)
+    options = (f"--volfile={volfile}", f"--client-pid={_MARKING_CLIENT}", "--log-file=/dev/null")
+    _run(volumes.CLIENT, *options, str(mount))
+    try:
+        os.setxattr(mount, "trusted.replace-brick", volumes.client_name(node).encode())
+    finally:
+        _run("umount", "--lazy", str(mount))
+
+
+def _start_brick(volume: Volume) -> None:
+    _run("systemctl", "start", volume.unit("brick"), volume.unit("heal"))
+
+
+def _install(volume: Volume) -> None:
+    """Write the volume files and units, and let the running processes follow them."""
+    _write(volume.run_file("brick.vol"), volumes.brick_volfile(volume))
+    _write(volume.run_file("mount.vol"), volumes.mount_volfile(volume))
+    _write(volume.run_file("heal.vol"), volumes.heal_volfile(volume))
+    dropin.DropIns(dropin.DIRECTORY).install(_mount_unit(volume))
+    texts = volumes.units(volume)
+    changed = [role for role in texts if _write(dropin.DIRECTORY / volume.unit(role), texts[role])]
+    if changed:
+        _run("systemctl", "daemon-reload")
+    for role in {*changed} - {"mount"}:
+        _run("systemctl", "try-restart", volume.unit(role))
+
+
+def _write(file: Path, text: str) -> bool:
+    """Write a file in memory, and return whether it has changed."""
+    if file.exists() and file.read_text() == text:
+        return False
+    files.write_file(file, text.encode(), 0o644, durable=False)
+    return True
+
+
+def _mount_unit(volume: Volume) -> str:
+    return _run("systemd-escape", "--path", "--suffix=mount", volume.path).strip()
+
+
+def _run(*argv: str) -> str:
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(f"`{' '.join(argv)}` failed: {result.stderr.strip()}")
+    return result.stdout
+
+
+def main(file: Path) -> None:
+    """Execute the request in a file, and replace it with the outcome. Exit with 1 on failure."""
+    request = msgspec.json.decode(file.read_bytes(), type=Request)
+    try:
+        if request.removes:
+            remove(request.volume)
+        outcome = Outcome() if request.removes else repair(request.volume, request.reports)
+        files.write_file(file, msgspec.json.encode(outcome), durable=False)
+    except (OSError, KeyError, msgspec.DecodeError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
