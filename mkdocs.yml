@@ -28,6 +28,7 @@ nav:
       - tutorial/first-failover.md
       - tutorial/crm.md
   - How-to guides:
+      - how-to/application.md
       - how-to/install.md
       - how-to/install-with-pip.md
       - how-to/ansible.md
@@ -64,6 +65,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/configuration.md
+      - reference/profiles.md
       - reference/status.md
       - reference/troubleshooting.md
       - reference/jobs.md

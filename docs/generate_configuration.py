@@ -15,6 +15,8 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 from msgspec import NODEFAULT, Struct, structs
 
 from hamgr.config import monitoring, schema
+from hamgr.config.apps import profile
+from hamgr.config.apps import table as app
 from hamgr.config.web import WebSettings
 from hamgr.drivers import registry
 from hamgr.drivers.balancer import settings as balancer
@@ -61,6 +63,9 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Node", "[node.NAME]", schema.Node),
     ("Fencing", "[fencing]", schema.FencingSettings),
     ("Fence", "[fence.NAME]", schema.Fence),
+    ("Application", "[app.NAME]", app.App),
+    ("Application database", "database = { ... }", app.AppDatabase),
+    ("Application files", "files = { ... }", app.AppFiles),
     ("Check", "[check.NAME]", Check),
     ("Group", "[group.NAME]", schema.Group),
     ("VIP", "vips = [{ ... }]", schema.Vip),
@@ -74,6 +79,21 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Backend health check", "health_check = { ... }", balancer.HealthCheck),
 )
 """The heading, TOML syntax and struct of each table."""
+
+PROFILE_PAGE = PAGE.with_name("profiles.md")
+PROFILE_MARK = "<!-- docs/generate_configuration.py writes the rest of this page. -->"
+PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
+    ("Top level", "profile.toml", profile.AppProfile),
+    ("Request", "health = { ... }", profile.HttpEvidence),
+    ("Database", "[database]", profile.ProfileDatabase),
+    ("Server", "[server.NAME]", profile.ProfileServer),
+    ("Service", "[service.NAME]", profile.ProfileService),
+    ("Scheduler", "[scheduler.NAME]", profile.ProfileScheduler),
+    ("Directory", "[directory.NAME]", profile.ProfileDirectory),
+    ("Commands", "[commands]", profile.ProfileCommands),
+    ("Step", "initialize = [{ ... }]", profile.ProfileStep),
+    ("Proxy", "[proxy]", profile.ProfileProxy),
+)
 
 TYPE_NAMES: dict[Any, str] = {
     str: "string",
@@ -98,6 +118,8 @@ TYPE_NAMES: dict[Any, str] = {
     balancer.PathRoute: "table",
     schema.Rule: "rule",
     values.Preference: "score",
+    profile.HttpEvidence: "[request](#request)",
+    profile.ProfileStep: "[step](#step)",
     schema.Vip: "VIP",
     schema.Constraint: "constraint",
 }
@@ -177,12 +199,22 @@ def nested_tables(settings: type[Struct]) -> Iterator[tuple[str, type[Struct]]]:
                 yield key, table
 
 
+def section_lines(sections: tuple[tuple[str, str, type[Struct]], ...]) -> Iterator[str]:
+    """Yield a heading, a summary and the keys of each table."""
+    for heading, syntax, struct in sections:
+        summary = " ".join((struct.__doc__ or "").partition("\n\n")[0].split())
+        yield from (f"## {heading}", "", f"`{syntax}`: {summary}", "", *key_table(struct), "")
+
+
+def render_profiles() -> str:
+    """Return the page on profiles, whose first part is written by hand."""
+    guide = PROFILE_PAGE.read_text().partition(PROFILE_MARK)[0]
+    return "\n".join([guide + PROFILE_MARK, "", *section_lines(PROFILE_SECTIONS)])
+
+
 def render() -> str:
     """Return the text of the page."""
-    lines = [INTRODUCTION]
-    for heading, syntax, struct in SECTIONS:
-        summary = " ".join((struct.__doc__ or "").partition("\n\n")[0].split())
-        lines += [f"## {heading}", "", f"`{syntax}`: {summary}", "", *key_table(struct), ""]
+    lines = [INTRODUCTION, *section_lines(SECTIONS)]
     described: dict[str, str] = {}
     for name in registry.BUILTIN:
         settings = registry.load(name).settings_type
@@ -190,10 +222,11 @@ def render() -> str:
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         keys = driver_table(name, settings, described)
         lines += [f"## Driver {name}", "", summary, "", *keys, ""]
-        for key, table in nested_tables(settings):
-            lines += [f"The keys of the `{key}` table are:", "", *key_table(table), ""]
+        for key, nested in nested_tables(settings):
+            lines += [f"The keys of the `{key}` table are:", "", *key_table(nested), ""]
     return "\n".join(lines)
 
 
 if __name__ == "__main__":
     PAGE.write_text(render())
+    PROFILE_PAGE.write_text(render_profiles())

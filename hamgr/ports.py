@@ -706,6 +706,21 @@ class Protection(StrEnum):
     WATCHDOG = "watchdog"
 
 
+class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The state of an application's software and generated files on one node."""
+
+    version: str = ""
+    """Empty if it is not known."""
+    user_id: int | None = None
+    """The ID of the application's user, if the nodes share files."""
+    problems: tuple[str, ...] = ()
+    """Each has the form "CAUSE; REMEDY"."""
+    is_unfinished: bool = False
+    """`hamgr app install` has begun, but has not started the servers."""
+    needs_restart: bool = False
+    """A process has started before its generated files changed."""
+
+
 class NodeFacts(Struct, frozen=True, kw_only=True):
     """What the adapters observe on one node, for the rules in `hamgr.status`.
 
@@ -728,6 +743,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """journald has read no message for 10 seconds."""
     macs: tuple[str, ...] = ()
     """The MAC addresses with which this node answers for VIPs."""
+    apps: dict[str, AppReport] = {}
+    """The applications that this node runs."""
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):

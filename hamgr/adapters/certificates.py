@@ -83,9 +83,9 @@ def issue(
     lifetime: timedelta = NODE_LIFETIME,
     valid_from: datetime | None = None,
 ) -> KeyPair:
-    """Return a new key with a certificate for a TLS client and server at the IP `addresses`.
+    """Return a new key with a certificate for a TLS client and server at `addresses`.
 
-    Raises CertificateError if the issuer's key or certificate is unusable.
+    These are IP addresses or host names. Raises CertificateError if the issuer is unusable.
     """
     key, signer = new_key(), _private(issuer.key)
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -100,9 +100,16 @@ def issue(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
         )
     )
-    if names := [x509.IPAddress(ip_address(address)) for address in addresses]:
+    if names := [_alternative_name(address) for address in addresses]:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return KeyPair(key, _signed(builder, signer))
+
+
+def _alternative_name(address: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(address))
+    except ValueError:
+        return x509.DNSName(address)
 
 
 def is_issued_for(certificate: str, issuer: KeyPair, addresses: Iterable[str]) -> bool:

@@ -98,7 +98,7 @@ def diff(
     configuration cannot be read.
     """
     client = ConfigClient(run_dir, config)
-    changes = compared(client, file, read(file), as_json, overwrite)
+    changes = compared(client, file, read(file, profiles=True), as_json, overwrite)
     changes = risks.checked(run_dir, changes, force=False)
     if test:
         changes = _tested(client, changes)
@@ -126,7 +126,7 @@ def apply(file: Path, overwrite: bool, **given: Any) -> None:
     """
     options = ChangeOptions(**given)
     client = ConfigClient(options.run_dir, options.config)
-    changes = compared(client, file, read(file), options.as_json, overwrite)
+    changes = compared(client, file, read(file, profiles=True), options.as_json, overwrite)
     has_header = bool(split_header(changes.proposed.text).base_hash)
     is_external = overwrite and not has_header
     status = run_change(f"apply {file}", client, changes, options, is_external=is_external)

@@ -1,8 +1,9 @@
 """`hamgr config`: check, show, compare and apply configuration files, and create a key."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NoReturn
 
 import click
 import tomlkit
@@ -10,8 +11,9 @@ import tomlkit
 from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.cli import apply, revisions, screen
 from hamgr.cli.options import file_argument, json_option, run_dir_option
+from hamgr.config.expansion import generated_names
 from hamgr.config.keys import new_key, read_keys
-from hamgr.config.load import ParseResult, digest, parse, read, to_tables
+from hamgr.config.load import ParseResult, digest, parse, profile_errors, read, to_tables
 from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError, ConfigIssue
 from hamgr.options.secrets import SecretFileError
@@ -45,12 +47,17 @@ def config() -> None:
 )
 @json_option
 def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
-    """Report all errors and warnings in FILE.
+    """Report all errors and warnings in FILE, which is a configuration or a profile.
 
     Exit status: 0 valid, possibly with warnings; 1 invalid.
     """
     no_files = no_files or before_init
-    parsed = _read_before_init(file) if before_init else read(file, files=not no_files, agent=False)
+    if before_init:
+        parsed = _read_before_init(file)
+    elif (profile := profile_errors(file)) is not None:
+        _report_profile(file, profile, as_json)
+    else:
+        parsed = read(file, files=not no_files, agent=False, profiles=True)
     parsed = parsed.as_proposal()
     warnings = [*parsed.warnings]
     if parsed.config is not None and not no_files:
@@ -72,6 +79,17 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
         else:
             screen.echo(f"{file}: ok{warning_count}: {_summary(parsed.config)}")
     sys.exit(1 if parsed.errors else 0)
+
+
+def _report_profile(file: Path, errors: Sequence[ConfigIssue], as_json: bool) -> NoReturn:
+    if as_json:
+        screen.echo_json(file=str(file), ok=not errors, errors=errors, warnings=[])
+    else:
+        verdict = f"invalid: {plural(len(errors), 'error')}" if errors else "ok: a profile"
+        screen.echo(
+            "\n".join([*(each.located(str(file)) for each in errors), f"{file}: {verdict}"])
+        )
+    sys.exit(1 if errors else 0)
 
 
 def _read_before_init(file: Path) -> ParseResult:
@@ -96,9 +114,12 @@ def _read_before_init(file: Path) -> ParseResult:
     metavar="NUMBER",
     help="Print the text of this revision instead.",
 )
+@click.option("--expanded", is_flag=True, help="Include the groups and checks of applications.")
 @json_option
 @run_dir_option
-def show(file: Path, as_json: bool, applied: bool, revision: int | None, run_dir: Path) -> None:
+def show(
+    file: Path, as_json: bool, applied: bool, revision: int | None, expanded: bool, run_dir: Path
+) -> None:
     """Print FILE with all defaults filled in, or the text of a revision.
 
     Exit status: 0 shown; 1 FILE is invalid, or the revision is not kept; 3 the applied
@@ -111,6 +132,9 @@ def show(file: Path, as_json: bool, applied: bool, revision: int | None, run_dir
     if parsed.config is None:
         screen.fail(ConfigError(str(file), parsed.errors), 1)
     tables = to_tables(parsed.config, defaults=True)
+    del tables["stored"]
+    for kind, names in () if expanded else generated_names(parsed.config).items():
+        tables[kind] = {name: table for name, table in tables[kind].items() if name not in names}
     if as_json:
         screen.echo_json(file=str(file), digest=digest(parsed.config), config=tables)
     else:

@@ -45,6 +45,7 @@ class Subcommand(NamedTuple):
 COMMANDS: Mapping[str, Subcommand] = {
     "init": Subcommand("hamgr.cli.provision:init", "Create a cluster on its first node."),
     "join": Subcommand("hamgr.cli.provision:join", "Make this machine a node of a cluster."),
+    "app": Subcommand("hamgr.cli.app:app", "Install and operate an application."),
     "node": Subcommand("hamgr.cli.node:node", "Add, remove, replace or readdress a node."),
     "import": Subcommand("hamgr.cli.migrate:import_", "Translate Keepalived or Pacemaker files."),
     "agent": Subcommand("hamgr.cli.agent:agent", "Run the agent on this node."),
@@ -79,6 +80,7 @@ COMMANDS: Mapping[str, Subcommand] = {
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Inspect": ("status", "explain", "history", "report", "doctor"),
     "Operate": (
+        "app",
         "switchover",
         "standby",
         "resume",

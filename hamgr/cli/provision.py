@@ -533,6 +533,8 @@ def _start(changes: Changes, config: Config, local: NodeName, no_start: bool) ->
         return
     changed = not changes.pending.keys().isdisjoint((files.ZOO_CFG, files.JAAS))
     outdated = changed and host.is_active(zookeeper.UNIT)
+    if config.applications:
+        host.set_up_applications()
     host.start(units)
     screen.echo(f"enabled and started {', '.join(units)}")
     if outdated:

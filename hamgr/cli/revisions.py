@@ -51,7 +51,8 @@ def edit(**given: Any) -> None:
     try:
         while True:
             click.edit(filename=name)
-            changes = compared(client, file, read(file), as_json=False, overwrite=False)
+            edited = read(file, profiles=True)
+            changes = compared(client, file, edited, as_json=False, overwrite=False)
             status = run_change("edit", client, changes, options, is_external=False)
             can_retry = status not in (EXIT_OK, EXIT_UNKNOWN) and screen.is_interactive()
             if not can_retry or options.yes or not click.confirm("Edit again?"):

@@ -1,8 +1,10 @@
 """The jobs of a configuration: those in the file, and those that its drivers declare."""
 
 import re
+import sys
 from collections.abc import Iterator
 
+from hamgr.config.apps.application import SETUP
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_config
 from hamgr.drivers.settings import JobConfig
@@ -13,6 +15,7 @@ from hamgr.options.secrets import is_secret
 
 JOBS_MAX = 64
 """Every status contains the latest runs of all jobs."""
+_SETUP_PROGRAM = "hamgr.admin.apps.database"
 _USER = re.compile(r"[A-Za-z_][\w.@-]*", re.ASCII)
 
 
@@ -67,6 +70,15 @@ def _check_environment(environment: dict[str, str], path: KeyPath, issues: Issue
 def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
     for service in config.group[group].service:
         yield from service.driver_class.jobs(service_config(config, group, service))
+    for app in config.applications.values():
+        if group == app.group("db") and not app.is_installed:
+            yield JobConfig(
+                group=group,
+                name=SETUP,
+                command=(sys.executable, "-I", "-m", _SETUP_PROGRAM, app.name),
+                secrets=app.job_secrets,
+                is_from_driver=True,
+            )
 
 
 def _own(config: Config, group: GroupName) -> Iterator[JobConfig]:

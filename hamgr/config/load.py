@@ -1,10 +1,13 @@
 """Loading of the configuration file, its canonical form, and identification of the local node."""
 
 import os
+import re
 import shlex
 import socket
 import tomllib
 from collections.abc import Iterable
+from contextlib import suppress
+from copy import deepcopy
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
@@ -13,6 +16,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from hamgr.config.apps.stored import with_current_profiles
+from hamgr.config.expansion import expand
 from hamgr.config.local_files import check_commands, check_service_secrets
 from hamgr.config.schema import Config, Constraint, Vip
 from hamgr.config.specs import device_spec, group_specs, server_nodes
@@ -215,14 +220,19 @@ def load(path: str | Path, *, files: bool = False) -> Config:
 
 
 def read(
-    path: str | Path, *, files: bool = False, agent: bool = True, placeholders: bool = False
+    path: str | Path,
+    *,
+    files: bool = False,
+    agent: bool = True,
+    placeholders: bool = False,
+    profiles: bool = False,
 ) -> ParseResult:
     """Read and validate a configuration file. An unreadable file is reported as an error.
 
     If `files` is true, also check the local files that it names, except the cluster key. If `agent`
     is false, a systemd credential that is not visible causes only a warning. If `placeholders` is
     true, a missing or broken driver is not an error, and a placeholder whose actions all fail takes
-    its place.
+    its place. If `profiles` is true, the result has the profiles as they now are on this machine.
     """
     try:
         text = Path(path).read_bytes().decode()
@@ -240,6 +250,10 @@ def read(
     if files and (problem := unsafe_path(str(path))):
         message = f"the file is not trusted, because it names commands that run as root: {problem}"
         return _failed(ConfigIssue(line=None, key="", text=message))
+    text, missing = with_current_profiles(text) if profiles else (text, {})
+    for name, cause in missing.items():
+        number = key_lines(text).get(("app", name, "profile"))
+        return _failed(ConfigIssue(line=number, key=f"app.{name}.profile", text=cause))
     return parse(text, files=files, agent=agent, placeholders=placeholders)
 
 
@@ -280,14 +294,20 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
             )
         )
     lines, replaced = cache(lambda: key_lines(text)), dict[str, str]()
+    is_preview = True  # The mistakes in an application must show before it is installed.
     while True:  # One broken driver can hide another, so repeat until no new one is found.
-        issues = Issues(tree, lines, agent=agent, placeholders=replaced)
-        config = convert(Config, tree, issues)
+        expanded = deepcopy(tree) if "app" in tree else tree
+        issues = Issues(expanded, lines, agent=agent, placeholders=replaced)
+        is_complete = expand(expanded, issues, is_preview=is_preview)
+        config = convert(Config, expanded, issues)
         if config is not None:
             check(config, issues)
-        if not placeholders or issues.broken_drivers.keys() <= replaced.keys():
+        if placeholders and not issues.broken_drivers.keys() <= replaced.keys():
+            replaced |= issues.broken_drivers
+        elif is_preview and not (is_complete or issues.errors):
+            is_preview = False
+        else:
             break
-        replaced |= issues.broken_drivers
     if config is not None and files and not issues.errors:
         check_files(config, issues)
         check_secrets(config, issues)
@@ -301,6 +321,28 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
         warnings=issues.warnings,
         refusals=issues.refusals,
     )
+
+
+_PROFILE_TABLE = re.compile(r"(?m)^[ \t]*(\[server\b|\[?health\b)")
+_SAMPLE_CLUSTER = """
+cluster = { name = "a", zookeeper = ["192.0.2.1"], key_file = "/key" }
+node.a.addresses = ["192.0.2.1"]
+node.b.addresses = ["192.0.2.2"]
+node.c.addresses = ["192.0.2.3"]
+app.crm.address = "192.0.2.100/24"
+app.crm.profile = """
+
+
+def profile_errors(path: Path) -> tuple[ConfigIssue, ...] | None:
+    """Return the errors of a profile in a sample cluster, or None if the file is no profile."""
+    with suppress(OSError, UnicodeDecodeError):
+        if _PROFILE_TABLE.search(text := path.read_text()) and "[cluster]" not in text:
+            name = msgspec.json.encode(str(path.absolute())).decode()
+            text, missing = with_current_profiles(_SAMPLE_CLUSTER + name)
+            errors = [ConfigIssue(line=None, key="", text=error) for error in missing.values()]
+            errors += parse(text).errors
+            return tuple(each if each.file else structs.replace(each, line=None) for each in errors)
+    return None
 
 
 def cluster_spec(config: Config) -> ClusterSpec:

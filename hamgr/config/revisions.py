@@ -10,6 +10,7 @@ import time
 import zlib
 from typing import NamedTuple
 
+from hamgr.config.apps.stored import without_stored
 from hamgr.config.load import FILE_BYTES_MAX
 from hamgr.control import text_hash
 from hamgr.model.records import ConfigRecord, Revision
@@ -67,7 +68,7 @@ def outdated_reason(text: str, applied: ConfigRecord) -> str:
 def is_unmodified(text: str, applied: ConfigRecord) -> bool:
     """Return whether a file has no edit that replacing it with `applied` would discard."""
     file = split_header(text)
-    if file.document == split_header(applied.document).document:
+    if without_stored(file.document) == without_stored(split_header(applied.document).document):
         return True
     own = text_hash(file.document)
     # A node can miss the revision that its own edit became.

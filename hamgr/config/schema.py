@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from msgspec import Meta, Struct, field
 
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import REMOVED, App, Stored, StoredApp
 from hamgr.config.monitoring import (
     AlertSettings,
     ConsulSettings,
@@ -600,6 +602,27 @@ class Config(Struct, frozen=True, kw_only=True):
     fence: dict[DeviceName, Fence] = field(default_factory=dict)
     check: dict[str, Check] = field(default_factory=dict)
     group: dict[GroupName, Group] = field(default_factory=dict)
+    """Includes the groups of the applications, as `check` includes their checks."""
+    app: dict[str, App] = field(default_factory=dict)
+    stored: Stored = field(default_factory=Stored)
+
+    @property
+    def applications(self) -> dict[str, Application]:
+        """The applications whose installation has begun."""
+        apps = map(self.application, self.app)
+        return {app.name: app for app in apps if app.state.stage != REMOVED}
+
+    def application(self, name: str) -> Application:
+        """Return the application of an `[app]` table. One that is not installed may lack texts."""
+        table = self.app[name]
+        hosts = table.nodes or [each for each, node in self.node.items() if not node.witness]
+        return Application(
+            name=name,
+            table=table,
+            state=self.stored.app.get(name, StoredApp()),
+            texts=self.stored.profile.get(table.profile, {}),
+            nodes={each: self.node[each].addresses for each in hosts if each in self.node},
+        )
 
     def stop_within(self, name: GroupName) -> Duration:
         """Return a group's `stop_within` in nanoseconds, derived if it is not set (rule 14.1).

@@ -466,11 +466,11 @@ is for the other operations of the transaction.
 
 def check_groups(config: Config, issues: Issues) -> None:
     """Check each group, and check that no two groups share a VIP or a service."""
-    if not config.group and not issues.rejected_below(("group",)):
+    if not (config.group or config.app) and not issues.rejected_below(("group",)):
         issues.warn(
             ("group",),
-            "no group is configured, so hamgr manages nothing; add a [group.NAME] table with "
-            "nodes and vips",
+            "no group is configured, so hamgr manages nothing; run `hamgr app install`, or add a "
+            "[group.NAME] table with nodes and vips",
         )
     for name, group in config.group.items():
         path: KeyPath = ("group", name)

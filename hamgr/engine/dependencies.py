@@ -256,13 +256,13 @@ def _has_active_dependent(
 ) -> bool:
     """Return whether an active group on this node has to stop before the clone `spec` does.
 
-    This applies to colocated groups, and while the node is drained also to `start_after` groups.
-    Groups in maintenance outlive the agent, so a shutdown does not wait for them.
+    This applies to colocated groups and clones, and while the node is drained also to `start_after`
+    groups. Groups in maintenance outlive the agent, so a shutdown does not wait for them.
     """
     for other in groups.values():
-        if not other.local.is_active or (shutting_down and other.maintenance.is_on):
+        if not _may_run_here(other) or (shutting_down and other.maintenance.is_on):
             continue
-        if is_draining and spec.name in other.local.spec.start_after:
+        if is_draining and other.local.is_active and spec.name in other.local.spec.start_after:
             return True
         if any(
             constraint.mandatory and constraint.group == spec.name

@@ -56,6 +56,6 @@ class Operation(Struct, frozen=True, kw_only=True):
 
     @property
     def title(self) -> str:
-        """The name, followed by the group and the node if there are any."""
-        subjects = (self.arguments.get("group"), self.arguments.get("node"))
+        """The name, followed by the application, group and node if there are any."""
+        subjects = map(self.arguments.get, ("app", "group", "node"))
         return " ".join([self.name, *(str(each) for each in subjects if each)])

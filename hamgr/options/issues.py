@@ -5,6 +5,7 @@ from difflib import get_close_matches
 from typing import Any, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from hamgr.options.secrets import CredentialError, SecretFileError
 
@@ -13,7 +14,7 @@ KeyPath = tuple[str | int, ...]
 """The location of a value in the file, such as ("group", "crm", "vips", 0)."""
 
 
-class ConfigIssue(Struct, frozen=True, kw_only=True):
+class ConfigIssue(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One error or warning about a configuration."""
 
     line: int | None
@@ -22,13 +23,18 @@ class ConfigIssue(Struct, frozen=True, kw_only=True):
     """Dotted key path. Empty if the issue concerns no key, as with a syntax error."""
     text: str
     """Description of the problem and its remedy."""
+    file: str = ""
+    """The file of `line` if it is not the configuration, such as a profile."""
 
     def __str__(self) -> str:
         """Return "key: text", for a configuration that did not come from a local file."""
+        if self.file:
+            return self.located(self.file)
         return ": ".join(part for part in (self.key, self.text) if part)
 
     def located(self, file: str) -> str:
         """Return "FILE:LINE: key: text", omitting the parts that are unknown."""
+        file = self.file or file
         place = file if self.line is None else f"{file}:{self.line}"
         return ": ".join(part for part in (place, self.key, self.text) if part)
 
@@ -69,6 +75,8 @@ class Issues:
         """The drivers to replace with a placeholder: the error message of each, by name."""
         self.broken_drivers: dict[str, str] = {}
         """The drivers that `reject_driver` reported: the error message of each, by name."""
+        self.origins: dict[KeyPath, KeyPath] = {}
+        """For a generated or merged value, the path in the file whose line its issues get."""
         self._tree, self._lines = tree, lines
         self._agent = agent
         self._rejected: set[KeyPath] = set()
@@ -106,6 +114,11 @@ class Issues:
         if not self.rejected(path):
             self.warn(path, text)
             self._refusals.append(self._issue(path, text))
+
+    def include(self, file: str, errors: Iterable[ConfigIssue]) -> None:
+        """Record the errors in another file, unless they are known."""
+        located = (replace(error, file=file) for error in errors)
+        self._errors += [error for error in located if error not in self._errors]
 
     def unusable_file(self, path: KeyPath, error: SecretFileError) -> None:
         """Record that the file named by the key at `path` cannot be used."""
@@ -163,7 +176,9 @@ class Issues:
 
     def _issue(self, path: KeyPath, text: str) -> ConfigIssue:
         lines = self._lines()
-        known = (lines.get(path[:length]) for length in range(len(path), 0, -1))
+        moved = next((n for n in range(len(path), 0, -1) if path[:n] in self.origins), 0)
+        source = (*self.origins.get(path[:moved], ()), *path[moved:])
+        known = (lines.get(source[:length]) for length in range(len(source), 0, -1))
         line = next((number for number in known if number is not None), None)
         return ConfigIssue(line=line, key=dotted(path), text=text)
 
@@ -186,4 +201,4 @@ def _step(step: str | int) -> str:
 
 
 def _sorted(errors: list[ConfigIssue]) -> tuple[ConfigIssue, ...]:
-    return tuple(sorted(errors, key=lambda issue: issue.line or 0))
+    return tuple(sorted(errors, key=lambda issue: (issue.file, issue.line or 0)))

@@ -92,6 +92,7 @@ class ProblemCode(StrEnum):
     CHANGE_UNTRIED = auto()
     NO_BACKEND = auto()
     CHECK_FAILING = auto()
+    APP_SETUP = auto()
     JOB_FAILED = auto()
     JOB_OVERDUE = auto()
     DEADMAN_MISSING = auto()
@@ -375,6 +376,10 @@ DESCRIPTIONS = {
     ProblemCode.CHECK_FAILING: Description(
         "Each health check passes. One with a weight passes on at least one node.",
         "repair the target of the check, or correct its settings",
+    ),
+    ProblemCode.APP_SETUP: Description(
+        "Each application is installed, with the same version and files on all of its nodes.",
+        "run `systemctl start hamgr-apps` on that node, and read the unit's journal",
     ),
     ProblemCode.JOB_FAILED: Description(
         "No run of a scheduled job has failed since its last success.",

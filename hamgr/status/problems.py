@@ -19,6 +19,7 @@ from hamgr.model.types import (
 )
 from hamgr.status import peers
 from hamgr.status.agents import agent_findings, agent_notes
+from hamgr.status.app_setup import app_setup_findings
 from hamgr.status.checks import check_notes, check_problems
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.databases import database_notes
@@ -60,6 +61,7 @@ def find_problems(
         yield from _node_problems(agent, nodes)
     yield from check_problems(inputs)
     yield from agent_findings(inputs, nodes)
+    yield from app_setup_findings(inputs)
     yield from identity_problems(inputs)
     if agent is not None and snapshot is not None:
         yield from _orphan_problems(agent, snapshot)

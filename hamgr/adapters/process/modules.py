@@ -5,6 +5,7 @@ import contextlib
 import math
 import os
 import sys
+from collections.abc import Sequence
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 
@@ -16,11 +17,16 @@ async def run_module(module: str, *arguments: str, timeout_s: float = math.inf) 
 
     A timeout counts only the time without progress.
     """
+    return await run_program([sys.executable, "-P", "-m", module, *arguments], timeout_s=timeout_s)
+
+
+async def run_program(argv: Sequence[str], *, timeout_s: float) -> CommandResult:
+    """Like `run_module`, for any program."""
     runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
     try:
         await runner.open()
         command = runner.start(
-            [sys.executable, "-P", "-m", module, *arguments],
+            argv,
             {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
             timeout_s,
             results.put_nowait,

@@ -21,6 +21,7 @@ from hamgr.admin.changes.trial import conclude
 from hamgr.admin.changes.trial_rules import new_trial
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import OperationResult, current_operator, new_request_id
+from hamgr.config.apps.stored import with_state_of
 from hamgr.config.diff import (
     Difference,
     adds_database_members,
@@ -29,7 +30,7 @@ from hamgr.config.diff import (
     rollback_obstacle,
     voters,
 )
-from hamgr.config.load import ParseResult, digest
+from hamgr.config.load import ParseResult, digest, parse
 from hamgr.config.revisions import next_record, split_header
 from hamgr.config.schema import Config
 from hamgr.control import text_hash
@@ -94,9 +95,17 @@ class ApplyOptions(Struct, frozen=True, kw_only=True):
 DEFAULT_OPTIONS = ApplyOptions()
 
 
-def compare(client: ConfigClient, file: Path, proposed: ParseResult) -> ConfigDiff:
-    """Return what applying the parsed `file` would change. Raises StateUnknown or AgentRefused."""
+def compare(
+    client: ConfigClient, file: Path, proposed: ParseResult, *, has_state: bool = False
+) -> ConfigDiff:
+    """Return what applying the parsed `file` would change. Raises StateUnknown or AgentRefused.
+
+    Unless `has_state` is set, the applications keep their applied stages and secrets.
+    """
     applied = client.read()
+    if applied.parsed.config is not None and not has_state:
+        text = with_state_of(proposed.text, applied.parsed.config.stored)
+        proposed = proposed if text == proposed.text else parse(text)
     proposed = proposed.as_proposal(applied.parsed)
     new, old = proposed.config, applied.parsed.config
     errors = [issue.located(str(file)) for issue in proposed.errors]

@@ -46,6 +46,7 @@ def forecast(
     found = [
         *_groups(old, new, plan, alive, attributes),
         *_new_databases(old, new),
+        *_applications(old, new),
         *_nodes(old, new, alive),
         *_voters(plan, new),
         *_times(plan.times, new.timing),
@@ -106,6 +107,13 @@ def _groups(
                 yield from _unmet(name, after, new_nodes[name], violations)
             if before != after:
                 yield from _changed(name, before, after, planned, available)
+
+
+def _applications(old: Config, new: Config) -> Iterator[Consequence]:
+    for name, app in new.applications.items():
+        if old.applications.get(name, app) != app:
+            text = "each node updates its files; `hamgr status` then says if it needs a restart"
+            yield _effect("setting", f"application {name}: {text}")
 
 
 def _new_databases(old: Config, new: Config) -> Iterator[Consequence]:

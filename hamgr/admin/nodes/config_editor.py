@@ -17,7 +17,7 @@ _NODE_KEYS = ("nodes", "prefer", "never_promote", "interface", "instances")
 """The keys in groups and fence devices whose lists or tables have an entry for each node."""
 _REMOVED = "removed table"
 """The header of a table of which only the comments remain. No valid file has this header."""
-_FREE_FORM_KEYS = ("parameters", "options", "environment", "secrets", "node_attributes")
+_FREE_FORM_KEYS = ("parameters", "options", "environment", "secrets", "node_attributes", "settings")
 
 
 class NodeEditor:
@@ -34,6 +34,9 @@ class NodeEditor:
 
     def add(self, name: NodeName, addresses: Sequence[str]) -> None:
         """Add a node without a vote, so that the majority does not depend on it yet."""
+        for app, table in self._config.app.items():
+            if not table.nodes:  # The default would include a node that is to become a witness.
+                self._tree["app"][app]["nodes"] = [*self._config.application(app).nodes]
         nodes = self._tree["node"]
         comments = (
             _take_trailing_comments(list(nodes.values())[-1]) if isinstance(nodes, Table) else []
@@ -44,8 +47,13 @@ class NodeEditor:
 
     def add_to_group(self, name: NodeName, group: GroupName) -> None:
         """Make a node the last choice of a group, unless the group has it already."""
-        if name not in self._config.group[group].nodes:
-            self._tree["group"][group]["nodes"].append(name)
+        if name in self._config.group[group].nodes:
+            return
+        table = self._tree.get("group", {}).get(group, {})
+        if "nodes" not in table:  # The group belongs to an application.
+            table = self._tree["app"][group.rpartition("-")[0]]
+        if name not in table["nodes"]:
+            table["nodes"].append(name)
 
     def give_vote(self, name: NodeName, *, is_witness: bool) -> None:
         """Make a node a voter."""
@@ -65,7 +73,7 @@ class NodeEditor:
         for device, fence in self._config.fence.items():
             if {*fence.nodes} == {name}:
                 _remove_table(self._tree["fence"], device)
-        for kind in ("group", "fence"):
+        for kind in ("group", "fence", "app"):
             for table in self._tree.get(kind, {}).values():
                 _remove_references(table, name)
 

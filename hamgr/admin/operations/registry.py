@@ -1,5 +1,6 @@
 """The procedures that an operation can name."""
 
+from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.admin.operations.groups import (
@@ -21,4 +22,6 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     RestartDatabase,
     RestoreDatabase,
     DrillCleanup,
+    StopApp,
+    RestartApp,
 )

@@ -8,6 +8,8 @@ import msgspec
 from hamgr.adapters.store import load_seen_revision
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
+from hamgr.config.apps.application import KEY_FILE as APPS_KEY
+from hamgr.config.apps.application import ROOT as APPS_ROOT
 from hamgr.config.schema import Config, Fence, Job, Service
 from hamgr.options.secrets import WEB_DIRECTORY, read_private
 
@@ -74,6 +76,9 @@ def shared_files(config: Config) -> dict[str, int]:
     users: list[Fence | Service | Job] = [*config.fence.values(), *services]
     users += (job for group in config.group.values() for job in group.job)
     secrets = [path for user in users for path in user.secrets.values()]
+    # A node generates an application's secrets from the revision, and needs only their key.
+    secrets = [path for path in secrets if not path.startswith(f"{APPS_ROOT}/")]
+    secrets += [APPS_KEY] if config.stored.key else []
     of_web = (config.alerts.urls_file, config.web.password_file)
     secrets += (path for path in of_web if Path(path).parent == WEB_DIRECTORY)
     return {path: PRIVATE for path in secrets if path.startswith("/")} | required_files(config)

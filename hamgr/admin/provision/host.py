@@ -16,6 +16,7 @@ from pathlib import Path
 
 from hamgr.admin.provision import zookeeper
 from hamgr.admin.provision.files import CONFIG, ProvisionError
+from hamgr.config.apps.application import UNIT as APPS_UNIT
 from hamgr.config.load import IdentityError, host_names, identify_node, local_node_addresses
 from hamgr.config.schema import Config
 from hamgr.files import sync_tree
@@ -142,6 +143,11 @@ def start(names: Sequence[str]) -> None:
     _systemctl("enable", *names)
     _flush()
     _systemctl("start", *names)
+
+
+def set_up_applications() -> None:
+    """Generate the files of the applications, so that a new agent can start their services."""
+    _systemctl("restart", APPS_UNIT)
 
 
 def stop(unit: str) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from ipaddress import ip_address
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +25,8 @@ from hamgr.adapters.net.desired import resolve
 from hamgr.adapters.net.interfaces import NetworkState
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import GROUP_SUFFIXES, ROOT
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse
 from hamgr.config.network import group_networks
@@ -56,12 +59,16 @@ class Findings(NamedTuple):
 def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
     all_errors, notes = list(_network_errors(old, new, node)), list[str]()
+    all_errors += _application_errors(old, new, node)
+    pending = _awaiting_files(new)
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
     ports = {port for each in offers for port in (each.port, *each.other_ports)}
     for index, service in enumerate(service_configs(new)):
         former = before.get(service.key)
         if node not in service.nodes or (former and _tested(former) == _tested(service)):
+            continue
+        if former is None and {service.group, service.key} & pending:
             continue
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
@@ -81,6 +88,31 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
     return Findings(all_errors, notes)
 
 
+def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
+    for name, app in new.applications.items():
+        former = old.applications.get(name)
+        former = former if former and node in former.nodes else None
+        if node not in app.nodes or app == former:
+            continue
+        known = [*prerequisites.missing_software(former)] if former and former.is_installed else []
+        yield from (each for each in prerequisites.missing_software(app) if each not in known)
+        own = [*former.internal_ports, *former.public_ports] if former else []
+        yield from prerequisites.occupied_ports(app, own)
+        if not prerequisites.is_set_up(app):
+            yield from prerequisites.occupied_paths(app)
+
+
+def _awaiting_files(config: Config) -> set[object]:
+    """Return the groups and services that cannot be tested before this node generates files."""
+    found: set[object] = set()
+    for app in config.applications.values():
+        groups = [*map(app.group, GROUP_SUFFIXES)]
+        if not prerequisites.is_set_up(app):
+            found.update(groups)
+        found.update(product(map(app.group, ("services", "app", "jobs")), app.units))
+    return found
+
+
 def _all_job_errors(config: Config, node: NodeName) -> set[str]:
     jobs = (job for job in job_configs(config) if node in config.group[job.group].nodes)
     return {
@@ -98,7 +130,8 @@ def _job_errors(job: JobConfig) -> Iterator[str]:
 
     yield from _run_as("" if job.user == "root" else job.user, test).errors
     for key, file in job.secrets.items():
-        yield from _secret_error(f"secrets.{key}", file)
+        if not file.startswith(f"{ROOT}/"):  # An application's files are generated after the test.
+            yield from _secret_error(f"secrets.{key}", file)
 
 
 def examine_adoption(config: Config, node: NodeName) -> Findings:

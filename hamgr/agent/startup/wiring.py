@@ -41,6 +41,7 @@ from hamgr.agent.jobs.records import JobRecords
 from hamgr.agent.jobs.scheduler import JobScheduler
 from hamgr.agent.reconfigure.config_programs import run_test, run_trial
 from hamgr.agent.reconfigure.reload import LoadedConfig, ReloadState, check_config, rings
+from hamgr.agent.startup.apps import AppSetup
 from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
 from hamgr.agent.startup.protections import ProtectionMonitor
@@ -112,6 +113,7 @@ class Adapters:
             (config.zookeeper.ca_file, config.zookeeper.cert_file)
         )
         self.service_certificates = CertificateExpiry(service_certificates(config, startup.node))
+        self.apps = AppSetup(startup.node, config.applications.values())
         self.notifier = Notifier()
         self.journal = JournalProbe()
         self.garbage = ManualCollector()
@@ -262,7 +264,8 @@ class Adapters:
         """Test the changed groups of this node. Raises ConfigRefusedError or OSError."""
         assert isinstance(config, LoadedConfig)
         changed, groups = changed_groups(self.config, config.config), config.config.group
-        if not any(self._node in groups[name].nodes for name in changed & groups.keys()):
+        is_affected = any(self._node in groups[name].nodes for name in changed & groups.keys())
+        if not is_affected and self.config.applications == config.config.applications:
             return ()
         slowness = config.config.timing.slowness
         errors, notes = await run_test(
@@ -296,6 +299,8 @@ class Adapters:
         """Make the adapters support both the current and the new configuration. Raises OSError."""
         assert isinstance(config, LoadedConfig)
         new, merged = config.config, config.merged
+        if new.applications:
+            await self.apps.prepare(config.record.document)
         try:
             self.deadman.configure(tuple(merged.group))
             await self._configure_addresses(
@@ -321,6 +326,7 @@ class Adapters:
         assert isinstance(config, LoadedConfig)
         self.config, self._merged, self._text = config.config, config.merged, config.record.document
         self.prober.plan = config.probes
+        self.apps.commit(self.config.applications.values())
         self.jobs.configure(config.jobs)
         self.coordinator.use_servers([str(server) for server in self.config.cluster.zookeeper])
         self.service_certificates.configure(service_certificates(self.config, self._node))
@@ -505,6 +511,7 @@ class _Diagnostics:
                 has_filter_failed=FILTER_FAILED.exists(),
                 is_journal_stalled=adapters.journal.is_stalled,
                 macs=adapters.addresses.macs(),
+                apps=adapters.apps.reports(),
             ),
             counters={
                 "heartbeats": dict(transport.counters()),

@@ -70,6 +70,9 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
     },
     "Node": (("node", "n3"), ""),
     "Fence": (("fence", "power"), 'agent = "fence_ipmilan"\nnodes = ["n1"]'),
+    "Application": (("app", "crm"), 'profile = "tryton"\nhostname = "crm.example.com"'),
+    "Application database": (("app", "crm", "database"), ""),
+    "Application files": (("app", "crm", "files"), ""),
     "Check": (("check", "new"), 'http = "https://127.0.0.1/"'),
     "Group": (("group", "app"), ""),
     "VIP": (("group", "app", "vips", 1), 'address = "10.0.0.100/24"\ninterface = "eth0"'),
@@ -116,7 +119,13 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
     "shared-mount": (SERVICE, 'path = "/srv/files"\nuser = "www-data"'),
 }
 """The path of each table in the file, and the keys that it needs."""
-PARENTS = {"Monitor": "hook", "Backends": "haproxy", "Backend health check": "haproxy"}
+PARENTS = {
+    "Application database": "Application",
+    "Application files": "Application",
+    "Monitor": "hook",
+    "Backends": "haproxy",
+    "Backend health check": "haproxy",
+}
 
 BALANCER = ['algorithm = "round-robin"', 'drain_timeout = "5s"']
 PROXIES = [
@@ -137,6 +146,13 @@ VALUES: dict[str, list[str]] = {
     ],
     "Datadog": ['address = "127.0.0.1:8125"\ntags = ["env:test"]'],
     "Node": ['attributes.site = "a"'],
+    "Application": [
+        'nodes = ["n1", "n2"]\ncertificate = "/etc/cert.pem"\ncertificate_key = "/etc/key.pem"',
+        'database = "postgresql"\nfiles.mount = "/srv/nfs"',
+        'backup.repository = "/srv/backups"\nsettings.workers = 4',
+    ],
+    "Application database": ['product = "postgresql"\nname = "sales"\nuser = "sales"'],
+    "Application files": ['mount = "/srv/nfs"'],
     "Fence": [
         'agent = false\ncommand = "/bin/true"',
         'options.ip = "10.0.1.11"',

@@ -1,0 +1,174 @@
+"""The job that creates an application's database and role, and has the application fill it.
+
+It runs as root on the primary's node, and exists only while users cannot connect. A database counts
+as unfinished while the role MARKER exists, and only such a database is ever dropped.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from hamgr.adapters.process.masking import masked
+from hamgr.admin.apps.generated import client_environment
+from hamgr.admin.apps.node import current_configuration
+from hamgr.admin.apps.secrets import AppError, secrets_key, unseal
+from hamgr.admin.provision import files
+from hamgr.config.apps.application import DATABASE_PASSWORD, Application
+from hamgr.config.apps.table import POSTGRESQL
+
+MARKER = "hamgr_initializing"
+POOLER_WAIT_S = 120
+
+
+class LocalServer:
+    """The superuser's access to the server on this node. The methods raise AppError."""
+
+    def __init__(self, app: Application, settings: Any) -> None:
+        """`settings` are those of the database's service."""
+        self._app, self._settings = app, settings
+        self._is_postgresql = app.product == POSTGRESQL
+        self._name = app.database_name
+
+    def sql(self, script: str, database: str = "postgres") -> str:
+        """Run statements, and return their rows. Neither a command line nor a log gets them."""
+        settings = self._settings
+        if self._is_postgresql:
+            script = f"SET log_statement = none; SET log_min_error_statement = panic;\n{script}"
+            server = (f"--host={settings.socket_directory}", f"--port={settings.port}")
+            client = ["psql", "-XAtq", "--set=ON_ERROR_STOP=1", *server, database]
+        else:
+            login = (f"--socket={settings.socket}", f"--user={settings.user}")
+            client = ["mariadb", "--no-defaults", *login, "--batch", "--skip-column-names"]
+        identity = ("setpriv", "--reuid", settings.user, "--regid", settings.user, "--init-groups")
+        result = subprocess.run(
+            [*identity, "--reset-env", *client],
+            input=script,
+            capture_output=True,
+            errors="replace",
+            cwd="/",
+            check=False,
+        )
+        if result.returncode:
+            raise AppError(f"the database server refused a step: {' '.join(result.stderr.split())}")
+        return result.stdout.strip()
+
+    def has_role(self, name: str) -> bool:
+        """Return whether a role or an account exists."""
+        rows = "pg_roles WHERE rolname" if self._is_postgresql else "mysql.user WHERE user"
+        return bool(self.sql(f"SELECT 1 FROM {rows} = '{name}';"))
+
+    def has_database(self) -> bool:
+        """Return whether the application's database exists."""
+        rows = "information_schema.schemata WHERE schema_name"
+        rows = "pg_database WHERE datname" if self._is_postgresql else rows
+        return bool(self.sql(f"SELECT 1 FROM {rows} = '{self._name}';"))
+
+    def set_owner(self, password: str) -> None:
+        """Create the application's role or account if necessary, and set its password."""
+        user, quoted = self._app.database_user, password.replace("'", "''")
+        if self._is_postgresql:
+            verb = "ALTER" if self.has_role(user) else "CREATE"
+            self.sql(f"{verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
+            return
+        # The packet filter admits only the nodes, whose addresses can change.
+        account, pattern = f"'{user}'@'%'", self._name.replace("_", r"\_")
+        login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
+        self.sql(
+            f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
+            f"GRANT ALL ON `{pattern}`.* TO {account};"
+        )
+
+    def create_database(self) -> None:
+        """Create the database anew, as unfinished."""
+        needs, name = self._app.profile.database, self._name
+        if not self.has_role(MARKER):
+            self.sql(f"CREATE ROLE {MARKER};")
+        if not self._is_postgresql:
+            collation = f" COLLATE '{needs.collation}'" if needs.collation else ""
+            encoding = needs.encoding or "utf8mb4"
+            self.sql(f"CREATE OR REPLACE DATABASE `{name}` CHARACTER SET {encoding}{collation};")
+            return
+        self.sql(
+            f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE);\n'
+            f'CREATE DATABASE "{name}" OWNER "{self._app.database_user}" TEMPLATE template0 '
+            f"ENCODING '{needs.encoding or 'UTF8'}' LOCALE '{needs.collation or 'C.UTF-8'}';"
+        )
+        for extension in needs.extensions:
+            self.sql(f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;', name)
+
+
+def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> None:
+    """Do what is missing for the first login. Existing data is kept. Raises AppError."""
+    server.set_owner(secrets[DATABASE_PASSWORD])
+    is_finished = server.has_database() and not server.has_role(MARKER)
+    if not is_finished:
+        _show("creating the database")
+        server.create_database()
+    _await_pooler(app, secrets[DATABASE_PASSWORD])
+    if app.profile.directory and not app.image():
+        run_step(app, "true", "", secrets)  # The launcher creates the directories.
+    if is_finished:
+        _show("kept the existing database")
+        return
+    for step in app.profile.commands.initialize:
+        run_step(app, step.run, step.stdin, secrets)
+    server.sql(f"DROP ROLE {MARKER};")
+    _show("initialized the database")
+
+
+def _await_pooler(app: Application, password: str) -> None:
+    """Wait, because a pooler rejects clients for a moment after a login has failed."""
+    environment, deadline = os.environ | client_environment(app, password), time.monotonic()
+    client = ["mariadb", "--no-defaults", f"--user={app.database_user}", app.database_name]
+    client = ["psql", "-X", "--set=ON_ERROR_STOP=1"] if app.product == POSTGRESQL else client
+    while (
+        result := subprocess.run(
+            client, input="SELECT 1;", env=environment, capture_output=True, text=True, check=False
+        )
+    ).returncode:
+        if time.monotonic() > deadline + POOLER_WAIT_S:
+            raise AppError(f"the application cannot log in: {' '.join(result.stderr.split())}")
+        time.sleep(1)
+
+
+def run_step(app: Application, command: str, stdin: str, secrets: dict[str, str]) -> None:
+    """Run a command of the profile, and print its output without secrets. Raises AppError."""
+    argv, last = app.argv(command), ""
+    # Unlike a pipe of root, a file in memory can be opened as /dev/stdin by another user.
+    with open(os.memfd_create("stdin"), "w+b") as text:
+        text.write(app.render(stdin, "", secrets).encode())
+        text.seek(0)
+        with subprocess.Popen(
+            argv, stdin=text, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+        ) as process:
+            for line in filter(None, map(str.strip, process.stdout or ())):
+                _show(last := masked(line, tuple(secrets.values())))
+    if process.returncode:
+        program = os.path.basename("".join(argv[2:3]))
+        raise AppError(f"{program} exited with status {process.returncode}: {last}")
+
+
+def _show(line: str) -> None:
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+def main(name: str) -> None:
+    """Initialize an application of the applied configuration. Exit with status 1 on failure."""
+    try:
+        config, _ = current_configuration(Path(files.APPLIED).parent)
+        app = config.applications.get(name)
+        if app is None or app.is_installed:
+            raise AppError(f"{name} is not being installed; run `hamgr app install`")
+        secrets = unseal(app.state.secrets, secrets_key(config), name)
+        server = LocalServer(app, config.group[app.group("db")].service[0].settings)
+        initialize(app, server, {each: secrets.value(each) for each in app.secret_names})
+    except (AppError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,359 @@
+"""The steps of `hamgr app install`, `certificate` and `remove`.
+
+Each step applies a revision or runs a job, so the nodes do the work, and the cluster is consistent
+wherever the command ends. A repeated command finds its place from `StoredApp.stage`.
+"""
+
+import re
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+from msgspec import structs
+
+from hamgr.admin.apps.certificate import with_certificate
+from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
+from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
+from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
+from hamgr.admin.changes.proposal import absence
+from hamgr.admin.provision import files
+from hamgr.client import jobs
+from hamgr.client.agent import AgentRefused, Progress
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application
+from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
+from hamgr.config.apps.table import INITIALIZING, PORTS, POSTGRESQL, REMOVED, RUNNING, App
+from hamgr.config.expansion import generated_names
+from hamgr.config.load import parse
+from hamgr.config.revisions import split_header
+from hamgr.config.schema import Config
+from hamgr.model.jobs import RunState, job_unit_name
+from hamgr.model.types import InstanceState
+from hamgr.options.secrets import WEB_DIRECTORY
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode
+
+ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
+FIRST_USER_ID = 60800
+"""Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
+NODES_WAIT_S, SETTLE_S, POLL_S, PROGRESS_S = 120.0, 60.0, 1.0, 5.0
+_COPIED_BACKUP_KEYS = ("encryption_key_file", "s3_key_file", "s3_secret_file", "ca_file")
+
+
+@dataclass(frozen=True)
+class AppDraft:
+    """A valid configuration with one application added or changed. Nothing has been applied."""
+
+    name: str
+    text: str
+    config: Config
+    secrets: AppSecrets
+    revision: int
+    """The revision on which it is based."""
+
+    @property
+    def app(self) -> Application:
+        """The application, at the stage that the cluster has reached."""
+        return self.config.application(self.name)
+
+    def at_stage(self, stage: str) -> str:
+        """Return the text in which the application has this stage."""
+        stored, state = self.config.stored, structs.replace(self.app.state, stage=stage)
+        if stage == RUNNING:
+            state = structs.replace(state, profile=self.app.table.profile)
+        return with_stored(self.text, structs.replace(stored, app=stored.app | {self.name: state}))
+
+
+@dataclass(frozen=True)
+class AppChanges:
+    """Changes applications through the local agent.
+
+    The methods raise AppError, ChangeRefused, StateUnknown, AgentDown and AgentRefused.
+    """
+
+    run_dir: Path
+    timeout_s: float
+    """The limit of each step except the initialization."""
+    progress: Progress
+
+    def applied(self) -> tuple[str, Config, int]:
+        """Return the text, the value and the revision of the applied configuration."""
+        applied = self._client().read_from_agent()
+        if applied.parsed.config is None:
+            raise AppError("the applied configuration is invalid; see `hamgr config diff`")
+        text = split_header(applied.record.document).document
+        return text, applied.parsed.config, applied.record.revision
+
+    # ---- Before anything changes
+
+    def draft(
+        self, name: str, keys: Mapping[str, object], alerts: str = "", *, renew: bool = False
+    ) -> AppDraft:
+        """Set keys of an application's table, given as "backup.repository", and store its secrets.
+
+        `alerts` is the text of the file of receivers. `renew` replaces only the certificate.
+        """
+        text, old, revision = self.applied()
+        if name not in old.applications:
+            _require_unused_groups(old, name)
+        if name not in old.app:
+            keys = {"profile": "", "nodes": _hosts(old), **_free_ports(old), **keys}
+        text = with_stored(_with_keys(text, ("app", name), keys), old.stored)
+        if not renew:
+            text, errors = with_current_profiles(text)
+            if name in errors:
+                raise AppError(errors[name])
+        config = _validated(text)
+        app, key = config.application(name), secrets_key(old)
+        if app.state.stage == REMOVED and app.state.profile not in ("", app.table.profile):
+            raise AppError(
+                f"the data of {name} belongs to {app.state.profile}; choose another name"
+            )
+        before = unseal(app.state.secrets, key, name) if app.state.secrets else AppSecrets()
+        secrets = with_certificate(app, before, renew=renew)
+        if not renew:
+            secrets = structs.replace(secrets, copies=_copies(app, secrets, alerts))
+        versions = prerequisites.postgresql_versions() if app.product == POSTGRESQL else []
+        state = structs.replace(
+            app.state,
+            user_id=app.state.user_id or FIRST_USER_ID + len(old.stored.app),
+            database_version=app.state.database_version or max(versions, default=0),
+            secrets=(secrets == before and app.state.secrets) or seal(secrets, key, name),
+        )
+        stored = structs.replace(
+            config.stored, key=sealed_key(old, key), app=config.stored.app | {name: state}
+        )
+        text = with_stored(text, stored)
+        return AppDraft(name, text, _validated(text), secrets, revision)
+
+    def check(self, draft: AppDraft) -> None:
+        """Have the application's nodes report what they lack for the finished installation."""
+
+        def absent(inputs: StatusInputs) -> str:
+            causes = ((node, absence(inputs.agents.get(node))) for node in draft.app.nodes)
+            return "; ".join(f"{node} {cause}" for node, cause in causes if cause)
+
+        if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
+            raise AppError(f"nothing was changed, because {cause}; bring all nodes online first")
+        self.progress("checking the software, ports and addresses of all nodes")
+        try:
+            rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
+        except ChangeRefused as error:
+            raise ChangeRefused(_one_per_line(str(error))) from None
+
+    # ---- The installation
+
+    def prepare(self, draft: AppDraft) -> AppDraft:
+        """Have the nodes generate their files, and start all that the application builds on."""
+        self.progress("setting up the nodes and starting the database")
+        draft = self._apply(draft, draft.at_stage(INITIALIZING), test=False)
+        self._await(draft.app, ("db", "data"))
+        return draft
+
+    def initialize(self, draft: AppDraft) -> None:
+        """Create and fill the database, unless that has been done."""
+        self.progress("initializing the application")
+        group, shown_at = draft.app.group("db"), time.monotonic()
+
+        def progress(line: str) -> None:
+            nonlocal shown_at
+            if time.monotonic() >= shown_at + PROGRESS_S:
+                shown_at = time.monotonic()
+                self.progress(f"  {line}")
+
+        run = jobs.run(self.run_dir, group, SETUP, (), progress)
+        run = jobs.repeat_if_interrupted(self.run_dir, group, SETUP, run, (), progress)
+        if run.state is not RunState.SUCCEEDED:
+            raise AppError(
+                f"the initialization failed on {run.node}: {run.text}\nread `journalctl -u "
+                f"{job_unit_name(group, SETUP)}` there, remove the cause, and repeat this command"
+            )
+        self.progress(run.text)
+
+    def open(self, draft: AppDraft) -> list[str]:
+        """Start or update the servers, wait until users are served, and return what is amiss."""
+        app, text = draft.app, draft.at_stage(RUNNING)
+        if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
+            if app.is_installed:  # The nodes refuse [alerts] until they have the file.
+                draft = self._apply(draft, text)
+            text = with_stored(
+                _with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE}), _validated(text).stored
+            )
+        if not app.is_installed:
+            self.progress("starting the servers and the proxies")
+        self._apply(draft, text, rollback=app.is_installed)
+        if not app.is_installed:
+            self._await(app, GROUP_SUFFIXES)
+        self.progress("verifying the result")
+
+        def problems(inputs: StatusInputs) -> str:
+            own = (app.name, *map(app.group, GROUP_SUFFIXES))
+            found = build_status(inputs).problems
+            return "\n".join(each.message for each in found if each.about.group in own)
+
+        return self._poll(problems, min(self.timeout_s, SETTLE_S), quiet=True).splitlines()
+
+    def update(self, draft: AppDraft) -> None:
+        """Apply a draft without changing the stage."""
+        self._apply(draft, draft.text)
+
+    def remove(self, name: str) -> None:
+        """Remove an application's table and overrides. Its data and secrets stay."""
+        text, config, revision = self.applied()
+        tree: Any = tomlkit.parse(without_stored(text))
+        own = generated_names(structs.replace(config, app={name: config.app[name]}))
+        for kind, names in (*own.items(), ("app", {name})):
+            for each in names & {*tree.get(kind, ())}:
+                del tree[kind][each]
+        text = with_stored(tomlkit.dumps(tree), config.stored)
+        diff = compare(self._client(), Path("the new configuration"), parse(text))
+        self._commit(_usable(diff, revision), ApplyOptions(rollback=False, note="hamgr app remove"))
+
+    def _apply(
+        self, draft: AppDraft, text: str, *, test: bool = True, rollback: bool = False
+    ) -> AppDraft:
+        diff = self._compare(text, draft.revision)
+        if diff.result != "same":
+            self._commit(diff, ApplyOptions(test=test, rollback=rollback, note="hamgr app"))
+        revision = draft.revision + (not diff.is_stored)
+        return replace(draft, text=text, config=_validated(text), revision=revision)
+
+    def _commit(self, diff: ConfigDiff, options: ApplyOptions) -> None:
+        result = apply_diff(self._client(), diff, self.timeout_s, lambda step: None, options)
+        if result.state != "done":
+            error = ChangeRefused if result.state == "refused" else StateUnknown
+            raise error(_one_per_line(result.reason))
+
+    def _compare(self, text: str, revision: int) -> ConfigDiff:
+        file = Path("the new configuration")
+        return _usable(compare(self._client(), file, parse(text), has_state=True), revision)
+
+    def _await(self, app: Application, suffixes: tuple[str, ...]) -> None:
+        """Wait until these groups run on all nodes, and users are served if that includes them."""
+
+        def obstacle(inputs: StatusInputs) -> str:
+            status = build_status(inputs)
+            for node, agent in inputs.agents.items():
+                for problem in agent.apps[app.name].problems if app.name in agent.apps else ():
+                    return f"{node}: {problem}"
+            rows = {row.name: row for row in status.groups}
+            groups = [rows[name] for name in map(app.group, suffixes) if name in rows]
+            for name, service in ((row.name, each) for row in groups for each in row.services):
+                if service.state is InstanceState.BLOCKED or (service.failures or 0) > 1:
+                    return f"{name}/{service.name} fails on {service.node}: {service.last_error}"
+            for row in groups:
+                if len(row.active or ()) < (len(app.nodes) if row.clone else 1):
+                    return f"{row.name} is starting"
+            served = (m.about.group for m in status.met if m.code is ProblemCode.END_TO_END_FAILING)
+            if "proxy" in suffixes and {*served}.isdisjoint(map(app.group, suffixes)):
+                return f"{app.url} does not pass the profile's health check yet"
+            return ""
+
+        if cause := self._poll(obstacle, self.timeout_s):
+            raise StateUnknown(
+                f"the installation is not finished: {cause}\nsee `hamgr status` and `hamgr app "
+                "logs`, remove the cause, and repeat this command"
+            )
+
+    def _poll(
+        self, obstacle: Callable[[StatusInputs], str], within_s: float, *, quiet: bool = False
+    ) -> str:
+        """Wait until `obstacle` returns "". Return its last result."""
+        deadline, shown = time.monotonic() + within_s, {""}
+        while True:
+            try:
+                cause = obstacle(self._client().inputs())
+            except (StateUnknown, AgentRefused) as error:
+                cause = str(error)
+            if not cause or time.monotonic() > deadline:
+                return cause
+            if cause not in shown and not quiet:
+                shown.add(cause)
+                self.progress(f"  waiting: {cause}")
+            time.sleep(POLL_S)
+
+    def _client(self) -> ConfigClient:
+        return ConfigClient(self.run_dir, Path(files.CONFIG))
+
+
+def backup_key_file(name: str) -> str:
+    """Return the file of the passphrase that hamgr generates for an application's backups."""
+    return f"/etc/hamgr/{name}-backup.key"
+
+
+def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
+    """Return the operator's files as they are on this node, or else as they were stored."""
+    copies = {ALERTS_FILE: alerts or secrets.copies.get(ALERTS_FILE, "")}
+    known = {backup_key_file(app.name): f"{secrets.value('secret.backup')}\n"} | secrets.copies
+    for path in (str(app.table.backup[k]) for k in _COPIED_BACKUP_KEYS if k in app.table.backup):
+        with suppress(OSError, UnicodeError):
+            known[path] = Path(path).read_text()
+        if not known.get(path):
+            raise AppError(f"{path} is empty or cannot be read; create it on this node")
+        copies[path] = known[path]
+    return {path: text for path, text in copies.items() if text}
+
+
+def _hosts(config: Config) -> list[str]:
+    return [name for name, node in config.node.items() if not node.witness]
+
+
+def _free_ports(config: Config) -> dict[str, int]:
+    used = [table.first_port for table in config.app.values()]
+    port = default = App(profile="").first_port
+    while any(abs(port - other) < PORTS for other in used):
+        port += PORTS
+    return {} if port == default else {"first_port": port}
+
+
+def _require_unused_groups(config: Config, name: str) -> None:
+    for group in (f"{name}-{suffix}" for suffix in GROUP_SUFFIXES):
+        if group in config.group:
+            raise AppError(
+                f"{name} needs the name of the existing group {group}; give another --name"
+            )
+
+
+def _with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
+    """Return a configuration without its stored section, in which a table has these keys."""
+    tree = tomlkit.parse(without_stored(text))
+    target: Any = tree
+    for step in table:
+        target = target.setdefault(step, tomlkit.table(is_super_table=step != table[-1]))
+    for key, value in keys.items():
+        outer, _, inner = key.partition(".")
+        if not inner:
+            target[outer] = value
+            continue
+        if not isinstance(present := target.get(outer), dict):
+            target[outer] = tomlkit.inline_table()
+            if present:
+                target[outer]["product"] = present  # Only `database` has a short form.
+        target[outer][inner] = value
+    return tomlkit.dumps(tree)
+
+
+def _validated(text: str) -> Config:
+    parsed = parse(text)
+    if parsed.config is None:
+        raise AppError("\n".join(map(str, parsed.errors)))
+    return parsed.config
+
+
+def _usable(diff: ConfigDiff, revision: int) -> ConfigDiff:
+    if diff.applied.record.revision != revision:
+        raise ChangeRefused("the configuration has just changed; repeat this command")
+    if diff.errors:
+        raise ChangeRefused("\n".join(diff.errors))
+    return diff
+
+
+def _one_per_line(message: str) -> str:
+    """Break the message about a failed test into lines, since it lists all that is missing."""
+    lines = re.sub(r";? (on [\w., -]+:) ", r"\n\1\n  ", message)
+    return lines.replace(" / ", "\n  ")

@@ -1,0 +1,297 @@
+"""Brings this node's users, files and units in line with the revision, and reports the result.
+
+hamgr-apps.service runs this module: before the agent uses a revision, at boot, after dpkg, and
+every few minutes. Each run does only what is missing, so an interrupted one needs no repair. A file
+that somebody else has changed is reported, and never overwritten or deleted.
+"""
+
+import hashlib
+import os
+import pwd
+import shlex
+import sys
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, json
+
+from hamgr.adapters.store import StoredConfiguration, load_configuration
+from hamgr.admin.apps import generated
+from hamgr.admin.apps.generated import GeneratedFile
+from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.admin.provision import files, host
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import KEY_FILE, NEXT_REVISION, REPORT, ROOT, Application
+from hamgr.config.apps.prerequisites import output
+from hamgr.config.apps.table import MARIADB
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.files import make_directory, sync_directory, sync_tree, write_file
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import WEB_DIRECTORY
+from hamgr.ports import AppReport
+
+_MANIFEST = "manifest.json"
+_VERSION_CHARS_MAX = 200
+
+
+class Manifest(Struct, kw_only=True):
+    """What hamgr has done for an application on this node."""
+
+    hashes: dict[str, str] = {}
+    """The SHA-256 of each file as hamgr has written it."""
+    copies: list[str] = []
+    """The paths in `hashes` that belong to the operator."""
+    links: dict[str, str] = {}
+    disabled: list[str] = []
+    """The units that were stopped once. The operator may enable them again."""
+
+
+class NodeFiles:
+    """The generated files of one application. Methods raise OSError and AppError."""
+
+    def __init__(self, name: str, root: Path = Path("/")) -> None:
+        self._root, self._file = root, root / f"{ROOT[1:]}/{name}/{_MANIFEST}"
+        try:
+            self._saved = self._file.read_bytes()
+            self.manifest = json.decode(self._saved, type=Manifest)
+        except (FileNotFoundError, DecodeError):
+            self._saved, self.manifest = b"", Manifest()
+        self.changed: list[str] = []
+        """The files that `write` has created or replaced."""
+
+    def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[str]:
+        """Create or update the files. Yield a problem for each that has been edited."""
+        for name, file in wanted.items():
+            path, content = self._root / name[1:], file.text.encode()
+            found = _file_hash(path)
+            if found not in ("", _hash(content), self.manifest.hashes.get(name)):
+                if Path(name).parent != WEB_DIRECTORY:  # The receivers of alerts may be edited.
+                    yield _edited(name, file)
+                continue
+            if found != _hash(content):
+                make_directory(path.parent, 0o755)
+                write_file(path, content, file.mode & ~0o070 if file.mode == 0o640 else file.mode)
+                self.changed.append(name)
+            if not file.is_copy:
+                _set_access(path, group if file.mode == 0o640 else os.getegid(), file.mode)
+            elif name not in self.manifest.copies:
+                self.manifest.copies.append(name)
+            self.manifest.hashes[name] = _hash(content)
+
+    def link(self, wanted: dict[str, str]) -> Iterator[str]:
+        """Create symbolic links in place of nothing or of an empty directory. Yield the others."""
+        for name, target in wanted.items():
+            path = self._root / name[1:]
+            if path.is_symlink() and os.readlink(path) == self.manifest.links.get(name) != target:
+                path.unlink()
+            with suppress(OSError):
+                path.rmdir()
+            if not os.path.lexists(path):
+                make_directory(path.parent, 0o755)
+                path.symlink_to(target)
+                sync_directory(path.parent)
+            if path.is_symlink() and os.readlink(path) == target:
+                self.manifest.links[name] = target
+            else:
+                yield f"{name} must be a link to {target}; move its files there, and remove it"
+
+    def retain(self, paths: Container[str]) -> None:
+        """Delete the other files and links, unless they have been edited or are the operator's."""
+        manifest = self.manifest
+        for name in [each for each in manifest.hashes if each not in paths]:
+            path = self._root / name[1:]
+            if manifest.hashes.pop(name) == _file_hash(path) and name not in manifest.copies:
+                path.unlink()
+        for name in [each for each in manifest.links if each not in paths]:
+            path, target = self._root / name[1:], manifest.links.pop(name)
+            if path.is_symlink() and os.readlink(path) == target:
+                path.unlink()
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether nothing has changed since the last complete run."""
+        return not self.changed and json.encode(self.manifest) == self._saved
+
+    def save(self) -> None:
+        """Record the manifest. An empty one is removed, with its directory if that is empty."""
+        if self.manifest.hashes:
+            make_directory(self._file.parent, 0o755)
+            write_file(self._file, json.encode(self.manifest))
+            return
+        with suppress(OSError):
+            self._file.unlink()
+            self._file.parent.rmdir()
+
+
+def _edited(name: str, file: GeneratedFile) -> str:
+    if file.is_copy:
+        remedy = "delete it to get that again, or run `hamgr app install` here to store this one"
+        return f"{name} differs from the copy in the revision; {remedy}"
+    return (
+        f"{name} has been edited; put the change into the profile or the [app] table, delete the "
+        "file, and run `systemctl start hamgr-apps`"
+    )
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def _file_hash(path: Path) -> str:
+    try:
+        return _hash(path.read_bytes())
+    except FileNotFoundError:
+        return ""
+
+
+def _set_access(path: Path, group: int, mode: int) -> None:
+    # The file may be in a directory in which the application could replace it with a link.
+    descriptor = os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        status = os.fstat(descriptor)
+        if (status.st_gid, status.st_mode & 0o777) != (group, mode) and status.st_nlink == 1:
+            os.fchown(descriptor, -1, group)
+            os.fchmod(descriptor, mode)
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, AppReport]:
+    """Set up all applications. With `may_delete`, also remove what is no longer configured."""
+    reports = {}
+    for name, app in config.applications.items():
+        try:
+            secrets = unseal(app.state.secrets, key := secrets_key(config), name)
+            if _file_hash(Path(KEY_FILE)) != _hash(text := f"{key.hex()}\n".encode()):
+                make_directory(Path(ROOT), 0o755)
+                write_file(Path(KEY_FILE), text)
+            if node in app.nodes:
+                reports[name] = _set_up_member(config, app, secrets, may_delete)
+            else:
+                # A witness can send alerts, too.
+                copies = generated.copied_files(secrets).items()
+                wanted = {
+                    path: file for path, file in copies if path.startswith(f"{WEB_DIRECTORY}/")
+                }
+                _finish(own := NodeFiles(name), [*own.write(wanted, 0), *wanted], may_delete)
+        except (OSError, AppError) as error:
+            reports[name] = AppReport(problems=(f"cannot be set up: {error}",))
+    for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
+        if manifest.parent.name not in config.applications:
+            _finish(NodeFiles(manifest.parent.name), (), may_delete)
+    return reports
+
+
+def _set_up_member(
+    config: Config, app: Application, secrets: AppSecrets, may_delete: bool
+) -> AppReport:
+    problems = list(prerequisites.missing_software(app))
+    is_complete = not problems
+    if not app.profile.user:
+        _create_user(app)
+    if (user := _user(app.user)) is None:
+        return AppReport(problems=tuple(problems))
+    _create_directory(app.home, user)
+    if app.product == MARIADB:
+        settings = config.group[app.group("db")].service[0].settings
+        if owner := _user(settings.user):
+            _create_directory(settings.data_directory, owner)
+    own, wanted = NodeFiles(app.name), generated.generated_files(app, secrets)
+    links = {} if app.image() else generated.links(app)
+    problems += (*own.link(links), *own.write(wanted, user.pw_gid))
+    if any(wanted[path].needs_restart for path in own.changed):
+        for marker in app.restart_markers:
+            with suppress(FileNotFoundError):  # The directory exists only while the unit runs.
+                write_file(marker, b"", durable=False)
+    for unit in app.replaced_units:
+        is_new = unit not in own.manifest.disabled
+        if is_new and output("systemctl", "cat", unit).returncode == 0:
+            _run("systemctl", "disable", "--now", unit)
+            own.manifest.disabled.append(unit)
+    _finish(own, {*wanted, *links}, may_delete)
+    try:
+        version = _version(app) if is_complete else ""
+    except AppError as error:
+        version, problems = "", [*problems, f"its version is unknown: {error}"]
+    user_id = user.pw_uid if app.profile.directory else None
+    return AppReport(version=version, user_id=user_id, problems=tuple(problems))
+
+
+def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:
+    if may_delete:
+        own.retain(wanted)
+    if not own.is_saved:
+        # The manifest is saved last, so that an interrupted run repeats these steps.
+        _run("systemctl", "daemon-reload")
+        if any(Path(path).parent == WEB_DIRECTORY for path in own.changed):
+            _run("systemctl", "try-restart", "--no-block", "hamgr-web.service")
+        sync_tree(Path(generated.UNITS))
+        own.save()
+
+
+def _user(name: str) -> pwd.struct_passwd | None:
+    try:
+        return pwd.getpwnam(name)
+    except KeyError:
+        return None
+
+
+def _create_user(app: Application) -> None:
+    if _user(app.user) is None:
+        line = f'u {app.user} {app.state.user_id} "Application {app.name}" {app.home}'
+        _run("systemd-sysusers", "--inline", line)
+
+
+def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
+    make_directory(path := Path(name), 0o750)
+    if path.stat().st_uid == 0 and not any(path.iterdir()):
+        os.chown(path, owner.pw_uid, owner.pw_gid)
+        sync_directory(path)
+
+
+def _version(app: Application) -> str:
+    parts = [_run("podman", "inspect", "--format={{.Id}}", image)[:12] for image in app.images]
+    if (command := app.profile.commands.version) and not app.image():
+        parts.append(_run(*shlex.split(app.render(command)), user=app.user))
+    else:
+        parts += (prerequisites.package_version(app.render(p)) for p in app.profile.packages)
+    return " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
+
+
+def _run(*argv: str, user: str | None = None) -> str:
+    result = output(*argv, user=user)
+    if result.returncode:
+        cause = result.stderr.strip().rpartition("\n")[2]
+        raise AppError(f"`{shlex.join(argv)}` failed: {cause}; correct that")
+    return result.stdout
+
+
+def current_configuration(state_dir: Path) -> tuple[Config, bool]:
+    """Return the configuration to follow, and whether no other one is in use. Raises AppError."""
+    try:
+        saved = load_configuration(state_dir)
+        with suppress(FileNotFoundError):
+            saved = StoredConfiguration(0, NEXT_REVISION.read_text(), (saved.document,))
+        text = saved.document or Path(files.CONFIG).read_text()
+    except OSError as error:
+        raise AppError(f"cannot read the configuration: {error}") from None
+    if (config := parse(text, placeholders=True).config) is None:
+        raise AppError("the configuration is invalid; run `hamgr config check`")
+    return config, bool(saved.revision) and not saved.former
+
+
+def main(state_dir: Path) -> None:
+    """Set up this node, and write the report. Exit with status 1 if that is impossible."""
+    try:
+        config, is_only = current_configuration(state_dir)
+        reports = set_up(config, host.local_node(config, None), may_delete=is_only)
+        write_file(REPORT, json.encode(reports), durable=False)
+    except (OSError, AppError, files.ProvisionError) as error:
+        sys.exit(f"cannot set up the applications: {error}")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,57 @@
+"""Stop and restart the processes of an application. Its database and files stay available."""
+
+from hamgr.admin.operations.clone_restart import CloneRestart
+from hamgr.admin.operations.execution import OperationAttempt
+from hamgr.admin.operations.groups import RestartGroup, StopGroup, start_groups, stop_groups
+from hamgr.admin.operations.procedure import Procedure, cluster_of
+from hamgr.model.types import GroupName
+from hamgr.status.inputs import StatusInputs
+
+
+class StopApp(Procedure, frozen=True):
+    """Stops the servers and the schedulers. Starting the servers' group starts both again."""
+
+    name = "app stop"
+    app: str
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse groups in maintenance."""
+        for group in self._groups(inputs):
+            StopGroup(group).check(inputs)
+        return f"Users cannot work in {self.app} until `hamgr app start`."
+
+    def run(self, run: OperationAttempt) -> str:
+        """Stop the groups."""
+        return stop_groups(run, self._groups(run.inputs()), scope=f"{self.app}-app")
+
+    def _groups(self, inputs: StatusInputs) -> list[GroupName]:
+        jobs = f"{self.app}-jobs"
+        return [f"{self.app}-app", *([jobs] if cluster_of(inputs).group(jobs) else [])]
+
+
+class RestartApp(Procedure, frozen=True):
+    """Restarts the servers on one node at a time, and then the processes that run only once."""
+
+    name = "app restart"
+    app: str
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse a group that could not start again."""
+        groups = (f"{self.app}-app", *self._single_groups(inputs))
+        return " ".join(RestartGroup(group).check(inputs) for group in groups)
+
+    def run(self, run: OperationAttempt) -> str:
+        """Restart the groups. However the operation ends, the leader ends its stop orders."""
+        results = [CloneRestart(f"{self.app}-app").run(run)]
+        if groups := self._single_groups(run.inputs()):
+            stop_groups(run, groups, scope=groups[0], temporary=True)
+            results.append(start_groups(run, groups))
+        return "; ".join(results)
+
+    def undo(self, run: OperationAttempt) -> str:
+        """Say how far the rolling restart has come."""
+        return CloneRestart(f"{self.app}-app").remainder(run)
+
+    def _single_groups(self, inputs: StatusInputs) -> list[GroupName]:
+        specs = (cluster_of(inputs).group(f"{self.app}-{each}") for each in ("services", "jobs"))
+        return [spec.name for spec in specs if spec and spec.services]

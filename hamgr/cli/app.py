@@ -1,0 +1,350 @@
+"""`hamgr app`: install and operate an application as a whole."""
+
+import os
+import sys
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hamgr.admin.apps.certificate import expiry
+from hamgr.admin.apps.install import ALERTS_FILE, AppChanges, AppDraft, backup_key_file
+from hamgr.admin.apps.secrets import AppError
+from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
+from hamgr.admin.operations.apps import RestartApp, StopApp
+from hamgr.admin.operations.groups import StartGroup
+from hamgr.admin.provision import host
+from hamgr.admin.provision.files import ProvisionError
+from hamgr.admin.provision.remote import remote
+from hamgr.cli import completion, screen
+from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option, with_options, yes_option
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application
+from hamgr.config.apps.profile import shipped_profiles
+from hamgr.config.apps.table import REMOVED
+from hamgr.config.schema import Config
+from hamgr.model.jobs import job_unit_name
+
+DEFAULT_NAME = "crm"
+_STEP_S = 600
+_FILE = click.Path(exists=True, dir_okay=False)
+_name_argument = click.argument("name", default="")
+_certificate_options = with_options(
+    click.option("--certificate", type=_FILE, help="Certificate chain (PEM) for users."),
+    click.option("--certificate-key", type=_FILE, help="Its private key, if in another file."),
+)
+_timeout_option = click.option(
+    "--timeout",
+    type=click.FloatRange(1),
+    default=_STEP_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long each step may wait.",
+)
+
+
+@click.group(epilog=EXIT_HELP)
+def app() -> None:
+    """Install and operate an application with its database, files, proxy and address.
+
+    NAME is needed only if the cluster has several applications.
+    """
+
+
+@contextmanager
+def app_changes(run_dir: Path, timeout_s: float = _STEP_S) -> Iterator[AppChanges]:
+    """Yield the access to the cluster, and exit with a message after an error."""
+    try:
+        yield AppChanges(run_dir, timeout_s, lambda step: screen.echo(f"  {step}"))
+    except (AppError, ChangeRefused, AgentRefused, ProvisionError, screen.Cancelled) as error:
+        screen.fail(error, EXIT_REFUSED)
+    except (StateUnknown, AgentDown) as error:
+        advice = "" if "repeat" in str(error) else "\nrepeat this command when `hamgr status` works"
+        screen.fail(f"{error}{advice}", EXIT_UNKNOWN)
+
+
+def _select(config: Config, name: str) -> Application:
+    matches = [each for each in config.app if name in ("", each)]
+    if len(matches) != 1:
+        hint = f"write {' or '.join(config.app)}" if config.app else "run `hamgr app install`"
+        raise AppError(f"{name or 'NAME'} does not name one application; {hint}")
+    return config.application(matches[0])
+
+
+def _installed(config: Config, name: str) -> Application:
+    if not (found := _select(config, name)).is_installed:
+        raise AppError(
+            f"{found.name} is not installed; run `hamgr app install --name {found.name}`"
+        )
+    return found
+
+
+def _assignments(_: click.Context, __: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+    values = {}
+    for key, separator, value in (text.partition("=") for text in texts):
+        if not key or not separator:
+            raise click.BadParameter("write KEY=VALUE, such as settings.workers=4")
+        try:
+            values[key] = tomllib.loads(f"value = {value}")["value"]
+        except ValueError:
+            values[key] = value
+    return values
+
+
+def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
+    """Return the keys of the [app] table for the options that have a value."""
+    keys = {key: value for key, value in given.items() if value}
+    for key in ("certificate", "certificate_key", "profile"):
+        if key in keys and (key != "profile" or "/" in keys[key] or keys[key].endswith(".toml")):
+            keys[key] = os.path.abspath(keys[key])
+    renamed = {"backup": "backup.repository", "database": "database.product"}
+    return {renamed.get(key, key): value for key, value in keys.items()}
+
+
+@app.command(epilog=EXIT_HELP, short_help="Make an application highly available.")
+@click.argument("profile", required=False)
+@click.option("--name", default="", help=f"Name of the application. Default: {DEFAULT_NAME}.")
+@click.option("--address", help="The VIP for users, such as 10.0.0.100/24. Default: none.")
+@click.option("--hostname", help="The host name in the users' URL.")
+@_certificate_options
+@click.option("--database", help="postgresql or mariadb, if the profile supports both.")
+@click.option("--backup", metavar="REPOSITORY", help="Where to back up a PostgreSQL database.")
+@click.option(
+    "--alerts",
+    type=click.File(),
+    help="File with an Apprise URL on each line, or - for standard input.",
+)
+@click.option(
+    "--set",
+    "further",
+    multiple=True,
+    metavar="KEY=VALUE",
+    callback=_assignments,
+    help="Set another key of the [app] table, such as settings.workers=4. Repeatable.",
+)
+@yes_option
+@_timeout_option
+@run_dir_option
+def install(
+    name: str,
+    alerts: Any,
+    further: dict[str, Any],
+    yes: bool,
+    timeout: float,
+    run_dir: Path,
+    **given: str | None,
+) -> None:
+    """Run the application that PROFILE describes on all nodes, with a new database.
+
+    PROFILE is the name of a shipped profile, or the path of your own. The command first names all
+    that the nodes lack. It then creates the database, secrets, files and units, and prints the URL
+    and the first login. On a terminal, it asks for what no option gives.
+
+    Repeat the command to continue after an interruption, or to change an option. It keeps existing
+    data.
+    """
+    with app_changes(run_dir, timeout) as cluster:
+        _, config, _ = cluster.applied()
+        name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
+        receivers, known = alerts.read() if alerts else "", config.app.get(name)
+        if screen.is_interactive() and not yes:
+            given = given if known else _asked(given)
+            receivers = receivers or _asked_receiver(config)
+        keys = _table_keys(given) | further
+        if not (known or "profile" in keys):
+            raise click.UsageError(f"give a PROFILE: {', '.join(shipped_profiles())}, or a path")
+        is_other = known and keys.get("profile", known.profile) != known.profile
+        if is_other and config.application(name).is_installed:
+            raise AppError(f"{name} has another profile; give a second application a --name")
+        if "backup.repository" in keys and not (known and known.backup):
+            keys.setdefault("backup.encryption_key_file", backup_key_file(name))
+        if receivers and config.alerts.urls_file not in ("", ALERTS_FILE):
+            raise AppError(f"the receivers are in {config.alerts.urls_file}; omit --alerts")
+        draft = cluster.draft(name, keys, f"{receivers.strip()}\n" if receivers.strip() else "")
+        screen.echo(
+            f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
+        )
+        if not draft.app.is_installed:
+            cluster.check(draft)
+            _confirm(draft.app, yes)
+            draft = cluster.prepare(draft)
+            cluster.initialize(draft)
+        problems = cluster.open(draft)
+    screen.echo("\n".join(_summary(draft, problems)))
+
+
+def _asked(given: dict[str, str | None]) -> dict[str, str | None]:
+    questions = {
+        "profile": f"Profile ({', '.join(shipped_profiles())}, or the path of your own)",
+        "address": "Unused address for users, such as 10.0.0.100/24 (empty: every node serves)",
+        "hostname": "Host name for users (empty: that address)",
+        "certificate": "Certificate file in PEM format (empty: hamgr issues one)",
+        "certificate_key": "File of its private key (empty: the same file)",
+        "backup": "Backup repository: a mounted path, or s3://BUCKET/PATH (empty: no backups)",
+    }
+    answers = dict(given)
+    for key, question in questions.items():
+        if not answers[key] and (key != "certificate_key" or answers["certificate"]):
+            default = None if key == "profile" else ""
+            answers[key] = click.prompt(question, default=default, show_default=False).strip()
+    return answers
+
+
+def _asked_receiver(config: Config) -> str:
+    if config.alerts.urls_file or config.alerts.command:
+        return ""
+    question = (
+        "Receiver of alerts, such as mailtos://USER:PASSWORD@example.com (hidden; empty: none)"
+    )
+    return str(click.prompt(question, default="", show_default=False, hide_input=True))
+
+
+def _confirm(application: Application, yes: bool) -> None:
+    if application.replaced_units and application.state.stage == REMOVED and not yes:
+        units = ", ".join(application.replaced_units)
+        screen.confirm(f"{units} will be stopped and disabled on all nodes.")
+
+
+def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
+    application, config, secrets = draft.app, draft.config, draft.secrets
+    yield f"{draft.name} is installed at {application.url}"
+    yield f"  first login: {application.profile.login}, password {secrets.value(ADMIN_PASSWORD)}"
+    if application.table.hostname:
+        targets = application.vip or ", ".join(str(each[0]) for each in application.nodes.values())
+        yield f"  DNS: point {application.hostname} to {targets}"
+    if not application.table.certificate:
+        yield f"  certificate: issued by hamgr; have browsers trust {application.authority_file}"
+    if not application.has_backup:
+        yield "  backups: none"
+    elif application.profile.directory:
+        yield f"  backups: only of the database; back up {application.files} yourself"
+    if key_file := application.table.backup.get("encryption_key_file"):
+        yield f"  backups: keep a copy of {key_file} off site, or they cannot be restored"
+    if not (ALERTS_FILE in secrets.copies or config.alerts.urls_file or config.alerts.command):
+        yield "  alerts: nobody receives them; repeat this command with --alerts"
+    yield from (f"warning: {problem}" for problem in problems)
+
+
+@app.command(epilog=EXIT_HELP, short_help="Renew the users' certificate on all nodes.")
+@_name_argument
+@_certificate_options
+@run_dir_option
+def certificate(name: str, run_dir: Path, **given: str | None) -> None:
+    """Renew the users' certificate on all nodes, without a restart.
+
+    Without options, the command reads the files that the [app] table names. If that names none,
+    hamgr issues a certificate from the same authority as before.
+    """
+    with app_changes(run_dir) as cluster:
+        found, keys = _installed(cluster.applied()[1], name), _table_keys(given)
+        if "certificate" in keys and found.table.certificate_key:
+            keys.setdefault("certificate_key", keys["certificate"])
+        draft = cluster.draft(found.name, keys, renew=True)
+        cluster.update(draft)
+    screen.echo(f"the certificate of {found.url} is valid until {expiry(draft.secrets):%Y-%m-%d}")
+
+
+@app.command(epilog=EXIT_HELP, short_help="Remove an application, and keep its data.")
+@_name_argument
+@yes_option
+@_timeout_option
+@run_dir_option
+def remove(name: str, yes: bool, timeout: float, run_dir: Path) -> None:
+    """Stop an application with its database, and remove its table and generated files.
+
+    Its data and secrets stay. `hamgr app install` with the same name and options uses them again.
+    """
+    with app_changes(run_dir, timeout) as cluster:
+        found = _select(cluster.applied()[1], name)
+        if not yes:
+            screen.confirm(f"Users will no longer reach {found.url}.", retype=found.name)
+        cluster.remove(found.name)
+    screen.echo(f"removed {found.name}; its database and files are still on the nodes")
+
+
+def _installed_name(name: str, run_dir: Path) -> str:
+    with app_changes(run_dir) as cluster:
+        return _installed(cluster.applied()[1], name).name
+
+
+@app.command(epilog=EXIT_HELP, short_help="Restart the servers in turn, then the scheduler.")
+@_name_argument
+@operation_options
+def restart(name: str, **options: Any) -> None:
+    """Restart the servers one node at a time without failing a request, and then the scheduler."""
+    run_operation(RestartApp(_installed_name(name, options["run_dir"])), **options)
+
+
+@app.command(epilog=EXIT_HELP, short_help="Stop the servers and the scheduler.")
+@_name_argument
+@operation_options
+def stop(name: str, **options: Any) -> None:
+    """Stop the servers and the scheduler. `hamgr app run` can still use the database and files."""
+    run_operation(StopApp(_installed_name(name, options["run_dir"])), **options)
+
+
+@app.command(epilog=EXIT_HELP, short_help="Start a stopped application.")
+@_name_argument
+@operation_options
+def start(name: str, **options: Any) -> None:
+    """Start the servers and the scheduler."""
+    run_operation(StartGroup(f"{_installed_name(name, options['run_dir'])}-app"), **options)
+
+
+@app.command(
+    short_help="Run a command as the application.",
+    context_settings={"allow_interspersed_args": False},
+)
+@click.option("--name", default="", help="The application, if there are several.")
+@click.argument("command", nargs=-1, required=True)
+@run_dir_option
+def run(name: str, command: tuple[str, ...], run_dir: Path) -> None:
+    """Run COMMAND once on this node, with the application's user, environment and image.
+
+    Variables of the profile that are not secret, such as {{database.name}}, are replaced.
+
+    Exit status: that of COMMAND; 1 if it cannot be started; 3 if the agent does not respond.
+    """
+    with app_changes(run_dir) as cluster:
+        found = _select(cluster.applied()[1], name)
+        if not prerequisites.is_set_up(found):
+            raise AppError(f"this node is not set up for {found.name}; use one of its nodes")
+    # A unit has no access to root's terminal and environment. systemd would expand a single $.
+    arguments = (found.render(each).replace("$", "$$") for each in command)
+    unit = ("systemd-run", "--quiet", "--wait", "--collect", "--pty", "--pipe")
+    os.execvp(unit[0], [*unit, "/bin/sh", found.launcher(), *arguments])
+
+
+@app.command(short_help="Show the log of the servers and jobs.")
+@_name_argument
+@click.option("--node", shell_complete=completion.nodes, help="Read another node's log with ssh.")
+@click.option("--lines", "-n", type=click.IntRange(1), default=100, help="Default: 100.")
+@click.option("--follow", "-f", is_flag=True, help="Keep showing this node's new messages.")
+@run_dir_option
+def logs(name: str, node: str | None, lines: int, follow: bool, run_dir: Path) -> None:
+    """Show what the application's servers, scheduler and initialization have logged on a node.
+
+    Exit status: 0 shown; 1 failed; 3 the agent does not respond.
+    """
+    with app_changes(run_dir) as cluster:
+        _, config, _ = cluster.applied()
+        if not (found := _select(config, name)).texts:
+            raise AppError(f"{found.name} is not installed; run `hamgr app install`")
+        jobs = (job_unit_name(found.group(group), "*") for group in ("db", "jobs"))
+        units = (f"--unit={unit}" for unit in (*found.units.values(), *jobs, UNIT))
+        argv = ["journalctl", "--no-pager", "--quiet", f"--lines={lines}", *units]
+        if node is None or node == host.local_node(config, None):
+            sys.stdout.flush()
+            os.execvp(argv[0], [*argv, *(["--follow"] if follow else [])])
+        if follow or node not in found.nodes:
+            raise click.UsageError(
+                f"--node takes one of {', '.join(found.nodes)}, without --follow"
+            )
+        with remote(node, str(found.nodes[node][0]), None) as machine:
+            machine.log_in(lambda _: None)
+            screen.echo(machine.run(*argv).expandtabs().rstrip())

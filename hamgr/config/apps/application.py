@@ -1,0 +1,323 @@
+"""One application of a revision: its names, ports, paths and template variables. No I/O."""
+
+import shlex
+import tomllib
+from base64 import urlsafe_b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from ipaddress import ip_interface
+from pathlib import Path
+
+from hamgr.config.apps.profile import (
+    MAIN_FILE,
+    MAIN_SERVER,
+    VARIABLE,
+    AppProfile,
+    ProfileProcess,
+    ProfileServer,
+    is_inline,
+)
+from hamgr.config.apps.table import MARIADB, POSTGRESQL, RUNNING, App, StoredApp
+from hamgr.model.types import GroupName, NodeName
+from hamgr.options.convert import convert
+from hamgr.options.issues import Issues
+from hamgr.options.values import Address
+
+ROOT = "/etc/hamgr/apps"
+KEY_FILE = f"{ROOT}/secrets.key"
+"""A node's copy of `Stored.key` in clear text, which a rotation of the cluster key leaves valid."""
+UNIT = "hamgr-apps.service"
+NEXT_REVISION, REPORT = Path("/run/hamgr-apps.toml"), Path("/run/hamgr-apps.json")
+"""UNIT's input while the agent prepares for a revision, and its output. /run is in memory."""
+RUN_ROOT = Path("/run/hamgr-apps")
+"""Has a directory for each unit of an application while that unit runs."""
+DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
+"""The names of the generated services, and of the job that initializes the data."""
+GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address")
+DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
+POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
+"""Positions within an application's ports. Galera needs three."""
+
+
+@lru_cache(maxsize=16)
+def parse_profile(text: str) -> AppProfile:
+    """Return a profile that has been validated."""
+    profile = convert(AppProfile, tomllib.loads(text), Issues({}))
+    assert profile is not None, "the configuration is valid"
+    return profile
+
+
+@dataclass(frozen=True, kw_only=True)
+class Application:
+    """A valid `[app]` table with its profile."""
+
+    name: str
+    table: App
+    state: StoredApp
+    texts: Mapping[str, str]
+    """The files of the profile."""
+    nodes: Mapping[NodeName, tuple[Address, ...]]
+    """The nodes that run the application, with their addresses."""
+
+    @cached_property
+    def profile(self) -> AppProfile:
+        """The parsed profile."""
+        return parse_profile(self.texts[MAIN_FILE])
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether `hamgr app install` has initialized the data, so that all groups exist."""
+        return self.state.stage == RUNNING
+
+    @property
+    def has_backup(self) -> bool:
+        """Whether the database is backed up. The files never are."""
+        return bool(self.table.backup)
+
+    def group(self, suffix: str) -> GroupName:
+        """Return the name of the group with one of GROUP_SUFFIXES, or of a check."""
+        return f"{self.name}-{suffix}"
+
+    @property
+    def parts(self) -> dict[str, tuple[str, ...]]:
+        """The groups and services ("GROUP/SERVICE") of each part that the application has."""
+        profile, data = self.profile, self.group("data")
+        services = [self.group("services")] if profile.service else []
+        parts = {
+            "address": (self.group("address"),) if self.table.address else (),
+            "proxy": (self.group("proxy"),),
+            "servers": (self.group("app"), *services, *(f"{data}/{n}" for n in profile.service)),
+            "scheduler": (self.group("jobs"),) if profile.scheduler else (),
+            "files": (f"{data}/{FILES}",) if profile.directory else (),
+            "database": (self.group("db"), f"{data}/{POOLER}"),
+        }
+        return {part: subjects for part, subjects in parts.items() if subjects}
+
+    # ---- Addresses and ports
+
+    @property
+    def vip(self) -> str:
+        """The users' IP address, or ""."""
+        return str(ip_interface(self.table.address).ip) if self.table.address else ""
+
+    @property
+    def hostname(self) -> str:
+        """The host in the users' URL. An IPv6 address has brackets."""
+        return self.table.hostname or bracketed(self.vip)
+
+    @property
+    def url(self) -> str:
+        """The users' URL, without a final slash."""
+        port = self.table.https_port
+        return f"https://{self.hostname}" + ("" if port == 443 else f":{port}")
+
+    @property
+    def wildcard(self) -> str:
+        """The address on which a server must listen so that all nodes reach it."""
+        is_ipv6 = any(each and each[0].version == 6 for each in self.nodes.values())
+        return "[::]" if is_ipv6 else "0.0.0.0"
+
+    def port(self, offset: int) -> int:
+        """Return one of the application's own ports."""
+        return self.table.first_port + offset
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """The port on which each server and each service listens."""
+        listeners = {**self.profile.server, **self.profile.service}
+        numbered = enumerate(listeners.items(), PROCESS_OFFSET)
+        return {name: each.port or self.port(offset) for offset, (name, each) in numbered}
+
+    @property
+    def local_ports(self) -> dict[str, int]:
+        """The port of each service's proxy on the loopback address."""
+        numbered = enumerate(self.profile.service, PROCESS_OFFSET + len(self.ports))
+        return {name: self.port(offset) for offset, name in numbered}
+
+    @property
+    def internal_ports(self) -> list[int]:
+        """All ports that the application opens, except those for users."""
+        galera = range(GALERA_OFFSET, FILES_OFFSET) if self.product == MARIADB else ()
+        files = [FILES_OFFSET] if self.has_replicated_files else []
+        own = map(self.port, (POOLER_OFFSET, *galera, *files))
+        return [self.database_port, *own, *self.ports.values(), *self.local_ports.values()]
+
+    @property
+    def public_ports(self) -> list[int]:
+        """The ports for users."""
+        return [port for port in (self.table.https_port, self.table.http_port) if port]
+
+    # ---- The database
+
+    @property
+    def product(self) -> str:
+        """The driver of the database."""
+        return self.table.database.product or (*self.profile.database.products, POSTGRESQL)[0]
+
+    @property
+    def database_name(self) -> str:
+        """The name of the database."""
+        return self.table.database.name or self.name.replace("-", "_")
+
+    @property
+    def database_user(self) -> str:
+        """The role or account that owns the database."""
+        return self.table.database.user or self.name.replace("-", "_")
+
+    @property
+    def database_port(self) -> int:
+        """The port of the database's server."""
+        return self.table.database.port or self.port(0)
+
+    # ---- The machine
+
+    @property
+    def user(self) -> str:
+        """The system user."""
+        return self.profile.user or f"app-{self.name}"
+
+    @property
+    def directory(self) -> str:
+        """The directory of the generated files."""
+        return f"{ROOT}/{self.name}"
+
+    @property
+    def home(self) -> str:
+        """A directory on each node's own disk, to which the application can write."""
+        return f"/var/lib/hamgr-apps/{self.name}"
+
+    @property
+    def files(self) -> str:
+        """The mount point of the shared directories."""
+        return self.table.files.mount or f"/srv/hamgr/{self.name}"
+
+    @property
+    def has_replicated_files(self) -> bool:
+        """Whether hamgr provides the file system of the shared directories."""
+        return bool(self.profile.directory) and not self.table.files.mount
+
+    @property
+    def certificate_file(self) -> str:
+        """The users' certificate with its key."""
+        return f"{self.directory}/certificate.pem"
+
+    @property
+    def authority_file(self) -> str:
+        """The certificate of the CA, if hamgr has issued `certificate_file`."""
+        return f"{self.directory}/ca.pem"
+
+    @property
+    def job_secrets(self) -> dict[str, str]:
+        """The `secrets` of a job, by which hamgr masks the values in its output."""
+        own = (name for name in self.secret_names if name != ADMIN_PASSWORD)
+        return {name.replace(".", "_"): self.secret_file(name) for name in own}
+
+    def secret_file(self, name: str) -> str:
+        """Return the file that has the value of a secret variable."""
+        return f"{self.directory}/{name}"
+
+    @property
+    def processes(self) -> dict[str, ProfileProcess]:
+        """The servers, services and schedulers, except the further ports of the server `web`."""
+        servers = {
+            name: each
+            for name, each in self.profile.server.items()
+            if name == MAIN_SERVER or each != ProfileServer(routes=each.routes, port=each.port)
+        }
+        return {**servers, **self.profile.service, **self.profile.scheduler}
+
+    @property
+    def units(self) -> dict[str, str]:
+        """The unit of each process, except the commands with a schedule."""
+        scheduled = [name for name, each in self.profile.scheduler.items() if each.schedule]
+        return {
+            name: each.unit or f"hamgr-app-{self.name}.{name}.service"
+            for name, each in self.processes.items()
+            if name not in scheduled
+        }
+
+    @property
+    def restart_markers(self) -> list[Path]:
+        """For each unit, a file that exists if its settings have changed since its start."""
+        return [RUN_ROOT / unit / "outdated" for unit in self.units.values()]
+
+    @property
+    def replaced_units(self) -> list[str]:
+        """The existing units that must not run by themselves."""
+        own = (each.unit for each in self.processes.values() if each.unit)
+        return [*self.profile.replaces, *own]
+
+    def image(self, process: str = "") -> str:
+        """Return the container image of a process or of the profile, or ""."""
+        own = self.processes[process].image if process else ""
+        return self.render(own or self.profile.image)
+
+    @property
+    def images(self) -> list[str]:
+        """All container images."""
+        return sorted({self.image(name) for name in ("", *self.processes)} - {""})
+
+    def launcher(self, process: str = "") -> str:
+        """Return the script that runs its arguments with the application's user and environment."""
+        has_own = process and self.processes[process].image
+        return f"{self.directory}/run" + (f"-{process}" if has_own else "")
+
+    def argv(self, command: str, process: str = "") -> list[str]:
+        """Return the command line by which root runs a command of the profile."""
+        return ["/bin/sh", self.launcher(process), *shlex.split(self.render(command, process))]
+
+    # ---- Templates
+
+    @property
+    def secret_names(self) -> list[str]:
+        """The variables whose values are secret."""
+        own = (f"secret.{name}" for name in self.profile.secrets)
+        return [DATABASE_PASSWORD, ADMIN_PASSWORD, *own]
+
+    def variables(self, process: str = "") -> dict[str, object]:
+        """Return the variables that are not secret. `port` is that of `process`, or of `web`."""
+        ports, settings = self.ports, self.profile.settings | self.table.settings
+        port = ports.get(process) or ports.get(MAIN_SERVER, 0)
+        return {
+            "name": self.name,
+            "url": self.url,
+            "hostname": self.hostname,
+            "directory": self.directory,
+            "home": self.home,
+            "files": self.files,
+            "port": port,
+            "listen": f"{self.wildcard}:{port}",
+            "admin.login": self.profile.login,
+            "database.product": self.product,
+            "database.host": "127.0.0.1",
+            "database.port": self.port(POOLER_OFFSET),
+            "database.name": self.database_name,
+            "database.name_base64": urlsafe_b64encode(self.database_name.encode()).decode(),
+            "database.user": self.database_user,
+            **{f"port.{name}": value for name, value in (ports | self.local_ports).items()},
+            **{
+                f"settings.{name}": str(value).lower() if isinstance(value, bool) else value
+                for name, value in settings.items()
+            },
+        }
+
+    def render(self, text: str, process: str = "", secrets: Mapping[str, str] | None = None) -> str:
+        """Replace the variables in a text of the profile. Unknown ones are left as they are."""
+        values = {**self.variables(process), **(secrets or {})}
+        return VARIABLE.sub(lambda match: str(values.get(match[1], match[0])), text)
+
+    @property
+    def templates(self) -> dict[str, str]:
+        """The text of each template, by the path at which the application expects its file."""
+        return {
+            name if name.startswith("/") else f"{self.directory}/{name}": (
+                source if is_inline(source) else self.texts[source]
+            )
+            for name, source in self.profile.templates.items()
+        }
+
+
+def bracketed(address: str) -> str:
+    """Return an IP address in the form that a port can follow."""
+    return f"[{address}]" if ":" in address else address

@@ -1,0 +1,133 @@
+"""What an application needs from this machine. Each message has a remedy. The functions block."""
+
+import glob
+import os
+import pwd
+import shutil
+import subprocess
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import POSTGRESQL
+
+TIMEOUT_S = 30
+_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def output(*argv: str, user: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a short command. If it is missing or hangs, the exit status is 127."""
+    try:
+        entry = pwd.getpwnam(user) if user else None
+        return subprocess.run(
+            argv,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            env={"PATH": _PATH, "LANG": "C.UTF-8"},
+            cwd="/",
+            user=entry and entry.pw_uid,
+            group=entry and entry.pw_gid,
+            extra_groups=entry and [],
+            timeout=TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, KeyError, subprocess.TimeoutExpired) as error:
+        return subprocess.CompletedProcess(argv, 127, "", str(error))
+
+
+def package_version(name: str) -> str:
+    """Return the version of an installed Debian package, or ""."""
+    shown = output("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", name)
+    state, _, version = shown.stdout.partition(" ")
+    return version if state == "installed" else ""
+
+
+def postgresql_versions() -> list[int]:
+    """Return the major versions of the servers in Debian's layout, in ascending order."""
+    names = (path.split("/")[-3] for path in glob.glob("/usr/lib/postgresql/*/bin/postgres"))
+    return sorted(int(name) for name in names if name.isdigit())
+
+
+def missing_software(app: Application) -> Iterator[str]:
+    """Yield what is not installed, with the command that installs it."""
+    packages = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
+    if shutil.which("dpkg-query", path=_PATH):
+        wanted = map(app.render, app.profile.packages)
+        packages += (name for name in wanted if not package_version(name))
+    if names := " ".join(dict.fromkeys(packages)):
+        yield f"packages are missing; run `apt-get install {names}`"
+    for path, command in app.profile.requires.items():
+        if not os.path.exists(app.render(path)):
+            yield f"{app.render(path)} is missing; run `{app.render(command)}`"
+    for image in app.images:
+        if output("podman", "image", "exists", image).returncode == 1:
+            yield f"the image {image} is missing; run `podman pull {image}`"
+    for unit in (each.unit for each in app.processes.values() if each.unit):
+        if output("systemctl", "cat", unit).returncode == 1:
+            yield f"{unit} is missing or masked; install the package that has it"
+    try:
+        pwd.getpwnam(app.profile.user or "root")
+    except KeyError:
+        yield f"user {app.user} does not exist; install the package that creates it"
+
+
+def _programs(app: Application) -> Iterator[tuple[str, str]]:
+    """Yield the package and a program of each server that hamgr runs for the application."""
+    yield "haproxy", "haproxy"
+    if app.product == POSTGRESQL:
+        version = app.state.database_version
+        package = f"postgresql-{version}" if version else "postgresql"
+        yield package, f"/usr/lib/postgresql/{version or '*'}/bin/postgres"
+        yield "pgbouncer", "pgbouncer"
+    else:
+        yield from (("mariadb-server", "mariadbd"), ("mariadb-backup", "mariadb-backup"))
+    if app.has_backup:
+        yield from (("pgbackrest", "pgbackrest"), ("zstd", "zstd"))
+    if app.has_replicated_files:
+        yield "glusterfs-server", "glusterfsd"
+    if app.images:
+        yield "podman", "podman"
+    if any(server.document_root for server in app.profile.server.values()):
+        yield "apache2", "apache2"
+        yield "libapache2-mod-php", "/etc/apache2/mods-available/php*.load"
+
+
+def _is_installed(pattern: str) -> bool:
+    return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=_PATH))
+
+
+def is_set_up(app: Application) -> bool:
+    """Return whether this machine has the application's generated files."""
+    return os.path.exists(app.launcher())
+
+
+def occupied_paths(app: Application) -> Iterator[str]:
+    """Yield what stands in the way of the files and links of an application that is not set up."""
+    if app.image():
+        return  # These paths are in the container.
+    for path in app.templates:
+        if os.path.lexists(path) and not path.startswith(f"{app.directory}/"):
+            yield f"{path} exists, but hamgr must generate it; move it away"
+    for path in (each.path for each in app.profile.directory.values() if each.path):
+        with suppress(FileNotFoundError, PermissionError):
+            if not os.path.islink(path) and (not os.path.isdir(path) or os.listdir(path)):
+                yield f"{path} has files, but must become a link to {app.files}; move it away"
+
+
+def occupied_ports(app: Application, own: Collection[int]) -> Iterator[str]:
+    """Yield the application's ports on which another program listens, except the `own` ones."""
+    wanted = {*app.internal_ports, *app.public_ports} - {*own}
+    found = {}
+    for line in output("ss", "-Hltn", "--cgroup").stdout.splitlines():
+        fields = line.split()
+        host, _, port = fields[3].rpartition(":")
+        unit = fields[5].rpartition("/")[2] if fields[5:] else ""
+        is_apart = app.vip and host.strip("[]") not in ("*", "0.0.0.0", "::", app.vip)
+        if int(port) in wanted and not (is_apart and int(port) in app.public_ports):
+            found[int(port)] = unit if unit.endswith(".service") else ""
+    for number, unit in sorted(found.items()):
+        if unit not in app.replaced_units:
+            key = "https_port or http_port" if number in app.public_ports else "first_port"
+            stop = f"run `systemctl disable --now {unit}`" if unit else "stop it"
+            yield f"{unit or 'another program'} uses port {number}; {stop}, or set {key}"

@@ -1,0 +1,242 @@
+"""The format of a profile, and its files. The manual's reference is generated from the structs."""
+
+import re
+import tomllib
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, ClassVar
+
+from msgspec import Meta, Struct, field
+
+from hamgr.config.apps.table import PLAIN_PATH, POSTGRESQL
+from hamgr.model.types import SECOND
+from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, Pattern
+from hamgr.options.issues import closest_match
+from hamgr.options.permissions import unsafe_path
+from hamgr.options.schedule import Schedule
+from hamgr.options.values import LongTimeSpan, Scalar, TimeSpan
+
+SHIPPED = Path(__file__).parent / "profiles"
+MAIN_FILE = "profile.toml"
+MAIN_SERVER = "web"
+VARIABLE = re.compile(r"\{\{ *([\w.-]+) *\}\}")
+_URL_PATH = Pattern(r"/[!-~]*", 'a path such as "/health"')
+
+
+class HttpEvidence(Struct, frozen=True, kw_only=True):
+    """A request and its expected response. A string is short for a table with only `path`."""
+
+    SHORTHAND: ClassVar[str] = "path"
+
+    path: Annotated[str, Meta(examples=['"/health"']), _URL_PATH]
+    """Path to request with GET. Redirects are not followed."""
+    status: tuple[int, ...] = ()
+    """Accepted status codes. The default is 200 to 299."""
+    body: str = ""
+    """Regular expression that must occur in the body."""
+
+
+class ProfileDatabase(Struct, frozen=True, kw_only=True):
+    """What the application needs from its database."""
+
+    products: tuple[str, ...] = (POSTGRESQL,)
+    """The supported databases among `"postgresql"` and `"mariadb"`, the preferred one first."""
+    encoding: Annotated[str, Pattern(r"\w+", "the name of an encoding")] = ""
+    """The default is `UTF8`, or `utf8mb4` for MariaDB."""
+    collation: Annotated[str, Pattern(r"[\w.@-]+", "the name of a collation")] = ""
+    """The default is `C.UTF-8`, or MariaDB's default for the encoding."""
+    extensions: tuple[str, ...] = ()
+    """PostgreSQL extensions that hamgr creates in a new database."""
+    session_databases: tuple[str, ...] = ()
+    """PostgreSQL databases that need session pooling, as for `LISTEN`."""
+    parameters: dict[str, Scalar] = field(default_factory=dict)
+    """Parameters of the database server."""
+
+
+class ProfileProcess(Struct, frozen=True, kw_only=True):
+    """Something that runs until hamgr stops it."""
+
+    command: str = ""
+    """A program that stays in the foreground. It is split into words like a shell command."""
+    unit: Annotated[str, Pattern(r"[\w.@-]+\.service", "the name of a service unit")] = ""
+    """Instead of `command`: an existing unit. hamgr disables it, and adds the environment."""
+    image: str = ""
+    """A container image other than that of the profile."""
+    before: str = ""
+    """A command that runs before each start of `command`, for example to fill `{{home}}`."""
+
+
+class ProfileService(ProfileProcess, frozen=True, kw_only=True):
+    """A process on one node, which the others reach at `127.0.0.1:{{port.NAME}}`."""
+
+    port: Annotated[int | None, Meta(examples=["8000"]), UNPRIVILEGED_PORT] = None
+    """The port on which it listens, if it cannot be told to use `{{port}}`."""
+    start_timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(180 * SECOND)
+    """Maximum duration of a start."""
+
+
+class ProfileServer(ProfileService, frozen=True, kw_only=True):
+    """A process on every node. The server `web` gets the requests that no other has a route for."""
+
+    document_root: str = ""
+    """Instead of `command`: a directory of PHP files, which hamgr serves with Apache."""
+    directives: tuple[str, ...] = ()
+    """Further lines for Apache's configuration."""
+    routes: tuple[str, ...] = ()
+    """Paths that this server gets, with all below them. A server with nothing but routes and a
+    port stands for a second port of the server `web`."""
+    ready: HttpEvidence | None = None
+    """A request that must succeed before the server gets users. By default, its port must accept
+    a connection."""
+    alive: HttpEvidence | None = None
+    """A request whose failure restarts the server. It must need neither database nor files."""
+
+
+class ProfileScheduler(ProfileProcess, frozen=True, kw_only=True):
+    """A process, or a command with a schedule, that runs on one node."""
+
+    schedule: Schedule = Schedule("")
+    """When `command` runs, written as for a [job](configuration.md#job). Without a schedule, the
+    command runs all the time."""
+    timeout: LongTimeSpan = LongTimeSpan(3600 * SECOND)
+    """Maximum duration of a scheduled run."""
+    restart_with_primary: bool = False
+    """Restart the process when the database gets another primary."""
+    query: str = ""
+    """SQL query for a time that is recent, or in the future, only while the scheduler works."""
+    max_age: Annotated[TimeSpan, POSITIVE] = TimeSpan(900 * SECOND)
+    """The age of that time at which the cluster becomes degraded."""
+
+
+class ProfileDirectory(Struct, frozen=True, kw_only=True):
+    """A directory that all nodes share. It is `{{files}}/NAME`."""
+
+    path: Annotated[str, PLAIN_PATH] = ""
+    """The place where the application expects the directory, if it cannot be configured. hamgr
+    puts a symbolic link there, or mounts the directory there in a container."""
+    backup: bool = True
+    """Whether the files would be needed after a restore. Sessions and caches are not."""
+
+
+class ProfileStep(Struct, frozen=True, kw_only=True):
+    """A command that runs once. A string is short for a table with only `run`."""
+
+    SHORTHAND: ClassVar[str] = "run"
+
+    run: Annotated[str, Meta(examples=['"/opt/app/bin/migrate"'])]
+    """The command. Exit status 0 means success."""
+    stdin: str = ""
+    """Text for its standard input, which can contain secrets."""
+
+
+class ProfileCommands(Struct, frozen=True, kw_only=True):
+    """The application's own commands."""
+
+    initialize: tuple[ProfileStep, ...] = ()
+    """Fill an empty database, and give the first user `{{admin.password}}`. After a failure, hamgr
+    begins again with an empty database."""
+    version: str = ""
+    """Prints the version, which must be the same on all nodes. It gets no secrets, database or
+    files. The default is the version of `packages`, and the ID of each image."""
+    migrate: tuple[ProfileStep, ...] = ()
+    """Adapt the database to the installed version. hamgr does not run these steps yet."""
+    neutralize: tuple[ProfileStep, ...] = ()
+    """Make a copy harmless, so that it sends no mail. hamgr does not run these steps yet."""
+
+
+class ProfileProxy(Struct, frozen=True, kw_only=True):
+    """What the application needs from HAProxy."""
+
+    response_timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(60 * SECOND)
+    """The longest time that a server may need to respond."""
+    sticky_sessions: bool = False
+    """Keep each browser on one node."""
+    directives: tuple[str, ...] = ()
+    """Further lines for HAProxy, for example to deny the path of an installer."""
+
+
+class AppProfile(Struct, frozen=True, kw_only=True):
+    """The facts about an installed application."""
+
+    login: str = "admin"
+    """Name of the application's first user."""
+    user: Annotated[str, Pattern(r"[A-Za-z_][\w.-]*", "the name of a user")] = ""
+    """An existing system user that runs the application. By default, hamgr creates `app-NAME`."""
+    image: str = ""
+    """A container image in which Podman runs all commands. Each node must have it."""
+    packages: tuple[str, ...] = ()
+    """Debian packages that each node must have."""
+    requires: dict[str, str] = field(default_factory=dict)
+    """Files that each node must have, each with the command that installs it."""
+    replaces: tuple[str, ...] = ()
+    """Units of those packages that hamgr stops and disables when it installs the application."""
+    secrets: tuple[str, ...] = ()
+    """Names of random values that all nodes share, each available as `{{secret.NAME}}`."""
+    settings: dict[str, Scalar] = field(default_factory=dict)
+    """Defaults for `{{settings.NAME}}`, which `settings` in the `[app]` table overrides."""
+    environment: dict[str, str] = field(default_factory=dict)
+    """Environment variables of all commands."""
+    templates: dict[str, str] = field(default_factory=dict)
+    """Files to generate. A key is a name in `{{directory}}`, or an absolute path. A value is the
+    name of a file beside the profile or, if it has several lines, the text itself."""
+    health: HttpEvidence
+    """A request that needs no login, and succeeds only if the application can read its database."""
+    database: ProfileDatabase = ProfileDatabase()
+    """See [Database](#database)."""
+    server: dict[str, ProfileServer] = field(default_factory=dict)
+    """See [Server](#server)."""
+    service: dict[str, ProfileService] = field(default_factory=dict)
+    """See [Service](#service)."""
+    scheduler: dict[str, ProfileScheduler] = field(default_factory=dict)
+    """See [Scheduler](#scheduler)."""
+    directory: dict[str, ProfileDirectory] = field(default_factory=dict)
+    """See [Directory](#directory)."""
+    commands: ProfileCommands = ProfileCommands()
+    """See [Commands](#commands)."""
+    proxy: ProfileProxy = ProfileProxy()
+    """See [Proxy](#proxy)."""
+
+
+def shipped_profiles() -> list[str]:
+    """Return the names of the profiles in this package."""
+    return sorted(file.parent.name for file in SHIPPED.glob(f"*/{MAIN_FILE}"))
+
+
+def profile_path(name: str) -> Path:
+    """Return the main file of the profile that `App.profile` names."""
+    return Path(name) if name.startswith("/") else SHIPPED / name / MAIN_FILE
+
+
+def is_inline(template: str) -> bool:
+    """Return whether a value of `templates` is a text, and not the name of a file."""
+    return "\n" in template
+
+
+def read_profile(name: str) -> dict[str, str]:
+    """Return the text of a profile and of its readable templates, for `Stored.profile`.
+
+    Raises OSError with a remedy. Mistakes in the text are reported when it is parsed.
+    """
+    if not name.startswith("/") and name not in (names := shipped_profiles()):
+        match = closest_match(name, names)
+        hint = f'did you mean "{match}"?' if match else f"write {', '.join(names)}, or a path"
+        raise OSError(f'no shipped profile is named "{name}"; {hint}')
+    path = profile_path(name)
+    texts = {MAIN_FILE: _read(path)}
+    with suppress(ValueError, AttributeError, RecursionError):
+        for source in tomllib.loads(texts[MAIN_FILE]).get("templates", {}).values():
+            is_beside = isinstance(source, str) and re.fullmatch(r"[\w.-]+", source)
+            if is_beside and path.with_name(source).is_file():
+                texts[source] = _read(path.with_name(source))
+    return texts
+
+
+def _read(path: Path) -> str:
+    if problem := unsafe_path(str(path)):
+        raise OSError(f"the profile is not trusted, because it can write any file: {problem}")
+    try:
+        return path.read_bytes().decode()
+    except OSError as error:
+        raise OSError(f"{path} cannot be read: {error.strerror}; correct the path") from None
+    except UnicodeDecodeError:
+        raise OSError(f"{path} is not UTF-8; save it in that encoding") from None

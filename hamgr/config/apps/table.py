@@ -1,0 +1,110 @@
+"""The tables `[app.NAME]` and `[stored]`. The manual's reference is generated from the first."""
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta, Struct, field
+
+from hamgr.model.types import NodeName
+from hamgr.options.constraints import (
+    ABSOLUTE_PATH,
+    PORT,
+    UNPRIVILEGED_PORT,
+    OneOf,
+    Pattern,
+    Range,
+)
+from hamgr.options.values import Scalar
+
+POSTGRESQL, MARIADB = "postgresql", "mariadb"
+INITIALIZING, RUNNING, REMOVED = "initializing", "running", "removed"
+"""The stages of an installation. In the first, the data is set up and users cannot connect."""
+PORTS = 20
+"""The number of ports that belong to one application."""
+SQL_NAME = Pattern(r"[a-z_][a-z0-9_]{0,31}", "a name of lowercase letters, digits and _")
+PLAIN_PATH = Pattern(r"(/\w[\w.@+-]*)+", "a plain absolute path, without spaces or a final /")
+
+
+class AppDatabase(Struct, frozen=True, kw_only=True):
+    """An application's database. The string `"mariadb"` is short for a table with only
+    `product`.
+    """
+
+    SHORTHAND: ClassVar[str] = "product"
+
+    product: Annotated[str, OneOf(POSTGRESQL, MARIADB)] = ""
+    """The default is the first that the profile supports."""
+    name: Annotated[str, SQL_NAME] = ""
+    """Name of the database. The default is that of the application."""
+    user: Annotated[str, SQL_NAME] = ""
+    """The role or account that owns the database. The default is the application's name."""
+    port: Annotated[int | None, Meta(examples=["5432"]), UNPRIVILEGED_PORT] = None
+    """TCP port of the server. The default is `first_port`."""
+
+
+class AppFiles(Struct, frozen=True, kw_only=True):
+    """The place of an application's directories."""
+
+    mount: Annotated[str, PLAIN_PATH] = ""
+    """Mount point of your own NFS or CephFS, which each node has in `/etc/fstab`. By default, hamgr
+    creates a replicated directory at `/srv/hamgr/NAME`."""
+
+
+class App(Struct, frozen=True, kw_only=True):
+    """An application, from which hamgr generates groups. `hamgr app install` writes the table. See
+    [Protect your application](../how-to/application.md).
+    """
+
+    profile: Annotated[str, Meta(examples=['"tryton"'])]
+    """Name of a shipped [profile](profiles.md), or the absolute path of your own."""
+    nodes: tuple[NodeName, ...] = ()
+    """The nodes that run the application. The default is all but the witnesses."""
+    address: Annotated[str, Meta(examples=['"10.0.0.100/24"'])] = ""
+    """The VIP for users, with its prefix length. Without it, every node serves users at its own
+    addresses, as needed for DNS or a cloud's load balancer."""
+    hostname: Annotated[str, Pattern(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", "a host name")] = ""
+    """The name in the users' URL. The default is the IP address in `address`."""
+    https_port: Annotated[int, PORT] = 443
+    """The port for users."""
+    http_port: Annotated[int, Range(0, 65535)] = 80
+    """A port that redirects to HTTPS, or 0 for none."""
+    certificate: Annotated[str, ABSOLUTE_PATH] = ""
+    """Certificate chain (PEM), which `hamgr app install` and `hamgr app certificate` copy to all
+    nodes. Without it, hamgr issues a certificate."""
+    certificate_key: Annotated[str, ABSOLUTE_PATH] = ""
+    """Private key of `certificate`, unless that file contains it."""
+    database: AppDatabase = AppDatabase()
+    """See [Application database](#application-database)."""
+    files: AppFiles = AppFiles()
+    """See [Application files](#application-files)."""
+    backup: dict[str, Scalar] = field(default_factory=dict)
+    """The `backup` table of the [PostgreSQL service](#driver-postgresql). It does not cover
+    files. `hamgr app install` copies the files that it names to all nodes."""
+    settings: dict[str, Scalar] = field(default_factory=dict)
+    """Values for the `[settings]` of the profile."""
+    first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
+    """The first of 20 ports for the database, the files and the servers. Only the nodes can reach
+    them."""
+
+
+class StoredApp(Struct, frozen=True, kw_only=True):
+    """What `hamgr app install` has decided. It outlives the table, as the data does."""
+
+    stage: Annotated[str, OneOf(INITIALIZING, RUNNING, REMOVED)] = REMOVED
+    profile: str = ""
+    """The profile that has initialized the data, or "" until one has."""
+    user_id: int = 0
+    """The ID of the user that hamgr creates unless the profile names one."""
+    database_version: int = 0
+    """PostgreSQL's major version, so that installing another one does not hide the data."""
+    secrets: str = ""
+    """See `admin.apps.secrets`."""
+
+
+class Stored(Struct, frozen=True, kw_only=True):
+    """The part of a revision that hamgr maintains."""
+
+    key: str = ""
+    """The key of all `secrets`, encrypted with the cluster key."""
+    app: dict[str, StoredApp] = field(default_factory=dict)
+    profile: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The text of each file of a profile, by the value of `App.profile` and the file's name."""

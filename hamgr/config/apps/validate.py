@@ -1,0 +1,211 @@
+"""Validation of the `[app]` tables and their profiles. The generated groups are checked later."""
+
+import re
+import shlex
+import tomllib
+from collections.abc import Iterator, Sequence
+from functools import cache
+from typing import Any
+
+from hamgr.config.apps.application import DATABASE, FILES, POOLER, PROCESS_OFFSET, Application
+from hamgr.config.apps.profile import (
+    MAIN_FILE,
+    MAIN_SERVER,
+    VARIABLE,
+    AppProfile,
+    ProfileProcess,
+    is_inline,
+    profile_path,
+)
+from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL
+from hamgr.options.convert import convert
+from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
+from hamgr.options.line_numbers import key_lines, syntax_issue
+from hamgr.options.values import parse_interface
+
+_APP_NAME = re.compile(r"[a-z][a-z0-9-]{0,15}")
+_PART_NAME = re.compile(r"[a-z][a-z0-9_]{0,8}")
+"""Together with the application's name, it must fit into the name of a check."""
+_RESERVED_PARTS = (DATABASE, POOLER, FILES, "users")
+_RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|root|hamgr.*")
+_RESERVED_FILES = re.compile(r"run(-.*)?|environment|(ca|certificate)\.pem|.*\.password|secret\..*")
+_COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
+
+
+def check_application(app: Application, issues: Issues) -> bool:
+    """Report the mistakes in a table and its profile. Return whether it can be expanded."""
+    path, known = ("app", app.name), len(issues.errors)
+    if not _APP_NAME.fullmatch(app.name):
+        issues.error(path, 'is not a valid name; use up to 16 lowercase letters, digits and "-"')
+    try:
+        if app.table.address:
+            parse_interface(app.table.address)
+        elif not app.table.hostname:
+            issues.error(path, "gives users no URL; set address, hostname or both")
+    except ValueError as error:
+        issues.error((*path, "address"), str(error))
+    if len(issues.errors) == known and _check_profile(app, issues):
+        _check_table(app, path, issues)
+    return len(issues.errors) == known
+
+
+def check_ports(apps: Sequence[Application], issues: Issues) -> bool:
+    """Report the ports that two applications on a node share. Return whether there are none."""
+    known = len(issues.errors)
+    for index, app in enumerate(apps):
+        for other in (each for each in apps[:index] if each.nodes.keys() & app.nodes.keys()):
+            if shared := {*app.internal_ports} & {*other.internal_ports}:
+                issues.error(
+                    ("app", app.name, "first_port"),
+                    f"{other.name} also uses port {min(shared)}; choose another first_port, or "
+                    "another port in the profile",
+                )
+            is_apart = app.vip and other.vip and app.vip != other.vip
+            if not is_apart and (shared := {*app.public_ports} & {*other.public_ports}):
+                issues.error(
+                    ("app", app.name, "address"),
+                    f"{other.name} also serves users on port {min(shared)}; give each application "
+                    "its own address, or its own https_port and http_port",
+                )
+    return len(issues.errors) == known
+
+
+def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
+    table, profile = app.table, app.profile
+    if app.product not in profile.database.products:
+        products = " or ".join(f'"{each}"' for each in profile.database.products)
+        issues.error((*path, "database"), f"the profile does not support it; write {products}")
+    if table.backup and app.product != POSTGRESQL:
+        issues.error((*path, "backup"), "is possible only with PostgreSQL; remove it")
+    if table.certificate_key and not table.certificate:
+        issues.error((*path, "certificate_key"), "has no effect without certificate; add that key")
+    for name in {app.database_name, app.database_user}:
+        if _RESERVED_DATABASES.fullmatch(name):
+            issues.error(
+                (*path, "database"),
+                f'the name "{name}" is reserved; write database = {{ name = "app", user = "app" }}',
+            )
+    for name, value in table.settings.items():
+        if name not in profile.settings:
+            valid = ", ".join(profile.settings) or "none"
+            issues.error((*path, "settings", name), f"is unknown; the profile's settings: {valid}")
+        elif not str(value).isprintable():
+            issues.error((*path, "settings", name), "contains a line break; write it on one line")
+
+
+def _check_profile(app: Application, outer: Issues) -> bool:
+    file, text = profile_path(app.table.profile), app.texts.get(MAIN_FILE, "")
+    try:
+        tree = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        outer.include(str(file), [syntax_issue(text, error)])
+        return False
+    issues = Issues(tree, cache(lambda: key_lines(text)))
+    if convert(AppProfile, tree, issues) is not None:
+        _check_parts(app, issues)
+        _check_combinations(app.profile, issues)
+        _check_files(app, issues)
+        for path, value in _strings(tree, ()):
+            _check_text(app, path, value, issues)
+        for source, template in app.texts.items():
+            if source != MAIN_FILE:
+                outer.include(str(file.with_name(source)), _template_errors(app, template))
+    outer.include(str(file), issues.errors)
+    return not issues.errors
+
+
+def _check_parts(app: Application, issues: Issues) -> None:
+    profile, seen = app.profile, list(_RESERVED_PARTS)
+    products = profile.database.products
+    if not products or not {*products} <= {POSTGRESQL, MARIADB}:
+        issues.error(("database", "products"), f'must list "{POSTGRESQL}", "{MARIADB}" or both')
+    if MAIN_SERVER not in profile.server and not issues.lost_item(("server",)):
+        issues.error(("server",), f"nothing serves users; add a table [server.{MAIN_SERVER}]")
+    if len(app.ports) + len(app.local_ports) > PORTS - PROCESS_OFFSET:
+        issues.error(("server",), "there are too many servers and services; combine some")
+    for kind in ("server", "service", "scheduler"):
+        for name, process in getattr(profile, kind).items():
+            if name in seen or not _PART_NAME.fullmatch(name):
+                remedy = "write another name of up to 9 lowercase letters and digits"
+                issues.error((kind, name), f"is in use or not a valid name; {remedy}")
+            seen.append(name)
+            if name in app.processes:
+                _check_process(process, bool(app.image(name)), (kind, name), issues)
+            elif not process.routes:
+                issues.error((kind, name), "has neither a command nor routes; add one of them")
+
+
+def _check_combinations(profile: AppProfile, issues: Issues) -> None:
+    for name, server in profile.server.items():
+        if server.unit and not server.port and (server.routes or name == MAIN_SERVER):
+            issues.error(("server", name), "has an existing unit; add its port")
+    for name, scheduler in profile.scheduler.items():
+        if scheduler.schedule and (
+            scheduler.unit or scheduler.before or scheduler.restart_with_primary
+        ):
+            issues.error(
+                ("scheduler", name, "schedule"),
+                "excludes unit, before and restart_with_primary; write only a command",
+            )
+
+
+def _check_process(process: ProfileProcess, has_image: bool, path: KeyPath, issues: Issues) -> None:
+    keys = [key for key in ("command", "unit", "document_root") if hasattr(process, key)]
+    given = [key for key in keys if getattr(process, key)]
+    if has_image and given not in ([], ["command"]):
+        issues.error((*path, given[-1]), "is not possible in a container; write a command")
+    elif not has_image and len(given) != 1 and not issues.rejected_below(path):
+        issues.error(path, f"needs an image or exactly one of {', '.join(keys)}; correct that")
+
+
+def _check_files(app: Application, issues: Issues) -> None:
+    profile = app.profile
+    for name, source in profile.templates.items():
+        is_plain = re.fullmatch(r"\w[\w.-]*", name, re.ASCII) or PLAIN_PATH.admits(name)
+        if not is_plain or _RESERVED_FILES.fullmatch(name):
+            issues.error(("templates", name), "is reserved or not a plain name; write another")
+        elif not is_inline(source) and source not in app.texts:
+            issues.error(("templates", name), f"{source} is not a file beside the profile; add it")
+    for key in ("environment", "directory", "secrets"):
+        for name in getattr(profile, key):
+            if not (name.isascii() and name.isidentifier()):
+                issues.error((key, name), f'"{name}" is not valid; use letters, digits and _')
+
+
+def _check_text(app: Application, path: KeyPath, text: str, issues: Issues) -> None:
+    key = next(step for step in reversed(path) if isinstance(step, str))
+    is_private = path[0] in ("environment", "templates") or key == "stdin"
+    for name in VARIABLE.findall(text):
+        if error := _variable_error(app, name):
+            issues.error(path, error)
+        elif name in app.secret_names and not is_private:
+            remedy = "pass it in environment, a template or stdin"
+            issues.error(path, f"other users could see {{{{{name}}}}} here; {remedy}")
+    if key in _COMMAND_KEYS and path[0] in ("server", "service", "scheduler", "commands"):
+        try:
+            shlex.split(app.render(text))
+        except ValueError:
+            issues.error(path, "has a quote that is not closed; close it")
+
+
+def _template_errors(app: Application, template: str) -> Iterator[ConfigIssue]:
+    for number, line in enumerate(template.split("\n"), 1):
+        for name in VARIABLE.findall(line):
+            if error := _variable_error(app, name):
+                yield ConfigIssue(line=number, key="", text=error)
+
+
+def _variable_error(app: Application, name: str) -> str:
+    if name in (known := [*app.variables(), *app.secret_names]):
+        return ""
+    match = closest_match(name, known)
+    hint = f"did you mean {{{{{match}}}}}?" if match else f"the variables are {', '.join(known)}"
+    return f"{{{{{name}}}}} is not a variable; {hint}"
+
+
+def _strings(value: Any, path: KeyPath) -> Iterator[tuple[KeyPath, str]]:
+    if isinstance(value, str):
+        yield path, value
+    elif isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _strings(item, (*path, key))

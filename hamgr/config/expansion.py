@@ -1,0 +1,341 @@
+"""Expands each `[app]` table into ordinary groups and checks. The result depends only on the text.
+
+A table of the file that has the name of a generated one overrides its keys. Services and jobs are
+matched by name.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from hamgr.config.apps import application as names
+from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
+from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
+from hamgr.config.apps.table import INITIALIZING, POSTGRESQL, REMOVED
+from hamgr.config.apps.validate import check_application, check_ports
+from hamgr.config.schema import Config
+from hamgr.drivers.checks.settings import KINDS
+from hamgr.model.timing import watchdog_reset_time
+from hamgr.model.types import SECOND
+from hamgr.options.convert import convert
+from hamgr.options.issues import Issues, KeyPath
+from hamgr.options.values import TimeSpan
+
+Table = dict[str, Any]
+STOP_WITHIN = 4 * SECOND
+"""The time that a scheduler or service gets to stop. Its unit is killed after half of it."""
+_DATA_GROUPS = ("db", "data", "services")
+"""The groups that exist while the data is being initialized."""
+
+
+def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
+    """Add the generated tables to a parsed file. Return whether they are all that it will have.
+
+    With `is_preview`, each application is expanded as if its installation had finished.
+    """
+    if "app" not in tree:
+        return True
+    scratch = Issues({})  # The caller reports these errors when it converts the result.
+    config = convert(Config, {key: tree[key] for key in tree if key != "group"}, scratch)
+    if config is None:
+        return True
+    valid = []
+    for name, table in config.app.items():
+        app, path = config.application(name), ("app", name)
+        if scratch.rejected_below(path) or not _has_valid_nodes(config, name, issues):
+            continue
+        if app.state.stage == REMOVED:
+            issues.warn(path, f"is not installed; run `hamgr app install --name {name}`")
+        elif not app.texts:
+            issues.error((*path, "profile"), f"{table.profile} cannot be read; correct the name")
+        if app.texts and check_application(app, issues):
+            valid.append(app)
+    valid = valid if check_ports(valid, issues) else []
+    for app in valid:
+        groups = _groups(app, _stop_within(config))
+        if not (is_preview or app.is_installed):
+            kept = _DATA_GROUPS if app.state.stage == INITIALIZING else ()
+            groups = {name: groups[name] for name in map(app.group, kept) if name in groups}
+        _add(tree, "group", groups, app, issues)
+        _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
+    finished = [app.name for app in valid if is_preview or app.is_installed]
+    _drop_unused_overrides(tree, config.app.keys() - finished)
+    return all(app.is_installed for app in valid)
+
+
+def generated_names(config: Config) -> dict[str, set[str]]:
+    """Return the names of the generated tables in `group` and in `check`."""
+    apps = config.applications.values()
+    return {
+        "group": {name for app in apps for name in _groups(app, "")},
+        "check": {name for app in apps for name, _ in _checks(app)},
+    }
+
+
+def _has_valid_nodes(config: Config, name: str, issues: Issues) -> bool:
+    nodes = config.app[name].nodes
+    wrong = [node for node in nodes if node not in config.node or config.node[node].witness]
+    for node in wrong:
+        issues.error(("app", name, "nodes"), f'"{node}" is unknown or a witness; remove it here')
+    return not wrong
+
+
+def _stop_within(config: Config) -> str:
+    reset = watchdog_reset_time(config.watchdog.timeout) if config.watchdog.device else 0
+    return str(TimeSpan(STOP_WITHIN + reset))
+
+
+def _groups(app: Application, stop_within: str) -> dict[str, Table]:
+    profile, data = app.profile, [app.group("data")]
+    single = {"colocate_with": data, "stop_within": stop_within}
+    users = {"end_to_end_check": app.group("users")}
+    tables: dict[str, Table | None] = {
+        "db": {"service": [_database(app)]},
+        "data": {"mode": "clone", "start_after": [app.group("db")], "service": [*_data(app)]},
+        "services": single | {"service": [*_services(app)]} if profile.service else None,
+        "app": {"mode": "clone", "colocate_with": data, "service": [*_servers(app)]},
+        "jobs": single | _schedulers(app) if profile.scheduler else None,
+        "proxy": {"mode": "clone", "service": [_proxy(app)], **({} if app.vip else users)},
+        "address": (
+            {"vips": [app.table.address], "colocate_with": [app.group("proxy")], **users}
+            if app.vip
+            else None
+        ),
+    }
+    return {
+        app.group(suffix): {"nodes": [*app.nodes], **table}
+        for suffix, table in tables.items()
+        if table is not None
+    }
+
+
+def _database(app: Application) -> Table:
+    service: Table = {
+        "name": names.DATABASE,
+        "driver": app.product,
+        "promotable": True,
+        "port": app.database_port,
+        # This service exists first, so the filter is in place before any other port opens.
+        "private_ports": app.internal_ports,
+        "parameters": dict(app.profile.database.parameters),
+    }
+    instance = f"app-{app.name}"
+    if app.product != POSTGRESQL:
+        service["parameters"]["pid_file"] = f"/run/mysqld/{instance}.pid"
+        return service | {
+            "group_port": app.port(names.GALERA_OFFSET),
+            "data_directory": f"/var/lib/mysql-{instance}",
+            "socket": f"/run/mysqld/{instance}.sock",
+        }
+    service["cluster"] = instance
+    service["pg_hba"] = [
+        f"hostssl all {app.database_user} {address}/{address.max_prefixlen} scram-sha-256"
+        for addresses in app.nodes.values()
+        for address in addresses
+    ]
+    optional = {"version": app.state.database_version, "backup": dict(app.table.backup)}
+    return service | {key: value for key, value in optional.items() if value}
+
+
+def _data(app: Application) -> Iterator[Table]:
+    """Yield the services through which a node reaches the database, the files and the services."""
+    listen = app.port(names.POOLER_OFFSET)
+    if app.product == POSTGRESQL:
+        yield {
+            "name": names.POOLER,
+            "driver": "pgbouncer",
+            "database_group": app.group("db"),
+            "listen": f"127.0.0.1:{listen}",
+            "secrets": {app.database_user: app.secret_file(DATABASE_PASSWORD)},
+            "session_databases": [*map(app.render, app.profile.database.session_databases)],
+        }
+    else:
+        yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
+    files = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
+    if app.has_replicated_files:
+        yield files | {"driver": "replicated-directory", "port": app.port(names.FILES_OFFSET)}
+    elif app.profile.directory:
+        yield files | {"driver": "shared-mount"}
+    for name, port in app.local_ports.items():
+        # The connections to a queue never end by themselves.
+        proxy = _local_proxy(name, port, app.group("services"), app.ports[name])
+        yield proxy | {"drain_timeout": "0s"}
+
+
+def _local_proxy(name: str, listen: int, group: str, port: int) -> Table:
+    return {
+        "name": name,
+        "driver": "haproxy",
+        "protocol": "tcp",
+        "listen": f"127.0.0.1:{listen}",
+        "backends": {"group": group, "port": port},
+    }
+
+
+def _unit(app: Application, name: str) -> Table:
+    return {"name": name, "driver": "systemd", "unit": app.units[name]}
+
+
+def _services(app: Application) -> Iterator[Table]:
+    for name, service in app.profile.service.items():
+        yield _unit(app, name) | {
+            "start_timeout": str(service.start_timeout),
+            "ready_checks": [app.group(f"{name}-ready")],
+        }
+
+
+def _servers(app: Application) -> Iterator[Table]:
+    """Yield the main server last, so that it gets requests only while the others run."""
+    servers = {name: each for name, each in app.profile.server.items() if name in app.units}
+    further_ports = [name for name in app.profile.server if name not in servers]
+    for name in sorted(servers, key=lambda each: each == MAIN_SERVER):
+        server = servers[name]
+        awaited = [name] if server.routes or server.ready else []
+        awaited = [name, *further_ports] if name == MAIN_SERVER else awaited
+        yield _unit(app, name) | {
+            "start_timeout": str(server.start_timeout),
+            "ready_checks": [app.group(f"{each}-ready") for each in awaited],
+            "monitor_checks": [app.group(f"{name}-alive")] if server.alive else [],
+        }
+
+
+def _schedulers(app: Application) -> Table:
+    # A query cannot tell a dead scheduler from a long task, so its failure restarts nothing.
+    table: Table = {"service": [], "job": [], "status_checks": []}
+    for name, scheduler in app.profile.scheduler.items():
+        if scheduler.query:
+            table["status_checks"].append(app.group(f"{name}-ran"))
+        if scheduler.schedule:
+            job = {
+                "name": name,
+                "command": app.argv(scheduler.command, name),
+                "schedule": str(scheduler.schedule),
+                "timeout": str(scheduler.timeout),
+                "catch_up": True,
+                "retry_after": "1m",
+                "secrets": app.job_secrets,
+            }
+            table["job"].append(job)
+        else:
+            restart = {"restart_with_primary": app.group("db")}
+            table["service"].append(
+                _unit(app, name) | (restart if scheduler.restart_with_primary else {})
+            )
+    return table
+
+
+def _proxy(app: Application) -> Table:
+    proxy, servers = app.profile.proxy, app.profile.server
+    return {
+        "name": MAIN_SERVER,
+        "driver": "haproxy",
+        "listen": f"{bracketed(app.vip) or app.wildcard}:{app.table.https_port}",
+        "redirect_port": app.table.http_port,
+        "cert_file": app.certificate_file,
+        "algorithm": "least-connections",
+        "backends": {"group": app.group("app"), "port": app.ports[MAIN_SERVER]},
+        "routes": [
+            {"path": path, "port": app.ports[name]}
+            for name, server in servers.items()
+            for path in server.routes
+        ],
+        "response_timeout": str(proxy.response_timeout),
+        "sticky_sessions": proxy.sticky_sessions,
+        "directives": [*map(app.render, proxy.directives)],
+    }
+
+
+def _checks(app: Application) -> Iterator[tuple[str, Table]]:
+    profile = app.profile
+    # `hamgr app` verifies the certificate, and the status reports its expiry.
+    origin = f"https://{bracketed(app.vip) or '127.0.0.1'}:{app.table.https_port}"
+    users = _request(app, origin, profile.health) | {"verify": False, "interval": "5s", "fall": 2}
+    yield app.group("users"), users
+    for name, port in app.ports.items():
+        server, local = profile.server.get(name), f"127.0.0.1:{port}"
+        ready = server and server.ready and _request(app, f"http://{local}", server.ready)
+        yield app.group(f"{name}-ready"), ready or {"tcp": local}
+        if server and server.alive:
+            yield app.group(f"{name}-alive"), _request(app, f"http://{local}", server.alive)
+    for name, scheduler in profile.scheduler.items():
+        check = {
+            "query": app.render(scheduler.query),
+            "max_age": str(scheduler.max_age),
+            "database_group": app.group("db"),
+            "database": app.database_name,
+            "user": app.database_user,
+            "password_file": app.secret_file(DATABASE_PASSWORD),
+            "interval": "30s",
+            "timeout": "10s",
+        }
+        yield app.group(f"{name}-ran"), check
+
+
+def _request(app: Application, origin: str, evidence: HttpEvidence) -> Table:
+    return {
+        "http": origin + app.render(evidence.path),
+        "host": app.url.removeprefix("https://"),
+        "status": [*evidence.status],
+        "body": evidence.body,
+        "timeout": "10s",
+    }
+
+
+def _used(checks: dict[str, Table], groups: dict[str, Table]) -> dict[str, Table]:
+    used = set()
+    for group in groups.values():
+        used |= {group.get("end_to_end_check"), *group.get("status_checks", ())}
+        for service in group.get("service", ()):
+            used |= {*service.get("ready_checks", ()), *service.get("monitor_checks", ())}
+    return {name: check for name, check in checks.items() if name in used}
+
+
+def _add(
+    tree: Table, kind: str, generated: dict[str, Table], app: Application, issues: Issues
+) -> None:
+    """Merge generated tables with the file's, and direct their errors to the responsible lines."""
+    if not isinstance(tables := tree.setdefault(kind, {}), dict):
+        return
+    origin: KeyPath = ("app", app.name)
+    for name, table in generated.items():
+        own, path = tables.get(name), (kind, name)
+        if own is None:
+            issues.origins[path] = origin
+        tables[name] = _merged(table, {} if own is None else own, path, origin, issues)
+    database = (kind, app.group("db"), "service", 0)
+    issues.origins[*database, "backup"] = (*origin, "backup")
+    issues.origins[kind, app.group("address"), "vips"] = (*origin, "address")
+
+
+def _merged(generated: Any, own: Any, path: KeyPath, origin: KeyPath, issues: Issues) -> Any:
+    if not (isinstance(generated, dict) and isinstance(own, dict)):
+        return own
+    merged = generated | {
+        key: _merged(generated.get(key), value, (), origin, issues) for key, value in own.items()
+    }
+    for key in ("service", "job") if path else ():
+        entries = own.get(key, [])
+        if not isinstance(entries, list) or not all(isinstance(each, dict) for each in entries):
+            continue
+        remaining, items = dict(enumerate(entries)), list[Table]()
+        for item in generated.get(key, ()):
+            index = next(
+                (i for i, each in remaining.items() if each.get("name") == item["name"]), -1
+            )
+            issues.origins[*path, key, len(items)] = origin if index < 0 else (*path, key, index)
+            items.append(_merged(item, remaining.pop(index, {}), (), origin, issues))
+        for index, item in remaining.items():
+            issues.origins[*path, key, len(items)] = (*path, key, index)
+            items.append(item)
+        merged |= {key: items} if items else {}
+    return merged
+
+
+def _drop_unused_overrides(tree: Table, unfinished: Iterable[str]) -> None:
+    """Drop the overrides of tables that do not exist at this stage. Complete tables stay."""
+    required = {"group": {"nodes"}, "check": {*KINDS}}
+    prefixes = tuple(f"{name}-" for name in unfinished)
+    for kind, keys in required.items():
+        tables = tree.get(kind)
+        for name, table in list(tables.items()) if isinstance(tables, dict) else ():
+            if name.startswith(prefixes) and isinstance(table, dict) and keys.isdisjoint(table):
+                del tree[kind][name]

@@ -1,0 +1,51 @@
+"""The rules about each node's installation of an application."""
+
+from collections.abc import Iterator, Mapping
+
+from hamgr.model.types import NodeName
+from hamgr.ports import AppReport
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode, Requirement, degraded, met
+
+
+def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
+    """Yield a finding for each application on each node, and for the differences between nodes."""
+    apps: dict[str, dict[NodeName, AppReport]] = {}
+    for node, agent in sorted(inputs.agents.items()):
+        for name, report in agent.apps.items():
+            apps.setdefault(name, {})[node] = report
+    for name, reports in apps.items():
+        for node, report in reports.items():
+            if report.problems:
+                cause, _, remedy = report.problems[0].partition("; ")
+                more = f" (and {count} more)" if (count := len(report.problems) - 1) else ""
+                text = f"{name} on {node}: {cause}{more}"
+                yield degraded(ProblemCode.APP_SETUP, f"{name}/{node}", text, remedy)
+            else:
+                yield met(ProblemCode.APP_SETUP, f"{name}/{node}")
+        if found := next(_common_problems(name, reports), None):
+            yield degraded(ProblemCode.APP_SETUP, name, *found)
+
+
+def _common_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[tuple[str, str]]:
+    """Yield the text and the remedy of each problem, the most important first."""
+    if any(each.is_unfinished for each in reports.values()):
+        yield (
+            f"the installation of {name} is not finished",
+            f"run `hamgr app install --name {name}`",
+        )
+    if listed := _differences({node: each.user_id for node, each in reports.items()}):
+        remedy = "give it the same ID on all nodes with `usermod --uid`"
+        yield f"the user of {name} has different IDs: {listed}", remedy
+    if listed := _differences({node: each.version for node, each in reports.items()}):
+        remedy = "install the same version on all nodes, and run `systemctl start hamgr-apps` there"
+        yield f"the nodes have different versions of {name}: {listed}", remedy
+    if outdated := [node for node, each in reports.items() if each.needs_restart]:
+        text = f"{name} runs with its former settings on {', '.join(outdated)}"
+        yield text, f"run `hamgr app restart {name}`"
+
+
+def _differences(values: Mapping[NodeName, object]) -> str:
+    known = {node: value for node, value in values.items() if value}
+    listed = ", ".join(f"{value} on {node}" for node, value in known.items())
+    return listed if len({*known.values()}) > 1 else ""

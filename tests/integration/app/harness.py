@@ -1,0 +1,158 @@
+"""Installs an application on fresh nodes with the commands of the manual.
+
+For a cluster that stays until you remove it:
+
+    python -m tests.integration.app.harness SITE PRODUCT
+    HAMGR_SITE=SITE pytest tests/integration/app/test_availability.py -k PRODUCT
+    python -m tests.integration.install --site SITE down
+"""
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+
+from tests.integration.app import users
+from tests.integration.app.products import PRODUCTS, Product
+from tests.integration.app.users import Browser, Session, Staff
+from tests.integration.install.cluster import Cluster, status
+from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
+from tests.soak import health
+
+KEPT_SITE = os.environ.get("HAMGR_SITE", "")
+TIMING = os.environ.get("HAMGR_TIMING", "virtual-machine")
+INSTALL_S = 1800
+
+
+@dataclass
+class App:
+    """One application of a cluster."""
+
+    cluster: "AppCluster"
+    product: Product
+    name: str = "crm"
+    vip: str = "10.0.0.100"
+    """Empty if every node serves users."""
+    password: str = ""
+
+    @property
+    def hostname(self) -> str:
+        return f"{self.name}.example.com"
+
+    def install_command(self, options: str = "") -> str:
+        address = f"--address {self.vip}/24" if self.vip else ""
+        return (
+            f"hamgr app install {self.product.profile} --name {self.name} {address} "
+            f"--hostname {self.hostname} --yes {options}"
+        )
+
+    def install(self, options: str = "") -> None:
+        """Run `hamgr app install` on the first node, and log in with the password that it shows."""
+        output = self.cluster.site.nodes[0].run(self.install_command(options), INSTALL_S)
+        print(output)  # noqa: T201 - pytest shows this only for a failed test
+        self.password = re.findall(r"password (\S+)", output)[0]
+        self.product.first_login(self.browser(), self.password)
+
+    def browser(self, node: Node | None = None) -> Browser:
+        """Return a browser for the users' address, or else for `node` or the first node."""
+        site = self.cluster.site
+        authority = site.nodes[0].read(f"/etc/hamgr/apps/{self.name}/ca.pem")
+        address = self.vip or (node or site.nodes[0]).address
+        browser = Browser(site.switch, address, self.hostname, authority)
+        self.cluster.cleanup.callback(browser.close)
+        return browser
+
+    def log_in(self, node: Node | None = None) -> Session:
+        """Log in as soon as the application answers. Raises TimeoutError."""
+        browser = self.browser(node)
+
+        def attempt() -> Session | None:
+            with suppress(*users.ERRORS):
+                return self.product.log_in(browser, self.password)
+            return None
+
+        return wait_for(attempt, f"a login to {self.name}")
+
+    @contextmanager
+    def judged(self) -> Iterator[Staff]:
+        """Let users work, end the block's faults, and require health without any loss."""
+        with users.working([self.log_in() for _ in range(users.COUNT)]) as staff:
+            yield staff
+            self.cluster.site.heal()
+            self.cluster.wait_healthy()
+        staff.assert_nothing_lost()
+
+    def holder(self, part: str) -> Node:
+        """Wait until the group NAME-`part` is active, and return its node."""
+
+        def active() -> Node | None:
+            site, name = self.cluster.site, f"{self.name}-{part}"
+            rows = status(next(node for node in site.nodes if node.is_on))["groups"]
+            return next(
+                (site[n] for row in rows if row["name"] == name for n in row["active"]), None
+            )
+
+        return wait_for(active, f"the group {self.name}-{part}")
+
+
+class AppCluster(Cluster):
+    """Nodes that have hamgr and an application's software."""
+
+    def __init__(self, site: Site, product: Product, cleanup: ExitStack) -> None:
+        super().__init__(site)
+        self.cleanup, self.app = cleanup, App(self, product)
+
+    def prepare(self, node: Node) -> None:
+        """Install the software on a fresh node."""
+        node.run("apt-get update -qq; apt-get install -y hamgr")
+        self.app.product.install_software(node)
+        node.flush()  # Whatever hamgr writes from now on, it must flush itself.
+
+    def form(self) -> None:
+        """Create a cluster without groups, unless the nodes have one."""
+        first = self.site.nodes[0]
+        if not first.read("/etc/hamgr/hamgr.toml"):
+            self.site.each(self.prepare)
+            nodes = " ".join(f"--node {node}={node.address}" for node in self.site.nodes)
+            first.run(f"hamgr init --name acme {nodes} --ssh --timing {TIMING}", INSTALL_S)
+
+    def wait_healthy(self, *tolerated: str) -> None:
+        """Like `Cluster.wait_healthy`, but poll the API, which needs less CPU time."""
+        if tolerated:
+            super().wait_healthy(*tolerated)
+            return
+        nodes = self.site.nodes
+        try:
+            wait_for(lambda: all(health.api_health(n) == "healthy" for n in nodes), "health", 400)
+        except TimeoutError as error:
+            error.add_note(nodes[0].attempt("hamgr status").stdout)
+            raise
+
+
+@contextmanager
+def formed_cluster(product: Product) -> Iterator[AppCluster]:
+    """Yield a cluster whose nodes have the product's software, on HAMGR_SITE if that is set."""
+    with ExitStack() as stack:
+        nodes = fresh_nodes(3, product.packages, shared=product.shared())
+        site = Site(KEPT_SITE) if KEPT_SITE else stack.enter_context(nodes)
+        cluster = AppCluster(site, product, stack)
+        cluster.form()
+        yield cluster
+
+
+def main(name: str, product: Product, *, installs: bool) -> None:
+    """Create a site that outlives this process."""
+    site = Site(name)
+    if not site.directory.exists():
+        Site.create(name, 3, product.packages, shared=product.shared())
+    with ExitStack() as stack:
+        cluster = AppCluster(site, product, stack)
+        cluster.form()
+        if installs:
+            cluster.app.install()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], PRODUCTS[sys.argv[2]], installs="--no-install" not in sys.argv)

@@ -1,0 +1,86 @@
+#!/usr/bin/python3 -IS
+"""A web application for tests, with records in PostgreSQL and uploads in a directory.
+
+It runs on the nodes, and needs only Python and psql.
+"""
+
+import json
+import os
+import secrets
+import subprocess
+import sys
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+VERSION = "1.0"
+PAUSE = Path("/etc/notes-pause")
+"""While this file exists, the initialization stays unfinished."""
+
+
+def sql(statement: str, value: str = "") -> str:
+    psql = max(Path("/usr/lib/postgresql").glob("*/bin/psql"))
+    script = f"\\set value '{value}'\n{statement}"
+    command = [str(psql), "-XAtq", "--set=ON_ERROR_STOP=1"]
+    return subprocess.check_output(command, input=script, text=True).strip()
+
+
+def serve(port: int) -> None:
+    settings = json.loads(Path(os.environ["NOTES_CONFIG"]).read_text())
+    uploads, cookie = Path(settings["uploads"]), f"session={settings['cookie']}"
+
+    def answer(path: str, body: bytes) -> str:
+        if path == "/files":
+            (uploads / (name := secrets.token_hex(8))).write_bytes(body)
+            return name
+        if path.startswith("/files/"):
+            return (uploads / Path(path).name).read_text()
+        if path == "/ticks":
+            return sql("SELECT count(*) FROM ticks")
+        if body:
+            return sql("INSERT INTO notes VALUES (:'value')", body.decode())
+        return json.dumps(sql("SELECT * FROM notes").split())
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            is_login = self.path == "/login" and body.decode() == sql("SELECT * FROM admin")
+            try:
+                if self.path == "/health" or is_login:
+                    status, text = 200, sql("SELECT :'value' FROM admin", settings["greeting"])
+                elif self.headers["Cookie"] == cookie:
+                    status, text = 200, answer(self.path, body)
+                else:
+                    status, text = 403, ""
+            except (OSError, subprocess.CalledProcessError) as error:
+                status, text = 500, str(error)
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(text)))
+            if is_login:
+                self.send_header("Set-Cookie", cookie)
+            self.end_headers()
+            self.wfile.write(text.encode())
+
+        do_POST = do_GET  # noqa: N815
+
+    ThreadingHTTPServer(("0.0.0.0", port), Handler).serve_forever()
+
+
+def initialize() -> None:
+    sql("CREATE TABLE notes (text text); CREATE TABLE ticks (ran timestamptz)")
+    sys.stderr.write("created the tables\n")
+    while PAUSE.exists():
+        time.sleep(0.2)
+    sql("CREATE TABLE admin AS SELECT :'value'::text AS password", sys.stdin.read())
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["serve", port]:
+            serve(int(port))
+        case ["initialize"]:
+            initialize()
+        case ["tick"]:
+            sql("INSERT INTO ticks VALUES (now())")
+        case _:
+            sys.stdout.write(f"{VERSION}\n")

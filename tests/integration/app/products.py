@@ -1,0 +1,136 @@
+"""What the suite needs to know about each profile. To test another one, add it to PRODUCTS."""
+
+import base64
+import http.client
+import json
+import secrets
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import ClassVar
+
+from tests.integration.app.users import Browser, Session
+from tests.integration.install.nodes import Node
+from tests.integration.postgresql import tryton, tryton_cache
+
+
+class Product(ABC):
+    """An application's software, and its user."""
+
+    profile: ClassVar[str]
+    """The argument of `hamgr app install`."""
+    packages: ClassVar[tuple[str, ...]]
+    """The Debian packages of the nodes' image."""
+    scheduler_period_s: ClassVar[float] = 60
+
+    def shared(self) -> list[Path]:
+        """Return this machine's directories that the nodes can read, as for `Site.create`."""
+        return []
+
+    def install_software(self, node: Node) -> None:  # noqa: B027 - most need only `packages`
+        """Put what `packages` and `shared` lack on a node. This must not configure anything."""
+
+    def first_login(self, browser: Browser, password: str) -> None:  # noqa: B027
+        """Do what the administrator does once before users can work."""
+
+    @abstractmethod
+    def log_in(self, browser: Browser, password: str) -> Session:
+        """Log in as the profile's first user. Raises `users.ERRORS`."""
+
+
+class TrytonSession(tryton.Api):
+    """Creates opportunities, and attaches files to a customer."""
+
+    def __init__(self, browser: Browser, password: str) -> None:
+        super().__init__(browser.hostname)
+        self._browser = browser
+        self.log_in(password)
+
+    def _connection(self) -> AbstractContextManager[http.client.HTTPConnection]:  # type: ignore[override]
+        return self._browser.connection()
+
+    def write(self, reference: str) -> None:
+        self.create_opportunity(reference)
+
+    def records(self) -> set[str]:
+        return self.references()
+
+    def upload(self, content: bytes) -> str:
+        data = {"__class__": "bytes", "base64": base64.b64encode(content).decode()}
+        name = secrets.token_hex(8)
+        return str(self.create("ir.attachment", name=name, resource="party.party,1", data=data))
+
+    def download(self, name: str) -> bytes:
+        (row,) = self.call("ir.attachment", "read", [int(name)], ["data"])
+        return base64.b64decode(row["data"]["base64"])
+
+    def start_job(self) -> Callable[[], bool]:
+        task = self.create(
+            "ir.cron", method="ir.queue|clean", interval_number=1, interval_type="days"
+        )
+        return lambda: bool(self.call("ir.cron", "read", [task], ["logs"])[0]["logs"])
+
+
+class Tryton(Product):
+    """The shipped profile, with the programs from the cache."""
+
+    profile = "tryton"
+    packages = ("postgresql", "pgbouncer", "haproxy", "pgbackrest", "zstd")
+
+    def shared(self) -> list[Path]:
+        return [Path(f"{tryton_cache.installation().environment}:{tryton_cache.PREFIX}")]
+
+    def first_login(self, browser: Browser, password: str) -> None:
+        session = TrytonSession(browser, password)
+        if not session.call("company.company", "search", [], 0, None, None):
+            session.create_company()
+            time.sleep(6)  # Until its cache expires, a worker knows the user without a company.
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        return TrytonSession(browser, password)
+
+
+class NotesSession:
+    """A user of notes/notes.py."""
+
+    def __init__(self, browser: Browser, password: str) -> None:
+        self._request = browser.request
+        self._request("/login", password.encode())
+
+    def write(self, reference: str) -> None:
+        self._request("/notes", reference.encode())
+
+    def records(self) -> set[str]:
+        return set(json.loads(self._request("/notes")))
+
+    def upload(self, content: bytes) -> str:
+        return self._request("/files", content).decode()
+
+    def download(self, name: str) -> bytes:
+        return self._request(f"/files/{name}")
+
+    def start_job(self) -> Callable[[], bool]:
+        before = self._request("/ticks")
+        return lambda: self._request("/ticks") != before
+
+
+class Notes(Product):
+    """An operator's own profile, for a small application with a directory and a scheduled job."""
+
+    profile = "./notes.toml"
+    packages = (*Tryton.packages, "glusterfs-server")
+    scheduler_period_s = 10
+    _FILES = Path(__file__).with_name("notes")
+
+    def install_software(self, node: Node) -> None:
+        node.write("/usr/local/bin/notes", (self._FILES / "notes.py").read_text(), 0o755)
+        if node.name == "n1":  # The other nodes get the profile with the revision.
+            node.write("notes.toml", (self._FILES / "notes.toml").read_text())
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        return NotesSession(browser, password)
+
+
+PRODUCTS: dict[str, Product] = {"tryton": Tryton(), "notes": Notes()}

@@ -1,0 +1,172 @@
+"""The life of an operator's own profile, from a refused installation to its removal.
+
+The tests share one cluster and run in order. Each installs what it needs, which is repeatable.
+"""
+
+import json
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.integration.app.harness import INSTALL_S, App, AppCluster, formed_cluster
+from tests.integration.app.products import Notes
+from tests.integration.app.users import ERRORS
+from tests.integration.install.cluster import problem_codes
+from tests.integration.install.nodes import Node, wait_for
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
+
+PROGRAM, SETTINGS = "/usr/local/bin/notes", "/etc/hamgr/apps/crm/notes.json"
+
+
+@pytest.fixture(scope="module")
+def formed() -> Iterator[AppCluster]:
+    with formed_cluster(Notes()) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(formed: AppCluster) -> Iterator[AppCluster]:
+    formed.site.heal()
+    yield formed
+    print(formed.journals())  # noqa: T201 - pytest shows this only for a failed test
+
+
+@pytest.fixture
+def app(cluster: AppCluster) -> App:
+    if not cluster.app.password:
+        cluster.app.install()
+    cluster.wait_healthy()
+    return cluster.app
+
+
+def revision(node: Node) -> int:
+    return int(json.loads(node.run("hamgr config show --applied --json"))["revision"])
+
+
+def test_all_that_is_missing_is_named_and_nothing_changes(cluster: AppCluster) -> None:
+    n1, n2, n3 = cluster.site.nodes
+    before = revision(n1)
+    n2.run(f"mv {PROGRAM} /usr/sbin/haproxy /var/tmp")
+    n3.run("systemd-run --unit blocker python3 -m http.server 443")
+    try:
+        wait_for(lambda: n3.run("ss -Hltn sport = :443"), "the other program")
+        result = n1.attempt(cluster.app.install_command(), INSTALL_S)
+    finally:
+        n2.run(f"mv /var/tmp/notes {PROGRAM}; mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
+        n3.run("systemctl stop blocker")
+    assert result.returncode == 1
+    for part in ("n2", "apt-get install haproxy", "make install", "n3", "blocker.service"):
+        assert part in result.stderr
+    assert revision(n1) == before
+    assert not any(node.file("/etc/hamgr/apps").exists() for node in cluster.site.nodes)
+
+
+def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: AppCluster) -> None:
+    site, app = cluster.site, cluster.app
+    site.each(lambda node: node.write("/etc/notes-pause", ""))
+    with ThreadPoolExecutor() as pool:
+        command = pool.submit(site["n1"].attempt, app.install_command(), INSTALL_S)
+
+        def is_halfway() -> bool:
+            assert not command.done(), command.result()
+            return any("created the tables" in n.journal("-u", "hamgr-job-*") for n in site.nodes)
+
+        try:
+            wait_for(is_halfway, "the initialization", INSTALL_S)
+            assert "app_setup" in problem_codes(site["n2"])
+            with pytest.raises(ERRORS):
+                app.browser().request("/health")
+        finally:
+            site.power_off()
+    site.heal()
+    site.each(lambda node: node.run("rm /etc/notes-pause; sync -f /etc"))
+    app.install()
+    app.log_in().write("first")
+
+
+def test_differences_between_nodes_are_problems(app: App) -> None:
+    n1, n2, _ = app.cluster.site.nodes
+    for damage, repair in (
+        (f"echo >>{SETTINGS}", f"rm {SETTINGS}"),
+        (f'sed -i \'s/"1.0"/"1.1"/\' {PROGRAM}', f'sed -i \'s/"1.1"/"1.0"/\' {PROGRAM}'),
+    ):
+        n2.run(f"{damage}; systemctl restart hamgr-apps")
+        wait_for(lambda: "app_setup" in problem_codes(n1), "the problem")
+        n2.run(f"{repair}; systemctl restart hamgr-apps")
+        app.cluster.wait_healthy()
+
+
+def test_changed_setting_reaches_all_nodes_after_a_key_rotation(app: App) -> None:
+    n1 = app.cluster.site["n1"]
+    app.cluster.rotate_key()
+    app.cluster.wait_healthy()
+    n1.run("sed -i 's/hello/welcome/' notes.toml; hamgr config apply --yes", 600)
+    assert all("welcome" in node.read(SETTINGS) for node in app.cluster.site.nodes)
+    assert "app_setup" in problem_codes(n1), "the servers still have the former setting"
+    n1.run("hamgr app restart --yes", 600)
+    app.cluster.wait_healthy()
+    assert app.browser().request("/health") == b"welcome"
+
+
+def test_command_reaches_the_data_of_a_stopped_application(app: App) -> None:
+    node, session = app.cluster.site["n2"], app.log_in()
+    node.run("hamgr app stop --yes", 600)
+    with pytest.raises(ERRORS):
+        session.records()
+    node.run("hamgr app run -- psql -c \"INSERT INTO notes VALUES ('\\$offline')\"")
+    assert node.attempt("hamgr app run -- sh -c 'exit 7'").returncode == 7
+    node.run("hamgr app start --yes", 600)
+    assert "$offline" in app.log_in().records()
+    assert "/health" in node.run("hamgr app logs; hamgr app logs --node n3")
+
+
+def test_removal_keeps_the_data(app: App) -> None:
+    session, site = app.log_in(), app.cluster.site
+    session.write("kept")
+    name, password = session.upload(b"kept"), app.password
+    site["n3"].run("hamgr app remove --yes", 600)
+    wait_for(lambda: not any(node.read(SETTINGS) for node in site.nodes), "the files to go")
+    assert not any(node.processes(r"notes serve|postgres -D.*app-crm") for node in site.nodes)
+    app.install()
+    assert app.password == password
+    assert "kept" in session.records() and session.download(name) == b"kept"
+
+
+def test_second_application_has_its_own_data(app: App) -> None:
+    shop = App(app.cluster, app.product, "shop", vip="")
+    # Without an address, it would need the ports that the first application has.
+    refused = app.cluster.site["n1"].attempt(shop.install_command(), INSTALL_S)
+    assert refused.returncode == 1
+    shop.vip = "10.0.0.101"
+    with app.judged() as staff:
+        shop.install()
+        shop.log_in().write("only in shop")
+    staff.assert_no_failure()
+    assert shop.log_in().records() == {"only in shop"} and shop.password != app.password
+    assert "only in shop" not in app.log_in().records()
+    app.cluster.site["n1"].run("hamgr app remove shop --yes", 600)
+
+
+def test_added_node_gets_everything(app: App) -> None:
+    cluster, n1 = app.cluster, app.cluster.site["n1"]
+    session = app.log_in()
+    name = session.upload(b"before")
+    cluster.prepare(n4 := cluster.site.add(4, {}))
+    n1.run(f"hamgr node add n4 {n4.address} --ssh --yes", INSTALL_S)
+    cluster.wait_healthy()
+    assert n4.read(SETTINGS) == n1.read(SETTINGS)
+    assert n4.run(f"hamgr app run -- cat {{{{files}}}}/uploads/{name}") == "before"
+    n1.run("hamgr switchover crm-db --to n4 --yes")
+    session.write("on n4")
+
+
+def test_without_an_address_every_node_serves(app: App) -> None:
+    site = app.cluster.site
+    app.log_in().write("everywhere")
+    site["n1"].run("hamgr app remove --yes", 600)
+    app.vip = ""
+    app.install()
+    app.cluster.wait_healthy()
+    assert all("everywhere" in app.log_in(node).records() for node in site.nodes)

@@ -1,0 +1,166 @@
+"""The files that a node generates for an application, and their secrets."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.admin.apps.certificate import with_certificate
+from hamgr.admin.apps.generated import UNITS, GeneratedFile, generated_files
+from hamgr.admin.apps.node import NodeFiles
+from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
+from hamgr.config.apps.application import Application
+from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+SECRETS = AppSecrets(certificate="PRIVATE KEY")
+DIRECTORY = "/etc/hamgr/apps/crm"
+
+
+def application(profile: str = COMPLETE, keys: str = "") -> Application:
+    text = stored_text(f'{TABLE}files.mount = "/srv/nfs"\n{keys}\n', profile)
+    return valid(text).applications["crm"]
+
+
+def shell(script: str) -> str:
+    return subprocess.check_output(["sh", "-ec", script], text=True)
+
+
+@pytest.mark.parametrize("image", ["", 'image = "localhost/notes:1"\n'])
+def test_secret_is_in_no_public_file_and_on_no_command_line(image: str) -> None:
+    app = application(image + COMPLETE)
+    files = generated_files(app, SECRETS)
+    for value in map(SECRETS.value, app.secret_names):
+        holders = {path: file for path, file in files.items() if value in file.text}
+        assert not any(file.mode & 0o007 for file in holders.values())
+        assert app.launcher() not in holders
+    assert not any(SECRETS.value("admin.password") in file.text for file in files.values())
+    assert not any("{{" in file.text for file in files.values())
+    subprocess.run(["sh", "-n"], input=files[app.launcher()].text, text=True, check=True)
+
+
+def test_environment_survives_the_shell() -> None:
+    text = generated_files(application(), SECRETS)[f"{DIRECTORY}/environment"].text
+    assert shell(f'{text}echo "$COOKIE"') == f"it's {SECRETS.value('secret.cookie')}\n"
+
+
+def test_service_listens_on_another_port_than_its_local_proxy() -> None:
+    app = application()
+    files = generated_files(app, SECRETS)
+    assert f"queue {app.ports['queue']}\n" in files[f"{UNITS}/{app.units['queue']}"].text
+    assert f"QUEUE={app.local_ports['queue']}\n" in files[f"{DIRECTORY}/environment"].text
+
+
+def test_unit_escapes_what_systemd_would_expand() -> None:
+    app = application(keys="settings.workers = 7")
+    text = generated_files(app, SECRETS)[f"{UNITS}/{app.units['web']}"].text
+    assert '--workers 7 "50%% of $$HOME"\n' in text and "RequiresMountsFor=/srv/nfs\n" in text
+
+
+def test_existing_unit_gets_only_a_drop_in() -> None:
+    app = application('health = "/"\nserver.web = { unit = "notes.service", port = 8080 }\n')
+    units = [path for path in generated_files(app, SECRETS) if path.startswith(UNITS)]
+    assert units == [f"{UNITS}/notes.service.d/hamgr-app.conf"]
+    assert app.replaced_units == ["notes.service"] and 8080 in app.internal_ports
+
+
+def test_document_root_is_served_by_apache_with_mariadb() -> None:
+    profile = 'health = "/"\ndatabase.products = ["mariadb"]\nserver.web.document_root = "/srv/www"'
+    app = application(profile)
+    files = generated_files(app, SECRETS)
+    settings = files[f"{DIRECTORY}/apache-web.conf"].text
+    assert f"Listen 0.0.0.0:{app.ports['web']}\n" in settings and '"/srv/www"' in settings
+    assert "apache-web.conf" in files[f"{UNITS}/{app.units['web']}"].text
+    assert "MYSQL_PWD=" in files[f"{DIRECTORY}/environment"].text
+
+
+def test_container_stays_in_its_unit_and_writes_nothing_outside_its_directory() -> None:
+    app = application('image = "localhost/notes:1"\n' + COMPLETE)
+    files = generated_files(app, SECRETS)
+    assert all(path.startswith((DIRECTORY, UNITS)) for path in files)
+    command = files[app.launcher()].text.partition("exec /usr/bin/podman")[2]
+    words = shell(f"user=1 group=2 HAMGR_CONTAINER=c; set -- serve; echo {command}").split()
+    assert {"--cgroups=disabled", "--replace", "/srv/nfs/uploads:/var/lib/notes/uploads"} < {*words}
+    assert f"{DIRECTORY}/etc-notes-site.conf:/etc/notes/site.conf:ro" in words
+    assert words[-2:] == ["localhost/notes:1", "serve"]
+
+
+def converge(root: Path, **texts: str) -> list[str]:
+    own = NodeFiles("crm", root)
+    wanted = {f"/etc/{name}": GeneratedFile(text, 0o640) for name, text in texts.items()}
+    problems = list(own.write(wanted, os.getegid()))
+    own.retain(wanted)
+    own.save()
+    return problems
+
+
+def test_files_follow_the_revision_unless_they_were_edited(tmp_path: Path) -> None:
+    a, b = tmp_path / "etc/a", tmp_path / "etc/b"
+    assert converge(tmp_path, a="1", b="1") == [] and a.stat().st_mode & 0o777 == 0o640
+    b.write_text("edited")
+    assert len(converge(tmp_path, a="2", b="2")) == 1
+    assert (a.read_text(), b.read_text()) == ("2", "edited")
+    assert converge(tmp_path) == [] and not a.exists() and b.exists()
+    assert len(converge(tmp_path, b="3")) == 1, "a file of somebody else is not replaced"
+    b.unlink()
+    assert converge(tmp_path, b="3") == [] and b.read_text() == "3"
+
+
+def test_link_replaces_only_an_empty_directory(tmp_path: Path) -> None:
+    for name in ("empty", "used/file"):
+        (tmp_path / name).mkdir(parents=True)
+    problems = list(NodeFiles("crm", tmp_path).link({"/empty": "/srv/a", "/used": "/srv/b"}))
+    assert len(problems) == 1 and (tmp_path / "used/file").exists()
+    assert os.readlink(tmp_path / "empty") == "/srv/a"
+
+
+def test_secrets_survive_a_rotation_of_the_cluster_key(tmp_path: Path) -> None:
+    cluster_key, copy = tmp_path / "cluster.key", tmp_path / "secrets.key"
+    cluster_key.touch(0o600)
+    cluster_key.write_text("11" * 32)
+    config = valid(stored_text().replace("/etc/hamgr/cluster.key", str(cluster_key)))
+    key = os.urandom(32)
+    config = replace(config, stored=replace(config.stored, key=sealed_key(config, key)))
+    sealed = seal(SECRETS, key, "crm")
+    assert unseal(sealed, secrets_key(config, copy), "crm") == SECRETS
+    cluster_key.write_text("22" * 32)
+    with pytest.raises(AppError):
+        secrets_key(config, copy)
+    copy.write_text(f"{key.hex()}\n")
+    assert unseal(sealed, secrets_key(config, copy), "crm") == SECRETS
+    with pytest.raises(AppError):
+        unseal(sealed, key, "shop")
+
+
+def test_renewed_certificate_has_the_same_authority() -> None:
+    app = application(MINIMAL, 'hostname = "crm.example.com"')
+    first = with_certificate(app, AppSecrets(), renew=False)
+    assert with_certificate(app, first, renew=False) == first
+    renewed = with_certificate(app, first, renew=True)
+    assert renewed.certificate != first.certificate and renewed.authority == first.authority
+    renamed = application(MINIMAL, 'hostname = "sales.example.com"')
+    assert with_certificate(renamed, first, renew=False).certificate != first.certificate
+
+
+def test_operators_certificate_must_fit_its_key_and_the_host_name(tmp_path: Path) -> None:
+    named, file = 'hostname = "crm.example.com"', tmp_path / "crm.pem"
+    good, other = (
+        with_certificate(application(MINIMAL, named), AppSecrets(), renew=False).certificate
+        for _ in range(2)
+    )
+    app = application(MINIMAL, f'{named}\ncertificate = "{file}"')
+    file.write_text(good)
+    stored = with_certificate(app, AppSecrets(), renew=False)
+    assert stored.certificate == good
+    begin = "-----BEGIN CERTIFICATE"
+    for_address = with_certificate(application(MINIMAL), AppSecrets(), renew=False).certificate
+    chain = good[good.index(begin) :]
+    for text in ("", chain, other.partition(begin)[0] + chain, for_address):
+        file.write_text(text)
+        with pytest.raises(AppError):
+            with_certificate(app, stored, renew=False)
+    file.unlink()
+    assert with_certificate(app, stored, renew=False) == stored, "another node has the file"
