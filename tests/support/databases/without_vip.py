@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, ClassVar
@@ -213,7 +213,7 @@ def check_superseded_primary(site: WithoutVip, fault: str) -> None:
     agent = former.processes("hamgr agent --config ")
 
     def write(number: int, connection: Any = None) -> None:
-        with closing(connection) if connection else site.local_session(former) as session:
+        with nullcontext(connection) if connection else site.local_session(former) as session:
             session.cursor().execute("INSERT INTO ledger VALUES (%s, %s)", (fault, number))
 
     threads = ThreadPoolExecutor()
