@@ -447,6 +447,7 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
         if not settings.is_local_proxy:
             return super().quiesce_use(settings)
         timeout = LOCAL_DRAIN_TIME if settings.drain_timeout is None else settings.drain_time
+        timeout = min(timeout, 2 * LOCAL_DRAIN_TIME)  # A hold ends after `haproxy.WAIT_S`.
         return QuiesceUse(timeout, settings.backends.group, settings.backends.ring)
 
     async def quiesce(

@@ -222,10 +222,6 @@ def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> No
             issues.error((*here, "path"), 'is not a path below "/"; write one such as "/websocket"')
         elif paths.count(route.path.rstrip("/")) > 1:
             issues.error((*here, "path"), "has two routes; remove one")
-    if settings.is_local_proxy and settings.drain_time > 10 * SECOND:
-        issues.error(
-            (*path, "drain_timeout"), 'is too long for the waiting clients; write at most "10s"'
-        )
 
 
 def check_nginx(service: Service, issues: Issues) -> None:

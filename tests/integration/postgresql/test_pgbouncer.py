@@ -65,7 +65,8 @@ def pg_ctl(files) -> Iterator[Callable[..., None]]:
     hba = "local all all peer\nhostssl all all all scram-sha-256\n"
     (files / "data/pg_hba.conf").write_text(hba)
     (files / "data/postgresql.conf").write_text(
-        f"listen_addresses = '{VIP}'\nunix_socket_directories = '{files}'\nfsync = off\n"
+        f"listen_addresses = '{VIP}, 127.0.0.11, 127.0.0.12'\n"
+        f"unix_socket_directories = '{files}'\nfsync = off\n"
         "ssl = on\nssl_cert_file = '../server.pem'\nssl_key_file = '../server.key'\n"
     )
     control("start")
@@ -214,6 +215,58 @@ def test_clients_stay_connected_through_a_crash(pooler, keys, pg_ctl):
         pooler.epoch, pooler.up = 2, {"n2": True}
         waiting.result(30)
         idle.execute("SELECT 1")
+
+
+def without_vip(text):
+    return text.replace(f'vips = ["{VIP}/24"]', "")
+
+
+def server_address(client):
+    return client.execute("SELECT host(inet_server_addr())").fetchone()[0]
+
+
+@pytest.mark.parametrize("has_gap", [True, False])
+def test_pooler_follows_a_primary_without_a_vip(pooler, keys, has_gap):
+    pooler.up = {"n1": True}
+    pooler.start(without_vip(keys('pause_timeout = "1m"')))
+    wait_working(pooler)
+    # The former server stays silent, as a dead node does.
+    with connect() as idle, connect() as busy, ThreadPoolExecutor() as pool:
+        assert server_address(idle) == "127.0.0.11"
+        busy.execute("BEGIN")
+        running = pool.submit(busy.execute, "SELECT pg_sleep(60)")
+        if has_gap:
+            pooler.up = {"n1": False}
+            wait_values(pooler, paused=True)
+            waiting = pool.submit(server_address, idle)
+        pooler.epoch, pooler.up = 2, {"n2": True}
+        assert running.exception(30)
+        assert (waiting.result(30) if has_gap else server_address(idle)) == "127.0.0.12"
+
+
+def test_pooler_uses_no_server_while_the_database_is_down(pooler, keys):
+    pooler.up = {"n1": False}
+    pooler.start(without_vip(keys("parameters.client_login_timeout = 1")))
+    assert not can_reconnect()
+    pooler.up = {"n2": True}
+    wait_working(pooler)
+    pooler.up = None
+    pooler.restart_agent()
+    pooler.configure(without_vip(keys()))
+    wait_working(pooler)
+    with connect() as client:
+        assert server_address(client) == "127.0.0.12"
+
+
+@pytest.mark.parametrize("name", ["postgres", "*"])
+def test_pause_does_not_wait_for_a_listening_session(pooler, keys, name):
+    pooler.start(keys(f'session_databases = ["{name}"]'))
+    wait_working(pooler)
+    with connect() as listener, connect() as sender:
+        listener.execute("LISTEN bus")
+        sender.execute("NOTIFY bus")
+        assert len(list(listener.notifies(timeout=30, stop_after=1))) == 1
+        assert pause(pooler, 5) is None
 
 
 @known_limitation("L51")

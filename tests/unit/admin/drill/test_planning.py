@@ -351,3 +351,13 @@ def test_dry_run_prints_the_prediction_as_json(monkeypatch):
     arguments = "drill isolate crm --duration 20 --port 1 --load 5 --max-outage 1s --dry-run --json"
     document = json.loads(CliRunner().invoke(main, arguments, catch_exceptions=False).stdout)
     assert document["fault"]["duration_s"] == 20 and document["prediction"]
+
+
+def test_database_without_a_vip_is_probed_through_the_users_of_its_pooler():
+    database = TEXT[: TEXT.index("[group.crm]")] + (
+        '[[group.web.service]]\nname = "pooler"\ndriver = "pgbouncer"\ndatabase_group = "crm"\n'
+        'secrets.crm = "/password"\n[group.crm]\nnodes = ["n1", "n2", "n3"]\n'
+        'service = [{ name = "db", driver = "postgresql", promotable = true }]\n'
+    )
+    plan = plan_drill(DrillKind.SWITCHOVER, REQUEST, observation(text=database))
+    assert (plan.fault.group, plan.endpoint[0]) == ("crm", "10.0.0.101")
