@@ -3,14 +3,20 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
-from itertools import product
+from itertools import chain, product
 
 from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
 from hamgr.drivers.checks.settings import ProbePlan
 from hamgr.drivers.protocols import as_proxy
 from hamgr.drivers.settings import Offer
-from hamgr.model.probes import ZOOKEEPER_INTERVAL_S, Expectations, ProbeKind, Target
+from hamgr.model.probes import (
+    ZOOKEEPER_INTERVAL_S,
+    Expectations,
+    ExpectedApplication,
+    ProbeKind,
+    Target,
+)
 from hamgr.model.spec import MANDATORY
 from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.options.issues import Issues, closest_match
@@ -45,6 +51,7 @@ def probe_plan(config: Config) -> ProbePlan:
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
             replicated_files=tuple(key for key, offer in offers.items() if offer.has_copies),
             needs=_needs(config),
+            applications=tuple(_applications(config)),
             needs_web=bool(
                 alerts or config.consul.url or config.datadog.address or config.web.probe_listen
             ),
@@ -91,6 +98,22 @@ def _path(file: str | None) -> str | None:
 
 def _offer(service: Service) -> Offer:
     return registry.resolve(service.effective_driver).offer(service.settings)
+
+
+def _applications(config: Config) -> Iterator[ExpectedApplication]:
+    checks = {name: group.status_checks for name, group in config.group.items()}
+    for app in config.applications.values():
+        groups = (each.partition("/")[0] for each in chain(*app.parts.values()))
+        yield ExpectedApplication(
+            name=app.name,
+            url=app.url,
+            is_installed=app.is_installed,
+            groups=tuple(dict.fromkeys(groups)),
+            parts={
+                part: (*subjects, *checks.get(subjects[0], ()))
+                for part, subjects in app.parts.items()
+            },
+        )
 
 
 def _needs(config: Config) -> dict[GroupName, tuple[GroupName, ...]]:

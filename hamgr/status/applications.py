@@ -43,6 +43,8 @@ def application_rows(
             database = groups.get(application.parts["database"][0])
             parts += [_backups(status, application, database, expected, now)] if database else []
         health, text = _verdict(status, application)
+        if health is Health.HEALTHY and any(each.health not in (None, health) for each in parts):
+            health = Health.DEGRADED
         yield ApplicationRow(
             name=application.name,
             url=application.url,
@@ -83,16 +85,18 @@ def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: Grou
     """Return a part. Its first subject, a group or a service of `group`, says where it runs."""
     service = subjects[0].partition("/")[2]
     running = [
-        row.node
+        row
         for row in group.services
         if row.state in RUNNING_STATES and row.name == (service or row.name)
     ]
-    nodes = running if service else group.active or ()
+    nodes = [row.node for row in running] if service else group.active or ()
     text = f"on {listed(nodes)}" if nodes else "not running"
     if vips := [vip.address.partition("/")[0] for vip in group.vips]:
         text = f"{listed(vips)} {text}"
     if name == "database" and nodes:
-        replicas = dict.fromkeys(node for node in running if node not in nodes)
+        replicas = dict.fromkeys(
+            row.node for row in running if not (row.node in nodes or row.problem)
+        )
         text = f"primary {text}, " + (
             f"replicated to {listed(replicas)}" if replicas else "no replica"
         )
@@ -109,6 +113,8 @@ def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: Grou
         health = Health.DEGRADED if missing and health is Health.HEALTHY else health
     if not can_judge(status):
         health, text = Health.UNKNOWN, "no contact"
+    elif group.is_unmonitored and not any(each.is_outage for each in problems):
+        health, text = Health.UNKNOWN, "in maintenance, and not monitored"
     return PartRow(name=name, group=group.name, health=health, text=text)
 
 

@@ -1,6 +1,6 @@
 """The layout, the accessibility and the script of the dashboard, with a scripted agent.
 
-Screenshots are saved in build/screenshots.
+Screenshots are saved in build/screenshots. docs/images/dashboard.png is a copy of app.png.
 """
 
 import dataclasses

@@ -8,6 +8,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.agent.status import encode_for_peers
+from hamgr.config.apps.profile import MAIN_FILE
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import RUNNING, Stored, StoredApp
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
@@ -34,6 +37,27 @@ VIEWER = "n2"
 CRM = (Path(__file__).parents[3] / "etc/examples/crm.toml").read_text() + (
     '[group.crm.service.backup]\nrepository = "/mnt/backups"\n'
 )
+PROFILE = """
+health = { path = "/health" }
+directory.uploads = {}
+server.web.command = "/usr/bin/crm-server {{listen}}"
+scheduler.cron.command = "/usr/bin/crm-cron"
+"""
+
+
+def application_document(settings: str = 'backup = { repository = "/mnt/backups" }') -> str:
+    """Return three nodes with an installed application that has a scheduler and files."""
+    text = CRM[CRM.index("[cluster]") : CRM.index("# The primary database")].replace(
+        '"crm"', '"acme"'
+    )
+    text += f"""[app.crm]
+profile = "sample"
+address = "10.0.0.100/24"
+hostname = "crm.example.com"
+{settings}
+"""
+    state = StoredApp(stage=RUNNING, profile="sample")
+    return with_stored(text, Stored(app={"crm": state}, profile={"sample": {MAIN_FILE: PROFILE}}))
 
 
 def large_document() -> str:
@@ -276,6 +300,7 @@ class Scene:
 
 
 _UNFENCED = Code.UNFENCED(node="n1", cause=Code.TEXT(detail="ipmi1: connection timed out"))
+_APP = application_document()
 SCENES = {
     "healthy": Scene(),
     "failover": Scene(down=("n1",)),
@@ -299,5 +324,12 @@ SCENES = {
         down=("n1",), waiting={"crm": _UNFENCED}, probe_errors={"check users": "HTTP status 500"}
     ),
     "isolated": Scene(down=("n1", "n3"), waiting=dict.fromkeys(("crm", "web"), Code.PLAN_MISSED())),
+    "app": Scene(document=_APP),
+    "app-failover": Scene(document=_APP, down=("n1",)),
+    "app-crashed": Scene(
+        document=_APP,
+        crashed={"crm-app": "the unit exited with status 1"},
+        probe_errors={"check crm-users": "HTTP status 503"},
+    ),
     "large": Scene(document=large_document(), down=("n17",)),
 }

@@ -1,0 +1,125 @@
+"""What status, alerts and the manual say about an application."""
+
+import dataclasses
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.cli import render
+from hamgr.config.apps.table import INITIALIZING, RUNNING
+from hamgr.control import Outage, OutageCause, Timeline
+from hamgr.model.reasons import Code
+from hamgr.model.types import SECOND
+from hamgr.status.applications import application_rows
+from hamgr.status.build import build_status
+from hamgr.status.causes import by_cause
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode, degraded
+from hamgr.web.dashboard.cluster import DashboardView
+from hamgr.web.monitoring.alerts.policy import AlertPolicy
+from hamgr.web.monitoring.collector import PollResult
+from tests.support.dashboard.scenes import SCENES, application_document
+
+pytestmark = pytest.mark.quick
+
+NOW = 1.9e9
+PAGE = Path(__file__).parents[3] / "docs/reference/status.md"
+PARTS = ["address", "proxy", "servers", "scheduler", "files", "database", "backups"]
+
+
+def observe(scene=SCENES["app"], timeline=None, **changes):
+    agent = dataclasses.replace(scene, **changes).status(NOW, 30, timeline or Timeline())
+    status = build_status(StatusInputs.from_agent(agent))
+    return PollResult(time=NOW, status=status, agent=agent, samples={})
+
+
+def unhealthy_parts(row):
+    return {part.name: part.health for part in row.parts if part.health != "healthy"}
+
+
+def test_status_begins_with_the_application_and_lists_only_other_groups():
+    other = '[group.mail]\nnodes = ["n1", "n2"]\nvips = ["10.0.0.102/24"]\n'
+    status = observe(document=application_document() + other).status
+    first, *lines = render.text(status).splitlines()
+    assert first == "crm: served at https://crm.example.com"
+    assert [line.split()[0] for line in lines[: len(PARTS)]] == PARTS
+    assert "mail" in render.text(status) and "crm-" not in render.text(status)
+    assert "crm-db" in render.text(status, verbose=True)
+
+
+@pytest.mark.parametrize(
+    ("faults", "health", "is_served", "parts"),
+    [
+        ({}, "healthy", True, {}),
+        ({"backup_error": "gone"}, "degraded", True, {"backups": "degraded"}),
+        ({"lagging": ("n3",)}, "degraded", True, {"database": "degraded"}),
+        ({"commit_error": "no space"}, "failed", False, {"database": "failed"}),
+        ({"crashed": {"crm-app": "exit 1"}}, "failed", False, {"servers": "failed"}),
+        ({"waiting": {"crm-jobs": Code.PLAN_MISSED()}}, "failed", True, {"scheduler": "failed"}),
+        ({"probe_errors": {"check crm-users": "HTTP status 500"}}, "failed", False, {}),
+        ({"probe_errors": {"check crm-users": ""}}, "unknown", False, {}),
+        ({"down": ("n1", "n3")}, "unknown", False, dict.fromkeys(PARTS, "unknown")),
+    ],
+)
+def test_application_is_served_only_with_evidence_and_the_faulty_part_is_named(
+    faults, health, is_served, parts
+):
+    seen = observe(**faults)
+    [row] = seen.status.applications
+    assert (row.health, row.text.startswith("served")) == (health, is_served)
+    assert unhealthy_parts(row) == parts
+    assert len(by_cause(seen.status.problems)) == bool(faults)
+    headline = DashboardView(seen, NOW).headline
+    assert (headline.level == "healthy") == (not faults)
+    assert row.text in headline.text or "down" in faults
+
+
+def test_missing_backups_and_files_without_a_backup_are_stated():
+    assert "not the files" in observe().status.applications[0].parts[-1].text
+    [row] = observe(document=application_document("")).status.applications
+    assert unhealthy_parts(row) == {"backups": None}
+
+
+def test_scheduler_that_has_not_run_is_not_healthy():
+    query = 'scheduler.cron.query = "SELECT now()"\nscheduler.cron.command'
+    seen = observe(document=application_document().replace("scheduler.cron.command", query))
+    problem = degraded(ProblemCode.CHECK_FAILING, "crm-cron-ran/n1", "too old")
+    status = replace(seen.status, problems=(problem,))
+    [row] = application_rows(status, seen.agent.expected, seen.agent.wall_clock)
+    assert (row.health, unhealthy_parts(row)) == ("degraded", {"scheduler": "degraded"})
+
+
+def test_unfinished_installation_is_not_served():
+    seen = observe()
+    document = application_document().replace(f'"{RUNNING}"', f'"{INITIALIZING}"')
+    expected = dataclasses.replace(SCENES["app"], document=document)._probes.expected
+    groups = tuple(each for each in seen.status.groups if each.name in ("crm-db", "crm-data"))
+    [row] = application_rows(replace(seen.status, groups=groups), expected, seen.agent.wall_clock)
+    assert row.health == "degraded" and not row.text.startswith("served")
+
+
+@pytest.mark.parametrize(
+    ("name", "severity"), [("app-crashed", "critical"), ("app-failover", "warning")]
+)
+def test_one_alert_names_the_application(name, severity):
+    policy, broken, healthy = AlertPolicy("acme", 10), observe(SCENES[name]), observe()
+    firing, resolved = (
+        due.notice
+        for second in range(60)
+        for due in policy.update(broken if second < 30 else healthy, second)
+    )
+    assert firing.title == f"[hamgr acme] {severity}: crm: {firing.key}"
+    assert resolved.title == firing.title.replace(severity, "resolved")
+    assert all(each.text in firing.text for each in broken.status.problems)
+
+
+def test_manual_shows_the_real_output():
+    cause = OutageCause.NODE_FAILURE
+    move = Outage(
+        group="crm-db", cause=cause, origin="n1", target="n2", epoch=8, began=0, ended=2 * SECOND
+    )
+    status = observe(SCENES["app-failover"], Timeline(now=31 * SECOND, outages=(move,))).status
+    shown = re.search(r"(?s)\$ hamgr status\n(.*?)```", PAGE.read_text())[1]
+    assert shown == render.text(status, 100)
