@@ -1,8 +1,8 @@
 """Writes files and directories so that they survive a power failure.
 
 A new or renamed file is durable only when both it and its directory have been synced (fsync(2)).
-All functions raise OSError. They wait for the disk, so the agent's event loop must not call them,
-except with `durable=False` for a file in memory.
+All functions raise OSError, except those for the reserve. They wait for the disk, so the agent's
+event loop must not call them, except with `durable=False` for a file in memory.
 """
 
 import errno
@@ -14,6 +14,11 @@ from pathlib import Path
 
 _LINKS_MAX = 40
 """The kernel's limit for one path; see path_resolution(7)."""
+RESERVE = ".hamgr-reserve"
+"""A file that keeps space for the other files in and below its directory."""
+START_BYTES = 64 << 10
+"""The space in /run that systemd and a server need for a start."""
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def write_file(
@@ -22,8 +27,56 @@ def write_file(
     """Create or replace a file atomically. Its directory must exist, and the umask does not apply.
 
     A symbolic link at `path` is replaced, not followed. Without `replace`, an existing file raises
-    FileExistsError. `durable=False` is for files that are written again after every boot.
+    FileExistsError. `durable=False` is for files that are written again after every boot. On a
+    full file system, the space is taken from the nearest reserve.
     """
+    size, released = (len(content) // _PAGE_BYTES + 1) * _PAGE_BYTES, 0
+    while True:
+        try:
+            _write_file(path, content, mode, replace, durable)
+            break
+        except OSError as error:
+            # Whatever has filled the file system may take the released space first.
+            is_full = error.errno == errno.ENOSPC and released < 4 * size
+            if not (is_full and _resize_reserve(path.parent, -size)):
+                raise
+            released += size
+    for _ in range(0, released, _PAGE_BYTES):  # Take back what the former content has used.
+        _resize_reserve(path.parent, _PAGE_BYTES)
+
+
+def reserve_space(directory: Path, size: int) -> None:
+    """Give a directory in memory a reserve of `size` bytes, if there is room for it."""
+    with suppress(OSError):
+        file = directory / RESERVE
+        if not file.exists() or file.stat().st_size < size:
+            with _opened(str(file), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as reserve:
+                os.posix_fallocate(reserve, 0, size)
+
+
+def make_room_for_start(directory: Path) -> None:
+    """Release a part of the nearest reserve if other programs could not write their files."""
+    with suppress(OSError, StopIteration):
+        space = os.statvfs(next(filter(Path.exists, (directory, *directory.parents))))
+        if space.f_bavail * space.f_frsize < START_BYTES:
+            _resize_reserve(directory, -START_BYTES)
+
+
+def _resize_reserve(directory: Path, change: int) -> bool:
+    """Change the size of the nearest reserve that this user owns. Return whether it has changed."""
+    flags = os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    for parent in (directory, *directory.parents):
+        with suppress(OSError), _opened(str(parent / RESERVE), flags) as reserve:
+            if (status := os.fstat(reserve)).st_uid == os.geteuid() and status.st_nlink == 1:
+                if change > 0:
+                    os.posix_fallocate(reserve, status.st_size, change)
+                else:
+                    os.ftruncate(reserve, max(0, status.st_size + change))
+                return change > 0 or status.st_size > 0
+    return False
+
+
+def _write_file(path: Path, content: bytes, mode: int, replace: bool, durable: bool) -> None:
     # The name is hidden, so that no `include *` in a server's configuration matches it.
     temporary = f".{path.name}.{os.urandom(6).hex()}"
     with _directory_of(path) as directory:
@@ -97,7 +150,7 @@ def _sync(name: str, flags: int, directory: int | None = None) -> None:
 
 @contextmanager
 def _opened(name: str, flags: int, directory: int | None = None) -> Iterator[int]:
-    descriptor = os.open(name, flags, dir_fd=directory)
+    descriptor = os.open(name, flags, 0o600, dir_fd=directory)
     try:
         yield descriptor
     finally:

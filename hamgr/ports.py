@@ -326,10 +326,6 @@ class BackendStatus(Struct, frozen=True, kw_only=True):
     """The mean of recent requests. For TCP, the time to connect."""
 
 
-SERVER_START = "server"
-"""In `ServiceDetails.untried`, the start of a database server, which needs no service action."""
-
-
 class ServiceDetails(Struct, frozen=True, kw_only=True):
     """What a driver adds to the row of a service in `hamgr status`."""
 
@@ -349,10 +345,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """Like `problem`, but the role endpoints still offer the service to clients."""
     archive_error: str = ""
     """Why a database's log is not archived."""
-    installation_error: str = ""
-    """Why the service can no longer be started here. It is also shown for a stopped service."""
-    untried: tuple[str, ...] = ()
-    """What has not run since its settings changed (rule 36.7). hamgr sets this, not the driver."""
+    has_old_settings: bool = False
+    """The server's unit was started with other `UnitDriver.start_settings`. hamgr sets this."""
     observed: ObservedState = ObservedState.UNKNOWN
     """In maintenance, the result of `Driver.observed_state` or the monitor. hamgr sets this too."""
     serves_reads: bool = False
@@ -721,6 +715,25 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A process has started before its generated files changed."""
 
 
+AGENT_SUBJECT = "hamgr"
+"""In a `Rehearsal`, the agent itself. The other subjects are "GROUP/SERVICE" and "GROUP/JOB"."""
+REHEARSAL_ATTRIBUTE = "hamgr-rehearse"
+"""A new value of this attribute asks its node for a rehearsal."""
+
+
+class Rehearsal(Struct, frozen=True, kw_only=True):
+    """What a node has found by rehearsing (rule 36.7), by subject. Errors include their remedy."""
+
+    start_errors: dict[str, str] = {}
+    """Why the next start would fail."""
+    promotion_errors: dict[str, str] = {}
+    """Why a running database could not serve all requests. A restart may repair that."""
+    versions: dict[str, str] = {}
+    """The release series of each database whose members must be compared with the primary."""
+    request: str = ""
+    """The value of REHEARSAL_ATTRIBUTE when the latest conclusive rehearsal began."""
+
+
 class NodeFacts(Struct, frozen=True, kw_only=True):
     """What the adapters observe on one node, for the rules in `hamgr.status`.
 
@@ -745,6 +758,10 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The MAC addresses with which this node answers for VIPs."""
     apps: dict[str, AppReport] = {}
     """The applications that this node runs."""
+    rehearsal: Rehearsal | None = None
+    """None for version 0.3."""
+    full_file_systems: tuple[str, ...] = ()
+    """Those of the run directory, /tmp and /var/log that have no free space."""
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):

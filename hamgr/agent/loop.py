@@ -22,6 +22,7 @@ from hamgr.model.events import (
     LoopDelayed,
     ProtectionChanged,
     RecordRead,
+    RehearsalChanged,
     StateDiskChanged,
     Tick,
     ZooKeeperChanged,
@@ -56,6 +57,7 @@ class ReplayCache:
         self.zookeeper: ZooKeeperChanged | None = None
         self.disk: StateDiskChanged | None = None
         self.protection: ProtectionChanged | None = None
+        self.rehearsal: RehearsalChanged | None = None
         self.records: dict[str, RecordRead] = {}
         self.conditions: dict[GroupName, ConditionChanged] = {}
 
@@ -69,6 +71,8 @@ class ReplayCache:
                 self.disk = event
             case ProtectionChanged():
                 self.protection = event
+            case RehearsalChanged():
+                self.rehearsal = event
             case RecordRead(path=path, record=None) if path.startswith(REQUESTS):
                 self.records.pop(path, None)
             case RecordRead(path=path):
@@ -80,9 +84,8 @@ class ReplayCache:
 
     def events(self) -> list[Event]:
         """Return the stored events in the order that an engine expects."""
-        adapters = [
-            event for event in (self.disk, self.protection, self.zookeeper) if event is not None
-        ]
+        latest = (self.disk, self.protection, self.rehearsal, self.zookeeper)
+        adapters = [event for event in latest if event is not None]
         return [*self.conditions.values(), *adapters, *self.records.values()]
 
 

@@ -243,7 +243,9 @@ def _changed_immutable_keys(old: Service, new: Service) -> Iterator[str]:
         yield "driver"
     elif old.effective_driver == new.effective_driver:  # A placeholder's keys are unknown.
         for key in new.driver_class.immutable_keys:
-            if getattr(old.settings, key) != getattr(new.settings, key):
+            before, after = getattr(old.settings, key), getattr(new.settings, key)
+            is_discovered = key in new.driver_class.discovered_keys and not (before and after)
+            if before != after and not is_discovered:
                 yield key
     if old.promotable != new.promotable:
         yield "promotable"

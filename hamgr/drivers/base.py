@@ -13,7 +13,7 @@ child process with `DriverContext.runner`, and import such libraries only in tha
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Generic
 
@@ -63,6 +63,9 @@ class Driver(Reporter, ABC, Generic[SettingsT]):
     """Struct whose fields are the driver's keys in the service table."""
     immutable_keys: ClassVar[tuple[str, ...]] = ()
     """Settings that `hamgr config apply` refuses to change for an existing service."""
+    discovered_keys: ClassVar[tuple[str, ...]] = ()
+    """Those of `immutable_keys` that may be added or removed, because each node finds a value for
+    them. `test_settings` must refuse a change of the value in effect."""
     default_monitor: ClassVar[Monitor | None] = None
     """Monitor for services that configure none. With None, they are not polled."""
     supports_promotion: ClassVar[bool] = False
@@ -220,9 +223,9 @@ class Driver(Reporter, ABC, Generic[SettingsT]):
         """
         return ObservedState.UNKNOWN
 
-    def installation_errors(self) -> Mapping[ServiceKey, str]:
-        """Return why services that were installed on this node could no longer be started."""
-        return {}
+    def has_old_settings(self, service: ServiceConfig[SettingsT]) -> bool:
+        """Return whether a running service needs a restart to apply its settings."""
+        return False
 
     def kill_obstacle(self) -> str | None:
         """Return why `control_groups` is incomplete, or None. `hamgr status` shows it."""

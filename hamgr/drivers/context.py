@@ -81,8 +81,6 @@ class DriverContext:
     summary: Callable[[ServiceKey], Summary | None] = lambda service: None
     """Returns the state of a replicated database of any driver, or None if it is unknown."""
     scheduler: Callable[[], LocalJobs | None] = lambda: None
-    server_started: Callable[[ServiceKey], None] = lambda service: None
-    """Reports that a server was started with the current `deferred_settings` of SERVER_START."""
 
     def start_job(self, group: GroupName, name: str, arguments: Sequence[str] = ()) -> str | None:
         """Queue a run of a job whose group is up on this node. Return the refusal, or None."""

@@ -6,17 +6,17 @@ See docs/reference/drivers/hook.md.
 """
 
 import asyncio
-import os
 import re
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from msgspec import Struct
 
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
 from hamgr.drivers.base import ActionResult, Driver, DriverContext
-from hamgr.drivers.installation import InstallationWatch
+from hamgr.drivers.installation import InstallationWatch, command_error, executable_error
 from hamgr.drivers.protocols import (
     ChangeTest,
 )
@@ -25,10 +25,9 @@ from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceScored
 from hamgr.model.types import SECOND, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
+from hamgr.options.permissions import unsafe_command
 from hamgr.options.values import Command
 
-SHEBANG_BYTES_MAX = 256
-"""Length of a script's first line that the kernel reads (execve(2))."""
 _CHECKS = ("probe", "monitor")
 _COUNTERPARTS = {"start": "stop", "promote": "demote"}
 _SCORE = re.compile(r"(?:^|/ )score=(-?\d{1,9})(?= /|$)")
@@ -73,9 +72,15 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
                 _validate_commands(service, issues)
 
     @classmethod
-    def deferred_settings(cls, settings: HookSettings) -> dict[str, object]:
-        """Return the command of each action."""
-        return {action: getattr(settings, action) for action in ACTIONS}
+    def test_settings(
+        cls, service: HookService, old: HookSettings | None, directory: Path
+    ) -> Iterator[Diagnosis]:
+        """Yield the commands that an interpreter would not find, or that hamgr would refuse."""
+        for action in (*ACTIONS, "monitor"):
+            command = _command(service, action) or ()
+            if command and (error := command_error(command) or unsafe_command(command)):
+                message, _, remedy = error.partition("; ")
+                yield Diagnosis(service.key, action, message, remedy)
 
     @classmethod
     def identity(cls, settings: HookSettings) -> Hashable | None:
@@ -88,7 +93,7 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
         for service in services:
             for action in (*ACTIONS, "monitor"):
                 command = _command(service, action)
-                if command and (error := _executable_error(command[0])):
+                if command and (error := executable_error(command[0])):
                     yield Diagnosis(
                         service.key,
                         "monitor.command" if action == "monitor" else action,
@@ -119,15 +124,11 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
         self._installation.retain(())
         await super().close()
 
-    def installation_errors(self) -> Mapping[ServiceKey, str]:
-        """Return the services that have been removed from this node."""
-        return self._installation.removed
-
     async def _installation_error(self, key: ServiceKey) -> str | None:
         settings = self.services[key].settings
         for command in filter(None, (settings.start, settings.promote)):
             with suppress(OSError):  # An unreadable program may still be executable.
-                if error := await asyncio.to_thread(_executable_error, command[0]):
+                if error := await asyncio.to_thread(executable_error, command[0]):
                     return error
         return None
 
@@ -203,18 +204,3 @@ def _validate_commands(service: HookService, issues: Issues) -> None:
         )
     if not (HookDriver.actions(settings, service.promotable) or service.monitor):
         issues.error(path, "has no commands; write start and stop, promote and demote, or monitor")
-
-
-def _executable_error(program: str) -> str:
-    """Return why the program at this absolute path cannot be executed, or "" if it can."""
-    if not os.path.isfile(program):
-        return f"{program} does not exist"
-    if not os.access(program, os.X_OK):
-        return f"{program} is not executable"
-    with open(program, "rb") as file:
-        first_line = file.readline(SHEBANG_BYTES_MAX)
-    shebang = first_line[2:].split() if first_line.startswith(b"#!") else []
-    if shebang and not os.path.exists(shebang[0]):
-        interpreter = shebang[0].decode(errors="replace")
-        return f"{program} needs the interpreter {interpreter}, which does not exist"
-    return ""

@@ -1,18 +1,24 @@
-"""Makes a node ineligible while a service is not installed on it (rule 12.12).
+"""Finds out whether a service is installed on this node.
 
-Nothing monitors a stopped service, so a missing package would otherwise show only in a failover. A
-service that was found once is only reported if it disappears: a package upgrade can remove its
-files for a moment, which must not move a running group.
+A node is ineligible until a service has been found on it (rule 12.12). If the service disappears
+later, the rehearsal reports it: a package upgrade can remove its files for a moment, which must not
+move a running group.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+import os
+import re
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from hamgr.adapters.attributes.store import INFINITY
 from hamgr.drivers.settings import ServiceKey
 
 POLL_INTERVAL_S = 2.0
-RECHECK_INTERVAL_S = 10.0
+SHEBANG_BYTES_MAX = 256
+"""Length of a script's first line that the kernel reads (execve(2))."""
+_SCRIPT = re.compile(r"/[^\s$%*]+\.(sh|py|php|pl|rb|js|jar)")
 
 
 class InstallationWatch:
@@ -26,8 +32,6 @@ class InstallationWatch:
         """`find_error` returns why a service cannot be started on this node, or None."""
         self._find_error, self._report_score = find_error, report_score
         self._tasks: dict[ServiceKey, asyncio.Task[None]] = {}
-        self.removed: dict[ServiceKey, str] = {}
-        """The error of each service that has disappeared."""
 
     def add(self, service: ServiceKey, *, is_found: bool = False) -> None:
         """Begin to examine a service, unless it has been added before."""
@@ -38,7 +42,6 @@ class InstallationWatch:
         """Forget all other services."""
         for service in self._tasks.keys() - set(services):
             self._tasks.pop(service).cancel()
-            self.removed.pop(service, None)
 
     async def _watch(self, service: ServiceKey, is_found: bool) -> None:
         was_missing = False
@@ -49,9 +52,41 @@ class InstallationWatch:
             await asyncio.sleep(POLL_INTERVAL_S)
         if was_missing:
             self._report_score(service, 0, "")
-        while True:
-            await asyncio.sleep(POLL_INTERVAL_S if service in self.removed else RECHECK_INTERVAL_S)
-            if error := await self._find_error(service):
-                self.removed[service] = error
-            else:
-                self.removed.pop(service, None)
+
+
+def executable_error(program: str) -> str:
+    """Return why the program at this absolute path cannot be executed, or "". Raises OSError."""
+    if not os.path.isfile(program):
+        return f"{program} does not exist"
+    if not os.access(program, os.X_OK):
+        return f"{program} is not executable"
+    with open(program, "rb") as file:
+        first_line = file.readline(SHEBANG_BYTES_MAX)
+    shebang = first_line[2:].split() if first_line.startswith(b"#!") else []
+    if shebang and not os.path.exists(shebang[0]):
+        interpreter = shebang[0].decode(errors="replace")
+        return f"{program} needs the interpreter {interpreter}, which does not exist"
+    return ""
+
+
+def is_missing(path: str) -> bool:
+    """Return whether a file is known to be missing.
+
+    It is not if an earlier service could still provide it: in /run, or by a mount on an empty
+    directory. The files of the system are not expected on such a mount.
+    """
+    file = Path(path)
+    with suppress(OSError):  # The agent cannot enter a user's private directory.
+        if path.startswith(("/run/", "/var/run/")) or not file.is_absolute() or file.exists():
+            return False
+        parent = next(each for each in file.parents if each.exists())
+        return path.startswith(("/usr/", "/etc/")) or any(parent.iterdir())
+    return False
+
+
+def command_error(argv: Sequence[str]) -> str:
+    """Return which program or script of a command is missing, with the remedy, or ""."""
+    for path in (*argv[:1], *filter(_SCRIPT.fullmatch, argv[1:3])):
+        if is_missing(path):
+            return f"{path} does not exist; install it on this node"
+    return ""

@@ -15,6 +15,7 @@ from hamgr.drivers.settings import (
     Diagnosis,
     QuiescedGroup,
     QuiesceUse,
+    Rehearsed,
     ServiceConfig,
     ServiceKey,
     SettingsT,
@@ -99,14 +100,12 @@ class Proxy(Generic[SettingsT]):
 
 
 class ChangeTest(Generic[SettingsT]):
-    """A driver that helps `hamgr config apply` to describe, test and try changed settings."""
+    """A driver that describes and tests changed settings, and rehearses its services."""
 
     change_notice: ClassVar[str] = (
         "the new settings apply from the next action; the service is not restarted"
     )
     """The sentence by which `hamgr config diff` says when changed settings take effect."""
-    defers_secrets: ClassVar[bool] = True
-    """Whether changed `secrets` are first used together with the `deferred_settings`."""
 
     @classmethod
     def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:
@@ -148,12 +147,13 @@ class ChangeTest(Generic[SettingsT]):
         return ""
 
     @classmethod
-    def deferred_settings(cls, settings: SettingsT) -> Mapping[str, object]:
-        """Return the settings that only a later action can verify, by action or SERVER_START.
+    def rehearse(cls, service: ServiceConfig[SettingsT], directory: Path) -> Rehearsed:
+        """Find what would fail the service's next start or promotion on this node (rule 36.7).
 
-        Status reports a changed value until it has been used (rule 36.7). None needs no proof.
+        This runs like `test_settings`, every few minutes and on active and idle nodes alike. Raise
+        TimeoutError if a slow machine can be the cause of a failure.
         """
-        return {}
+        return Rehearsed(start=list(cls.test_settings(service, None, directory)))
 
     @classmethod
     def detection_time(cls, settings: SettingsT) -> Duration:

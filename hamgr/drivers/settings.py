@@ -3,7 +3,7 @@
 `hamgr.config` imports this module, so it must stay cheap to import (no asyncio).
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 
@@ -204,6 +204,20 @@ class Diagnosis(NamedTuple):
     remedy: str
     is_error: bool = True
     """True if the service cannot work on this node, False for a warning."""
+
+
+class Rehearsed(NamedTuple):
+    """What a driver has found by rehearsing a service on the local node."""
+
+    start: Sequence[Diagnosis] = ()
+    """Why the next start would fail."""
+    promotion: Sequence[Diagnosis] = ()
+    """Why the running instance could not serve all requests."""
+    version: str = ""
+    """The release series, which must be that of the active node; "" if any will do."""
+    files: Sequence[str] = ()
+    """Further files whose change calls for a new rehearsal. Those in the settings are known. End
+    the path of a directory with "/" to watch its entries."""
 
 
 class Offer(Struct, frozen=True, kw_only=True):

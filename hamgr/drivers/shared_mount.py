@@ -20,7 +20,9 @@ from msgspec import Meta, Struct
 
 from hamgr.adapters.process.client import CommandResult
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
-from hamgr.drivers.settings import Diagnosis, Monitor, Offer, ServiceConfig, ServiceKey
+from hamgr.drivers.protocols import ChangeTest
+from hamgr.drivers.settings import Diagnosis, Monitor, Offer, Rehearsed, ServiceConfig, ServiceKey
+from hamgr.drivers.systemd.diagnostics import rehearse_unit
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
 from hamgr.options.constraints import POSITIVE, Pattern
@@ -240,11 +242,16 @@ class MountDriver(AsyncDriver[MountT]):
             runner.cancel(number)
 
 
-class SharedMountDriver(MountDriver[SharedMountSettings]):
+class SharedMountDriver(MountDriver[SharedMountSettings], ChangeTest[SharedMountSettings]):
     """Uses a file system for which the administrator has defined the mount."""
 
     settings_type = SharedMountSettings
     immutable_keys = ("path",)
+
+    @classmethod
+    def rehearse(cls, service: ServiceConfig[SharedMountSettings], directory: Path) -> Rehearsed:
+        """Check that systemd could mount the file system again. The monitor tests the writes."""
+        return rehearse_unit(service.key, "path", service.settings.path)
 
     @classmethod
     def offer(cls, settings: SharedMountSettings) -> Offer:

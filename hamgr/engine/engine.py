@@ -279,7 +279,12 @@ class Engine:
                 self._loop_delayed(lateness, effects)
             case ev.ZooKeeperChanged(connected=connected):
                 self._zookeeper_changed(connected, effects)
-            case ev.StateDiskChanged() | ev.ProtectionChanged() | ev.NodeAddressFound():
+            case (
+                ev.StateDiskChanged()
+                | ev.ProtectionChanged()
+                | ev.RehearsalChanged()
+                | ev.NodeAddressFound()
+            ):
                 self._machine_changed(event)
             case ev.DeviceAnswered():
                 self.controller.fencing.answered(event)
@@ -299,13 +304,19 @@ class Engine:
                 effects += self.controller.handle(event, now)
 
     def _machine_changed(
-        self, event: ev.StateDiskChanged | ev.ProtectionChanged | ev.NodeAddressFound
+        self,
+        event: ev.StateDiskChanged
+        | ev.ProtectionChanged
+        | ev.RehearsalChanged
+        | ev.NodeAddressFound,
     ) -> None:
         match event:
             case ev.StateDiskChanged(ok=ok):
                 self.view.disk_failed = not ok
             case ev.ProtectionChanged(ok=ok):
                 self.view.protection_failed = not ok
+            case ev.RehearsalChanged(failed=failed):
+                self.view.failed_rehearsals = failed
             case ev.NodeAddressFound(hardware_id=hardware_id):
                 self.admission.has_address = True
                 self.view.hardware_id = hardware_id

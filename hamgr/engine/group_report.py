@@ -10,11 +10,14 @@ from hamgr.engine.view import ClusterView
 from hamgr.model.heartbeat import REASON_MAX, GroupReport
 from hamgr.model.reasons import Code, Reason, truncate
 from hamgr.model.records import UNPLANNED
+from hamgr.model.spec import MANDATORY
 from hamgr.model.types import SECOND, Instant, Maintenance, OnFailure, Phase, Role
 
 DISK_PENALTY = 1
 """Ranks a node whose state disk has failed below otherwise equal nodes (rule 18.14). It is small so
 that it never outweighs a promotion score: the node can still take over."""
+REHEARSAL_PENALTY = 100 * MANDATORY
+"""Outweighs all preferences and promotion scores, but leaves the node eligible (rule 36.7)."""
 SLOW_SECONDS = (1, 10, 60, 600, 3600)
 """Durations at which a slow step is reported. They are coarse so that heartbeats rarely change."""
 
@@ -32,6 +35,9 @@ def build_report(
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
     health = eligibility.dampener.score - (DISK_PENALTY if view.disk_failed else 0)
+    # Otherwise a working group would fail back to a node that has yet to find the same fault.
+    if group.name in view.failed_rehearsals and not local.is_active:
+        health -= REHEARSAL_PENALTY
     unexpected = unexpected_instance(local) or relayed_stray(group.name, view)
     probe_pending = plan.maintenance is Maintenance.ON and _is_probe_pending(local)
     stray = local.stray_state()

@@ -99,6 +99,7 @@ class ClusterView:
         self.refused = ""
         """The digest of an applied configuration that this node cannot use, if there is one."""
         self.configured_at = now
+        self.failed_rehearsals: tuple[GroupName, ...] = ()
         self.disk_failed = False
         """Writes to this node's state directory fail or hang."""
         self.protection_failed = False

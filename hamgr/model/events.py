@@ -210,6 +210,12 @@ class StateDiskChanged(Struct, frozen=True, kw_only=True):
     ok: bool
 
 
+class RehearsalChanged(Struct, frozen=True, kw_only=True):
+    """The groups for which this node has failed its rehearsal have changed (rule 36.7)."""
+
+    failed: tuple[GroupName, ...] = ()
+
+
 class ProtectionChanged(Struct, frozen=True, kw_only=True):
     """A configured protection, such as the watchdog, has failed, or all of them work again."""
 
@@ -271,6 +277,7 @@ ChangeEvent = (
     | MaintenanceSaved
     | StateDiskChanged
     | ProtectionChanged
+    | RehearsalChanged
     | ConfigurationApplied
     | NodeAddressFound
     | StopRequested

@@ -66,6 +66,7 @@ class ProblemCode(StrEnum):
     FENCE_TEST_DUE = auto()
     STATE_DISK_FAILED = auto()
     JOURNAL_STALLED = auto()
+    FILE_SYSTEM_FULL = auto()
     WEB_UNAVAILABLE = auto()
     ALERTS_FAILING = auto()
     CONFIG_MISMATCH = auto()
@@ -88,8 +89,8 @@ class ProblemCode(StrEnum):
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
     SERVICE_CRASHING = auto()
-    SERVICE_NOT_INSTALLED = auto()
-    CHANGE_UNTRIED = auto()
+    REHEARSAL_FAILED = auto()
+    ENVIRONMENT_MISMATCH = auto()
     NO_BACKEND = auto()
     CHECK_FAILING = auto()
     APP_SETUP = auto()
@@ -252,6 +253,11 @@ DESCRIPTIONS = {
         "check the disk of /var/log on that node, and run "
         "`systemctl kill --signal=KILL systemd-journald`, which restarts it",
     ),
+    ProblemCode.FILE_SYSTEM_FULL: Description(
+        "Each node has free space in /run, /tmp and /var/log.",
+        "free some space on that node; `df -h` and `df -i` show what is used",
+        Trait.ENDS_WITH_NODE,
+    ),
     ProblemCode.STATE_DISK_FAILED: Description(
         "Each node can write to its state directory.",
         "free some space on that disk, or repair it",
@@ -358,15 +364,15 @@ DESCRIPTIONS = {
         "find the cause in the service's log on that node, then run `hamgr clear`",
         Trait.HARMS_GROUP,
     ),
-    ProblemCode.SERVICE_NOT_INSTALLED: Description(
-        "Each unit and hook is still installed on all nodes of its group.",
-        "install it again on that node",
-        Trait.HARMS_GROUP,
+    ProblemCode.REHEARSAL_FAILED: Description(
+        "Each node has all that its agent, services and jobs need for their next start.",
+        "repair that node before anything restarts on it; hamgr repeats the test within a minute",
+        Trait.ENDS_WITH_NODE,
     ),
-    ProblemCode.CHANGE_UNTRIED: Description(
-        "Each changed command and server option has been used, so that a failover can rely on it.",
-        "switch the group over, or run `hamgr group restart` or `hamgr database restart`; or undo "
-        "the change with `hamgr config rollback`",
+    ProblemCode.ENVIRONMENT_MISMATCH: Description(
+        "Each database member has the primary's libraries, extensions, collations and version.",
+        "repair that node; hamgr repeats the test within a minute",
+        Trait.ENDS_WITH_NODE,
     ),
     ProblemCode.NO_BACKEND: Description(
         "Each running load balancer has a working backend.",

@@ -24,6 +24,7 @@ from hamgr.status.model import (
 )
 from hamgr.status.probes import CODES, probe_findings, required_targets, subject_of
 from hamgr.status.problems import find_problems
+from hamgr.status.rehearsals import rehearsal_problems
 
 Key = tuple[ProblemCode, str]
 
@@ -37,6 +38,7 @@ def evaluate(
         *find_problems(inputs, nodes, groups),
         *probe_findings(inputs, groups),
         *job_findings(inputs, groups),
+        *rehearsal_problems(inputs, groups),
     ):
         key = finding.code, finding.subject
         found[key] = _combine(found[key], finding) if key in found else finding

@@ -15,7 +15,7 @@ from hamgr.model.types import (
     ObservedState,
     Phase,
 )
-from hamgr.ports import SERVER_START, BackendState, ServiceDetails
+from hamgr.ports import BackendState, ServiceDetails
 from hamgr.status.formatting import plural
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
@@ -132,7 +132,6 @@ def service_findings(
                 yield degraded(ProblemCode.SERVICE_PROBLEM, subject, f"{name} is {service.state}")
             if node in spec.nodes:
                 yield from _driver_problems(subject, name, service, details)
-                yield from _untried_changes(spec, node, service, details.untried)
     for name, balancer in inputs.expected.balancers:
         if name == group.name:
             yield from _pool_findings(inputs, group, balancer)
@@ -153,9 +152,6 @@ def _is_in_role(group: GroupSpec, view: GroupView, service: ServiceView) -> bool
 def _driver_problems(
     subject: str, name: str, service: ServiceView, details: ServiceDetails
 ) -> Iterator[Problem]:
-    if details.installation_error:
-        text = f"{name} cannot be started: {details.installation_error}"
-        yield degraded(ProblemCode.SERVICE_NOT_INSTALLED, subject, text)
     if service.state == InstanceState.STOPPED:
         return
     restarts = sum(at > service.cleared_at for at in details.crash_times)
@@ -171,29 +167,6 @@ def _driver_problems(
             ProblemCode.NOT_REPLICATING if details.not_replicating else ProblemCode.SERVICE_PROBLEM
         )
         yield degraded(code, subject, f"{name}: {details.problem}")
-
-
-def _untried_changes(
-    group: GroupSpec, node: NodeName, service: ServiceView, untried: tuple[str, ...]
-) -> Iterator[Problem]:
-    if all(each.name != service.name for each in group.services):
-        return  # A removed service takes part in no failover.
-    subject = f"{group.name}/{service.name}"
-    if SERVER_START in untried and service.state != InstanceState.STOPPED:
-        text = f"{subject} has not started with its changed settings on {node}"
-        remedy = f"run `hamgr database restart {subject} --pending`"
-        yield degraded(ProblemCode.CHANGE_UNTRIED, subject, text, remedy)
-    if names := [name for name in untried if name != SERVER_START]:
-        has_replicas = any(each.promotable for each in group.services if each.name == service.name)
-        stays_started = has_replicas and not {"start", "stop"}.isdisjoint(names)
-        can_move = len(group.nodes) > 1 and not (group.clone or stays_started)
-        yield degraded(
-            ProblemCode.CHANGE_UNTRIED,
-            subject,
-            f"{subject} has not run {' and '.join(names)} with its new settings, so a failover "
-            "could fail",
-            f"run `hamgr {'switchover' if can_move else 'group restart'} {group.name}`",
-        )
 
 
 def _pool_findings(inputs: StatusInputs, group: GroupRow, balancer: str) -> Iterator[Requirement]:

@@ -71,6 +71,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/agent/reconfigure/config_programs.py": ("agent", "systemd", "install"),
     "hamgr/agent/reconfigure/config_test.py": ("agent", "systemd", "install"),
     "hamgr/agent/reconfigure/reload.py": ("agent", "systemd", "install"),
+    "hamgr/agent/rehearsal": ("host", "install"),
     "hamgr/agent/startup": ("agent", "systemd", "install"),
     "hamgr/cli": ("lab", "install", "operations"),
     "hamgr/client": ("lab", "operations", "field"),

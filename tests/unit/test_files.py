@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.files import make_directory, sync_tree, write_file
+from hamgr.files import RESERVE, make_directory, reserve_space, sync_tree, write_file
 
 pytestmark = pytest.mark.quick
 
@@ -90,3 +90,18 @@ def test_tree_is_synced_without_following_links(tmp_path, synced):
     (tmp_path / "loop").symlink_to(".")
     sync_tree(tmp_path)
     assert synced == [b"content", ["b"], ["a", "loop"]]
+
+
+def test_full_file_system_takes_space_from_the_reserve(tmp_path, monkeypatch):
+    def replace_if_released(*arguments, **options):
+        if reserve.stat().st_size == size:
+            raise OSError(errno.ENOSPC, "full")
+        replace(*arguments, **options)
+
+    reserve, size, replace = tmp_path / RESERVE, 1 << 20, os.replace
+    reserve_space(tmp_path, size)
+    (tmp_path / "below").mkdir()
+    monkeypatch.setattr(os, "replace", replace_if_released)
+    write_file(tmp_path / "below/file", b"new", durable=False)
+    assert (tmp_path / "below/file").read_bytes() == b"new"
+    assert reserve.stat().st_size == size

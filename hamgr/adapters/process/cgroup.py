@@ -8,6 +8,8 @@ import socket
 import struct
 from pathlib import Path, PurePosixPath
 
+BOOTED = Path("/run/systemd/system")
+"""Exists if and only if systemd is the service manager (sd_booted(3))."""
 AGENT_UNIT = "hamgr.service"
 _CREDENTIALS = struct.Struct("3i")
 """The pid, uid and gid that SO_PEERCRED returns (unix(7))."""

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import os
+import socket
 import sys
 from collections.abc import Sequence
 
@@ -12,15 +13,26 @@ from hamgr.adapters.process.client import CommandResult, CommandRunner
 EXIT_S = 2.0
 
 
-async def run_module(module: str, *arguments: str, timeout_s: float = math.inf) -> CommandResult:
+async def run_module(
+    module: str,
+    *arguments: str,
+    timeout_s: float = math.inf,
+    stdin_socket: socket.socket | None = None,
+) -> CommandResult:
     """Run a module at normal priority, and return how it has exited. Cancellation kills it.
 
     A timeout counts only the time without progress.
     """
-    return await run_program([sys.executable, "-P", "-m", module, *arguments], timeout_s=timeout_s)
+    return await run_program(
+        [sys.executable, "-P", "-m", module, *arguments],
+        timeout_s=timeout_s,
+        stdin_socket=stdin_socket,
+    )
 
 
-async def run_program(argv: Sequence[str], *, timeout_s: float) -> CommandResult:
+async def run_program(
+    argv: Sequence[str], *, timeout_s: float, stdin_socket: socket.socket | None = None
+) -> CommandResult:
     """Like `run_module`, for any program."""
     runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
     try:
@@ -31,6 +43,7 @@ async def run_program(argv: Sequence[str], *, timeout_s: float) -> CommandResult
             timeout_s,
             results.put_nowait,
             kill_children=True,
+            stdin_socket=stdin_socket,
             is_patient=timeout_s < math.inf,
         )
         try:

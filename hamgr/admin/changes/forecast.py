@@ -326,9 +326,6 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
         driver = as_change_test(new.driver_class)
         for sentence in driver.describe_change(old.settings, new.settings):
             yield _effect("services", f"{who}: {sentence}")
-        before, after = (driver.deferred_settings(each.settings) for each in (old, new))
-        if any(value not in (None, before.get(name)) for name, value in after.items()):
-            yield _effect("services", f"{who}: status is degraded until the change has been tried")
     if old.monitor != new.monitor:
         yield _effect("services", f"{who}: the changed monitor is used at once")
     if old.monitor_checks != new.monitor_checks:

@@ -5,12 +5,12 @@ from functools import partial
 
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, require_no_trial, started_group
+from hamgr.admin.operations.rehearsal import require_start
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import SETTLE_S, DatabaseClient, DatabaseError, describe
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, MemberSummary
 from hamgr.model.types import GroupName, NodeName
-from hamgr.ports import SERVER_START
 from hamgr.status.inputs import StatusInputs
 
 
@@ -74,7 +74,7 @@ class RestartDatabase(Procedure, frozen=True):
     def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
         (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
         own = agent.service_details.get(group, {}).get(service) if agent else None
-        return bool(member.parsed.pending_restart or (own and SERVER_START in own.untried))
+        return bool(member.parsed.pending_restart or (own and own.has_old_settings))
 
     def _restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
         def last_order() -> str:
@@ -85,6 +85,8 @@ class RestartDatabase(Procedure, frozen=True):
             member = self._members(run.inputs()).get(node)
             if member is not None and member.details.get(OPERATION) == "restart":
                 return ""  # The previous leader has ordered it.
+            if member is not None and member.state in (State.PRIMARY, State.STREAMING):
+                require_start(run, node, "/".join(self._find(run.inputs())))
             if not self.node:
                 run.require(self._obstacle)
             if earlier_order and int(last_order() or 0) > int(earlier_order):

@@ -14,11 +14,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.agent.jobs import supervisor
 from hamgr.agent.jobs.supervisor import PERMIT, REPORT, SPEC, STOP_S
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import JobConfig
-from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, UnitError
 from hamgr.model.jobs import Run, RunState, job_unit_name
 from hamgr.model.types import Epoch

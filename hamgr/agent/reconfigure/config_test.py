@@ -8,6 +8,7 @@ import errno
 import os
 import pwd
 import shutil
+import signal
 import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -54,6 +55,12 @@ class Findings(NamedTuple):
     errors: list[str]
     notes: Sequence[str] = ()
     """What an adoption would change."""
+    is_late: bool = False
+    """The test has not ended in time."""
+    promotion_errors: Sequence[str] = ()
+    version: str = ""
+    files: Sequence[str] = ()
+    """This and the two previous fields are those of `drivers.settings.Rehearsed`."""
 
 
 def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
@@ -73,12 +80,12 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
         driver = as_change_test(registry.resolve(service.driver))
-        adopt = partial(driver.test_adoption, service, node, _secrets(service))
+        adopt = partial(driver.test_adoption, service, node, secret_values(service))
         test = partial(_test_driver, service, former, directory / str(index), adopt)
-        found = _run_as(driver.test_user(service.settings), test)
+        found = run_as(driver.test_user(service.settings), test)
         errors = (
-            *_secret_errors(service, former),
-            *_listener_errors(service, new, ports),
+            *secret_errors(service, former),
+            *listener_errors(service, new, ports),
             *found.errors,
         )
         name = "/".join(service.key)
@@ -119,16 +126,18 @@ def _all_job_errors(config: Config, node: NodeName) -> set[str]:
         f"job {job.group}/{job.name}: {error}"
         for job in jobs
         if not job.is_from_driver
-        for error in _job_errors(job)
+        for error in job_errors(job)
     }
 
 
-def _job_errors(job: JobConfig) -> Iterator[str]:
+def job_errors(job: JobConfig) -> Iterator[str]:
+    """Yield why a job could not run on this node."""
+
     def test() -> Findings:
         error = f"{job.user} cannot execute {job.command[0]}; install it, or correct the command"
         return Findings([] if shutil.which(job.command[0]) else [error])
 
-    yield from _run_as("" if job.user == "root" else job.user, test).errors
+    yield from run_as("" if job.user == "root" else job.user, test).errors
     for key, file in job.secrets.items():
         if not file.startswith(f"{ROOT}/"):  # An application's files are generated after the test.
             yield from _secret_error(f"secrets.{key}", file)
@@ -142,8 +151,8 @@ def examine_adoption(config: Config, node: NodeName) -> Findings:
         if node not in service.nodes or not driver.offer(service.settings).is_database:
             continue
         if not any(driver.missing_prerequisites([service])):  # The agent reports those.
-            test = partial(_test_adoption, service, node, _secrets(service))
-            found = _run_as(as_change_test(driver).test_user(service.settings), test)
+            test = partial(_test_adoption, service, node, secret_values(service))
+            found = run_as(as_change_test(driver).test_user(service.settings), test)
             errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
             notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
     return Findings(errors, notes)
@@ -151,10 +160,11 @@ def examine_adoption(config: Config, node: NodeName) -> Findings:
 
 def _test_adoption(service: Service, node: NodeName, secrets: dict[str, str]) -> Findings:
     driver = as_change_test(registry.resolve(service.driver))
-    return _findings(list(driver.test_adoption(service, node, secrets)))
+    return findings(list(driver.test_adoption(service, node, secrets)))
 
 
-def _secrets(service: Service) -> dict[str, str]:
+def secret_values(service: Service) -> dict[str, str]:
+    """Return those of a service's `secrets` that can be read, by name."""
     values = {}
     for key, file in service.secrets.items():
         with suppress(SecretFileError):
@@ -189,7 +199,8 @@ def _secret_files(service: Service) -> dict[str, str]:
     return {**own, **{f"secrets.{key}": file for key, file in service.secrets.items()}}
 
 
-def _secret_errors(service: Service, former: Service | None) -> Iterator[str]:
+def secret_errors(service: Service, former: Service | None) -> Iterator[str]:
+    """Yield an error for each unreadable secret that `former` does not name too."""
     for key, file in _secret_files(service).items():
         if former is None or _secret_files(former).get(key) != file:
             yield from _secret_error(key, file)
@@ -203,7 +214,7 @@ def _secret_error(key: str, file: str) -> Iterator[str]:
             yield f"{key}: {error}"
 
 
-def _listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:
+def listener_errors(service: Service, config: Config, own_ports: set[int]) -> Iterator[str]:
     """Bind a new port, because an idle node would otherwise fail only in a failover."""
     offer = registry.resolve(service.driver).offer(service.settings)
     if not offer.port or offer.is_database:  # A running database is adopted.
@@ -242,17 +253,18 @@ def _test_driver(
     elif former is not None:
         known = list(driver.missing_prerequisites([former]))
         found = [each for each in found if each not in known]
-    return _findings(found)
+    return findings(found)
 
 
-def _findings(found: Sequence[Diagnosis]) -> Findings:
+def findings(found: Sequence[Diagnosis]) -> Findings:
+    """Return a driver's errors with their remedies, and its other messages as notes."""
     return Findings(
         [f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error],
         [each.message for each in found if not each.is_error],
     )
 
 
-def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
+def run_as(user: str, test: Callable[[], Findings]) -> Findings:
     """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
     try:
         user_entry = pwd.getpwnam(user) if user else None
@@ -268,7 +280,8 @@ def _run_as(user: str, test: Callable[[], Findings]) -> Findings:
     os.close(writer)
     with open(reader, "rb") as answer:
         output = answer.read(_OUTPUT_BYTES_MAX)
-    os.waitpid(child, 0)
+    if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGALRM:
+        return Findings(["the test hangs; check the load and the disks"], is_late=True)
     try:
         return json.decode(output, type=Findings)
     except DecodeError:

@@ -17,7 +17,7 @@ from msgspec import json
 from hamgr.adapters.datagram.calls import Calls, DatagramCall
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process import cgroup
-from hamgr.drivers.systemd.diagnostics import BOOTED
+from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.drivers.units.definition import SLICE, Profile, Unit
 from hamgr.model.archive import COLLECT_S, ArchiveReply, ArchiveRequest, NodePaths
 from hamgr.model.types import NodeName

@@ -125,7 +125,8 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         )
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
-        with closing(adapters.journal):
+        adapters.rehearsals.start()
+        with closing(adapters.journal), closing(adapters.rehearsals):
             return await agent.run()
 
 

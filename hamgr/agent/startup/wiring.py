@@ -10,6 +10,7 @@ from pathlib import Path
 from hamgr.adapters.attributes.gossip import AttributeGossip
 from hamgr.adapters.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.adapters.attributes.replication import SharedAttributes
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.adapters.datagram.heartbeats import UdpTransport
 from hamgr.adapters.deadman import DeadmanProcess, KillRule
 from hamgr.adapters.drill.faults import LocalFaults, Surroundings
@@ -41,6 +42,7 @@ from hamgr.agent.jobs.records import JobRecords
 from hamgr.agent.jobs.scheduler import JobScheduler
 from hamgr.agent.reconfigure.config_programs import run_test, run_trial
 from hamgr.agent.reconfigure.reload import LoadedConfig, ReloadState, check_config, rings
+from hamgr.agent.rehearsal.scheduler import RehearsalScheduler
 from hamgr.agent.startup.apps import AppSetup
 from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
@@ -73,6 +75,7 @@ from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.options.issues import ConfigIssue
 from hamgr.options.secrets import SecretFileError
 from hamgr.ports import (
+    REHEARSAL_ATTRIBUTE,
     AdapterStatus,
     ConfigRefusedError,
     KernelAddress,
@@ -186,6 +189,14 @@ class Adapters:
             startup.node, self.transport.channel, self._local_faults(), drill_results
         )
         self._procedures = ProcedureProcess(startup.run_dir)
+        self.rehearsals = RehearsalScheduler(
+            startup.node,
+            startup.run_dir,
+            post,
+            lambda: attributes.get(startup.node, REHEARSAL_ATTRIBUTE, Lifetime.REBOOT) or "",
+        )
+        self._configure_rehearsals()
+        attributes.listen(self._on_attribute)
         self.protections = ProtectionMonitor(
             startup.node,
             lambda: self.config,
@@ -268,14 +279,14 @@ class Adapters:
         if not is_affected and self.config.applications == config.config.applications:
             return ()
         slowness = config.config.timing.slowness
-        errors, notes = await run_test(
+        found = await run_test(
             self._run_dir, self._node, self._text, config.record.document, slowness
         )
-        if errors:
+        if errors := found.errors:
             raise ConfigRefusedError(
                 RefusalCode.SYSTEM_ERROR, " / ".join(errors)[:_TEST_ERROR_CHARS_MAX], changed
             )
-        return tuple(notes)
+        return tuple(found.notes)
 
     def exclude(self, groups: frozenset[GroupName], reason: str) -> None:
         """Make this node ineligible for these groups, and no longer for any others."""
@@ -328,6 +339,7 @@ class Adapters:
         self.prober.plan = config.probes
         self.apps.commit(self.config.applications.values())
         self.jobs.configure(config.jobs)
+        self._configure_rehearsals()
         self.coordinator.use_servers([str(server) for server in self.config.cluster.zookeeper])
         self.service_certificates.configure(service_certificates(self.config, self._node))
         self.fence_tests.configure(fence_device_digests(self.config))
@@ -375,6 +387,15 @@ class Adapters:
             lifetime_s=config.address.lifetime // SECOND,
             renew_interval_s=config.address.renew_interval / SECOND,
         )
+
+    def _on_attribute(self, node: NodeName, name: str, value: str | None) -> None:
+        if value and (node, name) == (self._node, REHEARSAL_ATTRIBUTE):
+            self._loop.call_soon(self.rehearsals.poll)
+
+    def _configure_rehearsals(self) -> None:
+        groups = self.config.group.items()
+        own = (name for name, g in groups if self._node in g.nodes and (g.service or g.job))
+        self.rehearsals.configure(self._text, tuple(own))
 
     def _configure_watchdog(self) -> None:
         device, timeout = self.config.watchdog.device, self.config.watchdog.timeout
@@ -512,6 +533,8 @@ class _Diagnostics:
                 is_journal_stalled=adapters.journal.is_stalled,
                 macs=adapters.addresses.macs(),
                 apps=adapters.apps.reports(),
+                rehearsal=adapters.rehearsals.result(),
+                full_file_systems=adapters.rehearsals.full_file_systems,
             ),
             counters={
                 "heartbeats": dict(transport.counters()),

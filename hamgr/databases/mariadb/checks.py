@@ -19,6 +19,10 @@ Check = tuple[str, str, str]
 
 INSTALLER = "mariadb-install-db"
 EVENTS = "SELECT CONCAT(db, '.', name) FROM mysql.event WHERE status <> 'DISABLED'"
+LIBRARIES = (
+    "SELECT CONCAT(@@plugin_dir, '/', dl) "
+    "FROM (SELECT dl FROM mysql.plugin UNION SELECT dl FROM mysql.func) AS used"
+)
 _PACKAGES = {
     INSTALLER: "mariadb-server",
     "mariadb-backup": "mariadb-backup",
@@ -114,7 +118,7 @@ def findings(settings: MariadbSettings, query: Query, *checks: Check) -> Iterato
 
 
 def query_as_user(settings: MariadbSettings, statement: str) -> list[list[str]]:
-    """Run a query from a process of root, which may have no account. Raises OSError."""
+    """Run a query as the server's user, because root may have no account. Raises OSError."""
     user = pwd.getpwnam(settings.user)
     login = f"--socket={settings.socket}", f"--user={settings.user}"
     try:
@@ -126,7 +130,7 @@ def query_as_user(settings: MariadbSettings, statement: str) -> list[list[str]]:
             env={"PATH": os.environ.get("PATH", os.defpath)},
             user=user.pw_uid,
             group=user.pw_gid,
-            extra_groups=[],
+            extra_groups=None if os.getuid() else [],
             start_new_session=True,
             timeout=_CLIENT_TIMEOUT_S,
             check=False,

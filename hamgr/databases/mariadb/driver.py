@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -12,11 +13,10 @@ from hamgr.databases.mysql.parameters import value_errors
 from hamgr.databases.runtime.system import ServerError
 from hamgr.databases.self_electing import settings as shared
 from hamgr.databases.self_electing.driver import SelfElectingDriver
-from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
+from hamgr.drivers.settings import Diagnosis, Offer, Rehearsed, ServiceConfig
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import NodeName
 from hamgr.options.issues import Issues
-from hamgr.ports import SERVER_START
 
 _NODE_NAME_MAX = 31
 """Galera truncates longer names."""
@@ -35,10 +35,24 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
     vendor_unit = "mariadb.service"
 
     @classmethod
-    def deferred_settings(cls, settings: MariadbSettings) -> dict[str, object]:
-        """Add Galera's options, whose cache may not fit on the disk."""
-        common = super().deferred_settings(settings)[SERVER_START]
-        return {SERVER_START: (common, settings.provider_options)}
+    def start_settings(cls, settings: MariadbSettings) -> list[object]:
+        """Add Galera's options."""
+        return [*super().start_settings(settings), settings.provider_options]
+
+    @classmethod
+    def rehearse(cls, service: Service, directory: Path) -> Rehearsed:
+        """Also look for the libraries of the plugins and functions that the data uses."""
+        found, missing = super().rehearse(service, directory), []
+        with suppress(OSError):  # The server is stopped, or its monitor reports the error.
+            rows = checks.query_as_user(service.settings, checks.LIBRARIES)
+            missing = [path for (path,) in rows if not os.path.exists(path)]
+        errors = [
+            Diagnosis(service.key, "driver", f"{path} does not exist", "install its package")
+            for path in missing
+        ]
+        included = Path(service.settings.config_file).parent.glob("*.d/*")
+        files = [path for each in included for path in (str(each), f"{each.parent}/")]
+        return found._replace(promotion=errors, files=files)
 
     @classmethod
     def offer(cls, settings: MariadbSettings) -> Offer:

@@ -9,7 +9,7 @@ Source: "wsrep_notify_cmd" in the MariaDB documentation.
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.files import write_file
+from hamgr.files import reserve_space, write_file
 
 # A rejoining server replays the primary components that it has missed, in which it has no index.
 _SCRIPT = """\
@@ -32,6 +32,7 @@ class RejoinGuard:
     def install(self) -> str:
         """Prepare the start of a read-only member, and return the server's argument."""
         text = _SCRIPT.format(writable=self._writable, paused=self._paused)
+        reserve_space(self._script.parent, 256 << 10)  # for the files of later starts
         write_file(self._script, text.encode(), durable=False)
         self.set_writable(False)
         return f"--wsrep_notify_cmd=exec /bin/sh {self._script}"

@@ -43,7 +43,7 @@ def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
             key, "driver", "psycopg is not installed", "install hamgr with the extra `postgresql`"
         )
     try:
-        layout, user = find_layout(settings), pwd.getpwnam(settings.user)
+        layout, user = find_layout(settings, ".".join(key)), pwd.getpwnam(settings.user)
     except LayoutError as error:
         yield Diagnosis(key, error.key, error.message, error.remedy)
         return
@@ -96,7 +96,7 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
     """Yield the missing prerequisites, and what endangers a failover or a rejoin."""
     yield from missing_prerequisites(service)
     try:
-        layout = find_layout(service.settings)
+        layout = find_layout(service.settings, ".".join(service.key))
     except LayoutError:
         return
     key = service.key

@@ -40,7 +40,7 @@ from hamgr.databases.promotion.model import CommitMode, SyncReplicas
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.databases.runtime.unit_client import log_command
-from hamgr.files import write_file
+from hamgr.files import reserve_space, write_file
 from hamgr.model.types import NodeName
 
 log = logging.getLogger(__name__)
@@ -63,6 +63,8 @@ _PASSFILE = "passfile-worker"
 _RECEIVER_PASSFILE = "passfile"
 """Empty unless the server has a source. A startup process that has yet to reload can still start a
 WAL receiver for the former source, which must not be able to log in (rule R2)."""
+_RESERVE_BYTES = 512 << 10
+"""Lets the role change while the socket directory is full."""
 _SERVICE_FILE = "service.json"
 _RECOVERY_TARGETS = ("", "_lsn", "_name", "_time", "_xid")
 
@@ -129,7 +131,7 @@ class ServerFiles:
     def load(cls, directory: Path) -> "ServerFiles":
         """Return a worker's configuration for a job to read. Raises OSError, LayoutError."""
         configure = json.decode((directory / _SERVICE_FILE).read_bytes(), type=Configure)
-        loaded = cls(find_layout(_settings(configure)), configure)
+        loaded = cls(find_layout(_settings(configure), configure.name), configure)
         loaded._is_loaded = True
         return loaded
 
@@ -257,6 +259,7 @@ class ServerFiles:
     def write_passfile(self) -> None:
         """Store the replication password for libpq. Raises OSError."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
+        reserve_space(self.directory, _RESERVE_BYTES)
         line = f"*:*:*:{REPLICATION_USER}:{password(self.primary_key)}\n"
         _update(self.directory / _PASSFILE, line)
         _update(self.directory / _RECEIVER_PASSFILE, line if self.role.source else "")
@@ -367,7 +370,7 @@ class ServerFiles:
         if self._rejection() in current:
             wanted = current
             self.hba_error = f"pg_hba is not applied; correct it (see {self.log})"
-        lines = [_BEGIN, f"local postgres {settings.user} peer"]
+        lines = [_BEGIN, f"local all {settings.user} peer"]
         for node in service.policy.members:
             for address in service.addresses.get(node, ()):
                 network = f"{address}/{ip_address(address).max_prefixlen}"

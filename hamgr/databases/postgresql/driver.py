@@ -13,17 +13,17 @@ from hamgr.databases.postgresql import checks
 from hamgr.databases.postgresql import settings as keys
 from hamgr.databases.postgresql.backup import scheduling
 from hamgr.databases.postgresql.checks import Service
+from hamgr.databases.postgresql.layout import DISCOVERED_KEYS
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.databases.runtime.driver import ReplicatedDriver
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import Diagnosis, JobConfig, Offer, ServiceKey
+from hamgr.drivers.settings import Diagnosis, JobConfig, Offer, Rehearsed, ServiceKey
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
-from hamgr.ports import SERVER_START
 
 ASYNCHRONOUS_STOP_TIME: Duration = 3 * SECOND // 4
 """The time that a primary which can commit alone gets for an immediate shutdown."""
@@ -45,6 +45,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         "socket_directory",
         "log_file",
     )
+    discovered_keys = DISCOVERED_KEYS
     handler = "hamgr.databases.postgresql.worker:PostgresqlHandler"
 
     def __init__(self, context: DriverContext) -> None:
@@ -112,11 +113,11 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         return ASYNCHRONOUS_STOP_TIME if settings.replication == CommitMode.ASYNCHRONOUS else 0
 
     @classmethod
-    def deferred_settings(cls, settings: PostgresqlSettings) -> dict[str, object]:
-        """Return the settings that can fail a start, and that the temporary server does not use."""
-        names = ("listen_addresses", "max_worker_processes", "unix_socket_directories")
-        logs = ("logging_collector", "log_destination", "log_directory", "log_filename")
-        return {SERVER_START: [settings.limits, *map(settings.parameters.get, names + logs)]}
+    def rehearse(cls, service: Service, directory: Path) -> Rehearsed:
+        """Test the server's program and files, and open a session in each database."""
+        from hamgr.databases.postgresql import rehearsal  # The agent does not need its imports.
+
+        return rehearsal.rehearse(service)
 
     @classmethod
     def describe_change(cls, old: PostgresqlSettings, new: PostgresqlSettings) -> Iterable[str]:

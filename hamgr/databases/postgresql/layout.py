@@ -1,16 +1,22 @@
 """Finds the programs and directories of a PostgreSQL service on this machine."""
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from msgspec import DecodeError, json
+from msgspec.structs import replace
 
 from hamgr.databases.postgresql.settings import PostgresqlSettings
+from hamgr.files import write_file
 
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
+DISCOVERED_KEYS = ("version", "bin_directory", "data_directory", "config_directory")
 _INCLUDE_DEPTH_MAX = 10
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
@@ -57,25 +63,79 @@ class Layout(NamedTuple):
         return self.data.with_name(f"{self.data.name}.{suffix}")
 
 
-def find_layout(settings: PostgresqlSettings) -> Layout:
-    """Return the layout, with Debian's for all that is not configured. Raises LayoutError."""
-    is_explicit = settings.bin_directory and settings.data_directory and not settings.version
-    version = "" if is_explicit else str(settings.version or _debian_version(settings.cluster))
-    programs = Path(settings.bin_directory or DEBIAN_PROGRAMS / version / "bin")
+def find_layout(settings: PostgresqlSettings, name: str = "") -> Layout:
+    """Return the layout of the service "GROUP.SERVICE". Raises LayoutError.
+
+    What is not configured is as in `record_layout`, or else as in Debian.
+    """
+    settings = _in_effect(settings, name)
+    programs = Path(settings.bin_directory)
     if not (programs / "postgres").exists():
         raise LayoutError(
             "bin_directory", f"{programs}/postgres does not exist", "install the PostgreSQL server"
         )
+    return Layout(
+        bin=programs,
+        data=Path(settings.data_directory).resolve(),
+        config=Path(settings.config_directory),
+        sockets=Path(settings.socket_directory),
+        log=Path(settings.log_file) if settings.log_file else None,
+    )
+
+
+def record_layout(settings: PostgresqlSettings, name: str) -> None:
+    """Keep what was discovered, so that another installation cannot change it.
+
+    The record is in the home of Debian's user postgres, because the worker, the jobs and the tests
+    cannot read the state directory. Raises LayoutError or OSError.
+    """
+    found = _in_effect(settings, name)
+    values = {key: getattr(found, key) for key in DISCOVERED_KEYS}
+    if found.version and values != _recorded(name):
+        write_file(_record_file(name), json.encode(values) + b"\n", 0o644)
+
+
+def _record_file(name: str) -> Path:
+    return DEBIAN_DATA / f".hamgr-{name}.json"
+
+
+def _recorded(name: str) -> dict[str, Any]:
+    """Return the recorded keys, unless their cluster has been removed, as by pg_dropcluster."""
+    with suppress(OSError, DecodeError, KeyError):
+        values = json.decode(_record_file(name).read_bytes(), type=dict[str, int | str])
+        programs, data, config = (Path(str(values[key])) for key in DISCOVERED_KEYS[1:])
+        # Without a Debian cluster, an empty directory may only be waiting for its disk or a copy.
+        own = programs / "postgres" if config == data else config / "postgresql.conf"
+        if os.path.exists(own) or os.path.exists(data):
+            return {key: values[key] for key in DISCOVERED_KEYS}
+    return {}
+
+
+def _in_effect(settings: PostgresqlSettings, name: str) -> PostgresqlSettings:
+    """Return the settings with a value for each directory."""
+    recorded = _recorded(name)
+    for key, kept in recorded.items():
+        if (own := getattr(settings, key)) and os.path.realpath(str(own)) != os.path.realpath(
+            str(kept)
+        ):
+            remedy = f"write that value, or remove {_record_file(name)} if the server has moved"
+            raise LayoutError(key, f"the service has run with {key} = {kept}", remedy)
+    if recorded:
+        return replace(settings, **recorded)
+    is_explicit = settings.bin_directory and settings.data_directory and not settings.version
+    number = None if is_explicit else settings.version or _debian_version(settings.cluster)
+    version = str(number or "")
     config = DEBIAN_CONFIG / version / settings.cluster
     debian_data = read_parameter(config / "postgresql.conf", "data_directory") if version else ""
     data = Path(settings.data_directory or debian_data or DEBIAN_DATA / version / settings.cluster)
-    is_debian = Path(debian_data) == data
-    return Layout(
-        bin=programs,
-        data=data.resolve(),
-        config=Path(settings.config_directory or (config if is_debian else data)),
-        sockets=Path(settings.socket_directory),
-        log=Path(settings.log_file) if settings.log_file else None,
+    return replace(
+        settings,
+        version=number,
+        bin_directory=settings.bin_directory or str(DEBIAN_PROGRAMS / version / "bin"),
+        data_directory=str(data),
+        config_directory=str(
+            settings.config_directory or (config if Path(debian_data) == data else data)
+        ),
     )
 
 

@@ -17,7 +17,13 @@ from pathlib import Path
 from hamgr.adapters.process import progress
 from hamgr.databases.postgresql import tls
 from hamgr.databases.postgresql.checks import Service
-from hamgr.databases.postgresql.layout import Layout, file_parameters, find_layout
+from hamgr.databases.postgresql.layout import (
+    DISCOVERED_KEYS,
+    Layout,
+    LayoutError,
+    file_parameters,
+    find_layout,
+)
 from hamgr.databases.postgresql.programs import ControlData
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS, PostgresqlSettings
 from hamgr.databases.runtime.identity import Identity
@@ -47,6 +53,12 @@ _LOCAL_ONLY = {"", "localhost", "127.0.0.1", "::1"}
 def find_errors(service: Service, old: PostgresqlSettings | None) -> Iterator[Diagnosis]:
     """Yield why the server could not start or replicate. Call this as the database's user."""
     new, before = service.settings, old or PostgresqlSettings()
+    layout = find_layout(new, ".".join(service.key))
+    if old and any(getattr(old, key) != getattr(new, key) for key in DISCOVERED_KEYS):
+        with suppress(LayoutError):  # The change may be the remedy for that.
+            if (former := find_layout(old, ".".join(service.key))) != layout:
+                message = f"the server uses {former.bin}, {former.data} and {former.config}"
+                yield Diagnosis(service.key, "version or directories", message, "keep these")
     changed = [k for k in ("parameters", "pg_hba", "tls") if getattr(new, k) != getattr(before, k)]
     if not changed:
         return
@@ -55,7 +67,7 @@ def find_errors(service: Service, old: PostgresqlSettings | None) -> Iterator[Di
             message = f"with {value!r}, the other members could not replicate after a restart"
             yield Diagnosis(service.key, f"parameters.{name}", message, "remove the parameter")
     with tempfile.TemporaryDirectory(prefix="hamgr-test-") as directory:
-        server = _Server(service, find_layout(new), Path(directory))
+        server = _Server(service, layout, Path(directory))
         server.create()
         try:
             server.test()

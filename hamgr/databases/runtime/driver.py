@@ -299,7 +299,6 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             lambda: self._unit(self.services[key]),
             on_status=lambda status: self._on_status(key, status),
             on_lost=lambda reason: self._on_lost(key, reason),
-            on_start=lambda: self.context.server_started(key),
         )
 
     async def _keep_configured(self, key: ServiceKey, worker: Worker) -> None:

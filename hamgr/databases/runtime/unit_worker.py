@@ -31,7 +31,6 @@ class UnitWorker(Worker):
         *,
         on_status: Callable[[Status], None],
         on_lost: Callable[[str], None] = lambda reason: None,
-        on_start: Callable[[], None] = lambda: None,
     ) -> None:
         """`unit` returns the unit for the current configuration. See `Worker` for the rest."""
 
@@ -43,7 +42,7 @@ class UnitWorker(Worker):
         super().__init__(
             runner, name, handler, event_type=events, on_event=self._dispatch, on_lost=lost
         )
-        self._unit, self._on_status, self._on_start = unit, on_status, on_start
+        self._unit, self._on_status = unit, on_status
         self._requests: set[asyncio.Task[None]] = set()
         self._filtering = asyncio.Lock()
 
@@ -79,7 +78,6 @@ class UnitWorker(Worker):
         text = ""
         try:
             if isinstance(request, StartUnit):
-                self._on_start()
                 await jobs.start(unit, request.argv)
             elif isinstance(request, BlockPeers):
                 async with self._filtering:

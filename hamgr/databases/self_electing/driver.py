@@ -1,7 +1,9 @@
 """The part of a self-electing database's driver that runs in the agent."""
 
+import re
 from collections.abc import Hashable, Iterable, Sequence
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Any, ClassVar
 
 from msgspec import to_builtins
@@ -12,11 +14,10 @@ from hamgr.databases.runtime.driver import ReplicatedDriver, member_details
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.self_electing import settings as shared
 from hamgr.drivers.base import ActionResult, DriverContext
-from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import missing_systemd
 from hamgr.model.effects import RunService
 from hamgr.model.types import Duration, GroupName, ServiceAction
-from hamgr.ports import SERVER_START
 
 
 class SelfElectingDriver(ReplicatedDriver[SettingsT]):
@@ -39,11 +40,21 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         return cls.library, settings.data_directory
 
     @classmethod
-    def deferred_settings(cls, settings: Any) -> dict[str, object]:
+    def start_settings(cls, settings: Any) -> list[object]:
         """Return the options and files that the server reads only when it starts."""
-        return {
-            SERVER_START: (settings.program, settings.parameters, settings.files, settings.limits)
-        }
+        return [settings.program, settings.parameters, settings.files, settings.limits]
+
+    @classmethod
+    def rehearse(cls, service: ServiceConfig[Any], directory: Path) -> Rehearsed:
+        """Have the server's program check its options, and report its release series."""
+        from hamgr.databases.runtime.adoption import output  # The agent does not need it.
+
+        # Only the running server knows its time zones, so an operator may have skipped that test.
+        found = cls.test_settings(service, None, directory)
+        errors = [each for each in found if each.key != "parameters.default_time_zone"]
+        text = "" if errors else output(service.settings.program, "--version")
+        series = re.search(r"\b(?:Ver |version v)(\d+\.\d+)", text)
+        return Rehearsed(start=errors, version=series[1] if series else "")
 
     @classmethod
     def stop_time(cls, settings: SettingsT) -> Duration:

@@ -205,7 +205,7 @@ class ProxyProvider(Provider[SettingsT]):
     def _install(self, pool: Pool, activate: Callable[[], None]) -> None:
         fingerprint, former = self.render(()), read_text(self.config_file)
         candidate = self.config_file.with_suffix(".new")
-        candidate.write_text(self.render(pool))
+        write_file(candidate, self.render(pool).encode(), 0o644, durable=False)
         self.test(candidate)
         candidate.replace(self.config_file)
         try:
@@ -215,7 +215,7 @@ class ProxyProvider(Provider[SettingsT]):
             # A renewed certificate has no revision that could be rolled back.
             write_file(self.config_file, former.encode(), durable=False)
             raise
-        self._loaded.write_text(fingerprint)
+        write_file(self._loaded, fingerprint.encode(), 0o644, durable=False)
         for file in self.directory.glob("*.pem"):
             if file.name not in fingerprint:
                 file.unlink()
@@ -228,9 +228,8 @@ class ProxyProvider(Provider[SettingsT]):
         files = filter(None, (self.settings.cert_file, self.settings.key_file))
         content = b"\n".join(Path(file).read_bytes() for file in files)
         copy = self.directory / f"{sha256(content).hexdigest()[:16]}.pem"
-        copy.touch(0o600)
-        if copy.read_bytes() != content:
-            copy.write_bytes(content)
+        if not copy.exists() or copy.read_bytes() != content:
+            write_file(copy, content, durable=False)
         return copy
 
     def https_port(self) -> str:

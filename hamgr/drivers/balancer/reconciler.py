@@ -40,6 +40,7 @@ from hamgr.drivers.balancer.proxy import ProxyProvider, wait_until
 from hamgr.drivers.balancer.request_errors import RequestErrors
 from hamgr.drivers.balancer.settings import BackendRole, HealthCheck, ProxySettings
 from hamgr.drivers.balancer.weights import Weights
+from hamgr.files import write_file
 from hamgr.model.types import SECOND, Epoch, ObservedState
 from hamgr.ports import BackendState, BackendStatus, ServiceDetails
 
@@ -126,7 +127,7 @@ class BalancerReconciler:
                 directory.chmod(0o711)
             self._pool, self._failing, self._unchecked = (), set(), set()
             self._has_failed = False
-            self._file.write_text("[]")
+            write_file(self._file, b"[]", 0o644, durable=False)
             pool = self._desired(self._observation())
             self._used = _active_endpoints(pool)
             provider.start(pool)

@@ -13,6 +13,7 @@ post-notification, because resource agents rely on both.
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
@@ -25,6 +26,7 @@ from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.context import AGENT_STOPPING, CANCELLED
+from hamgr.drivers.installation import is_missing
 from hamgr.drivers.ocf import checks, crashes
 from hamgr.drivers.ocf.agent import (
     DEFAULT_MONITOR,
@@ -49,7 +51,7 @@ from hamgr.drivers.ocf.results import NOT_RUNNING, AgentResult, interpret
 from hamgr.drivers.ocf.shims import ShimServer
 from hamgr.drivers.ocf.start_parameters import StartParameters
 from hamgr.drivers.protocols import ChangeTest, Database
-from hamgr.drivers.settings import Diagnosis, ServiceKey
+from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceKey
 from hamgr.model.database.requests import MemberOperation, NotADatabaseError
 from hamgr.model.database.summary import Summary
 from hamgr.model.effects import NotifyReplicas, RunService
@@ -64,6 +66,8 @@ from hamgr.model.types import (
 from hamgr.options.issues import Issues
 
 log = logging.getLogger(__name__)
+
+_SYSTEM_FILE = re.compile(r"/(usr|etc)/[\w./+-]+")
 
 PREEMPT_AFTER_S = 2.0
 """How long a state-changing action waits for a running notification before killing it. A probe or
@@ -102,9 +106,19 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
         return (settings.agent, *sorted(settings.parameters.items()))
 
     @classmethod
-    def deferred_settings(cls, settings: OcfSettings) -> dict[str, object]:
-        """Return the parameters, of which a monitor uses only some."""
-        return {"start": settings.parameters}
+    def rehearse(cls, service: OcfService, directory: Path) -> Rehearsed:
+        """Look for the system's files that the parameters name.
+
+        `validate-all` is not run, because it fails on a node that has not mounted the data.
+        """
+        settings = service.settings
+        missing = [
+            Diagnosis(service.key, f"parameters.{name}", f"{value} does not exist", "install it")
+            for name, value in settings.parameters.items()
+            if _SYSTEM_FILE.fullmatch(str(value)) and is_missing(str(value))
+        ]
+        program = Path(OCF_ROOT, "resource.d", *settings.agent.split(":")[1:])
+        return Rehearsed(start=missing, files=[str(program)])
 
     @classmethod
     def describe_change(cls, old: OcfSettings, new: OcfSettings) -> Iterator[str]:

@@ -32,7 +32,6 @@ from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
 from hamgr.drivers.replicated_directory.volume import CLIENT, COPIES, DATA, Volume, client_name
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.shared_mount import MountDriver, MountSettings, is_mounted
-from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, missing_systemd
 from hamgr.model.types import NodeName
@@ -311,7 +310,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     @cached_property
     def _slice(self) -> str:
-        return f"{cgroup.mount_point()}/{cgroup.systemd_root(BOOTED.parent)}/{SLICE}"
+        return f"{cgroup.mount_point()}/{cgroup.systemd_root(cgroup.BOOTED.parent)}/{SLICE}"
 
     def _volume(self, service: Service) -> Volume:
         return Volume(

@@ -32,7 +32,7 @@ from hamgr.drivers.supervisor.primaries import PrimaryRestarts, working_primary
 from hamgr.drivers.supervisor.quiescing import Quiescing
 from hamgr.drivers.supervisor.slow_starts import prolong
 from hamgr.drivers.supervisor.steps import ActionSteps, check_uses
-from hamgr.drivers.supervisor.untried import UntriedChanges
+from hamgr.files import make_room_for_start
 from hamgr.model.database.backups import Task, TaskState
 from hamgr.model.database.requests import (
     DatabaseRequest,
@@ -121,7 +121,6 @@ class DriverManager:
         self._prolonging: dict[int, asyncio.Task[None]] = {}
         """The task that watches each start in progress."""
         self._secrets = ServiceSecrets()
-        self._untried = UntriedChanges(node, attributes)
         self.checks = CheckManager(config.cluster, node, post)
         self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)
@@ -193,7 +192,8 @@ class DriverManager:
             return
         if effect.action in ACTIONS:
             self._started_at[effect.run] = time.monotonic()
-            self._untried.begin(effect)
+        if effect.action in STARTING_ACTIONS:
+            make_room_for_start(self._run_dir)
         # Other actions run without a missing secret, because a stop must always be attempted.
         if effect.action in STARTING_ACTIONS and (
             missing := self._secrets.error(self._services[effect.group, effect.service])
@@ -246,19 +246,16 @@ class DriverManager:
                         if type(value) is str
                     }
                     result.setdefault(group, {})[service] = replace(valid, **texts)
-                for (group, service), error in driver.installation_errors().items():
-                    known = result.setdefault(group, {}).get(service, ServiceDetails())
-                    result[group][service] = replace(known, installation_error=str(error))
                 for (group, service), config in driver.services.items():
+                    if driver.has_old_settings(config):
+                        known = result.setdefault(group, {}).get(service, ServiceDetails())
+                        result[group][service] = replace(known, has_old_settings=True)
                     if group in maintenance and self._node in config.nodes:
                         known = result.setdefault(group, {}).get(service, ServiceDetails())
                         observed = ObservedState(driver.observed_state((group, service)))
                         result[group][service] = self._monitors.amend(
                             (group, service), replace(known, observed=observed)
                         )
-        for (group, service), untried in self._untried.by_service().items():
-            known = result.setdefault(group, {}).get(service, ServiceDetails())
-            result[group][service] = replace(known, untried=untried)
         return result
 
     def check_statuses(self) -> tuple[CheckStatus, ...]:
@@ -405,7 +402,6 @@ class DriverManager:
         self._config = config
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
-        self._untried.configure(config)
         self._draining.configure(config.services)
         self.quiescing.configure(config.services)
         local = self._local_services()
@@ -490,7 +486,6 @@ class DriverManager:
             cluster_keys=lambda: self.keys,
             summary=self._summary,
             scheduler=lambda: self.jobs,
-            server_started=self._untried.server_started,
             state_dir=self._state_dir / driver,
             run_dir=self._run_dir / driver,
         )
@@ -513,7 +508,6 @@ class DriverManager:
             self._running.pop(event.run, None)
             if task := self._prolonging.pop(event.run, None):
                 task.cancel()
-            self._untried.end(event.run, ok=event.ok)
             event = replace(event, reason=self._secrets.mask(event.reason))
             if self._monitors.take_answer(event):
                 return

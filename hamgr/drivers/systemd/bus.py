@@ -18,7 +18,7 @@ from dbus_fast import Message, MessageFlag, MessageType
 from dbus_fast.aio import MessageBus
 from dbus_fast.errors import DBusFastError
 
-from hamgr.drivers.systemd.diagnostics import BOOTED
+from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND

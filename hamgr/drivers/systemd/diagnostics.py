@@ -4,19 +4,25 @@ A unit that systemd also starts by itself would run on several nodes after a reb
 """
 
 import os
+import pwd
+import re
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.drivers.settings import Diagnosis, ServiceKey
+from hamgr.adapters.process.cgroup import BOOTED
+from hamgr.drivers.installation import command_error, is_missing
+from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceKey
 
-BOOTED = Path("/run/systemd/system")
-"""Exists if and only if systemd is the service manager (sd_booted(3))."""
 TIMEOUT_S = 5.0
 ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its connections"
 ACCEPT_REMEDY = "use a socket with Accept=no, or move it to a clone group"
 _REVERSE_DEPENDENCIES = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
+_REHEARSED = (
+    "LoadState,FragmentPath,DropInPaths,ExecStartPre,ExecStart,EnvironmentFiles,User,DynamicUser,"
+    "RootDirectory,RootImage,Triggers"
+)
+_COMMAND = re.compile(r"path=(\S+) ; argv\[\]=\S+(.*?) ; ignore_errors=no")
 _ENABLED = ("enabled", "enabled-runtime")
 
 
@@ -73,6 +79,38 @@ def diagnose_unit(service: ServiceKey, unit: UnitFacts) -> Iterator[Diagnosis]:
     for cause, remedy in _autostart_causes(unit):
         message = f"{cause}, so it can run on nodes where hamgr has not started it"
         yield Diagnosis(service, "unit", message, remedy, is_error=False)
+
+
+def rehearse_unit(service: ServiceKey, key: str, unit: str) -> Rehearsed:
+    """Return what a unit, or one that it triggers, lacks for a start. Raises TimeoutError.
+
+    systemd keeps a loaded unit until its next reload, so its state does not show a deleted file.
+    """
+    if not (text := _systemctl("show", f"--property={_REHEARSED}", "--", unit)):
+        raise TimeoutError("systemd does not answer")
+    values = dict(line.partition("=")[::2] for line in text.splitlines())
+    file, errors = values["FragmentPath"], []
+    if values["LoadState"] != "loaded" or not os.path.exists(file):
+        errors.append(
+            f"{unit} has no valid unit file; install it, and run `systemctl daemon-reload`"
+        )
+    commands = [(program, *rest.split()) for program, rest in _COMMAND.findall(text)]
+    environment = re.findall(r"(?m)^EnvironmentFiles=([^*?]+?) \(ignore_errors=no\)", text)
+    if not (values.get("RootDirectory") or values.get("RootImage")):
+        errors += filter(None, map(command_error, commands))
+    errors += (f"{path} does not exist; restore it" for path in environment if is_missing(path))
+    if (user := values.get("User", "")) and not user.isdigit() and values["DynamicUser"] != "yes":
+        try:
+            pwd.getpwnam(user)
+        except KeyError:
+            errors.append(f"user {user} does not exist; create it")
+    found = [Diagnosis(service, key, *error.partition("; ")[::2]) for error in errors]
+    files = [file, *values.get("DropInPaths", "").split(), *environment]
+    files += (path for argv in commands for path in argv[:2] if path.startswith("/"))
+    for triggered in values.get("Triggers", "").split():
+        other = rehearse_unit(service, key, triggered)
+        found, files = [*found, *other.start], [*files, *other.files]
+    return Rehearsed(start=found, files=files)
 
 
 def _autostart_causes(unit: UnitFacts) -> Iterator[tuple[str, str]]:

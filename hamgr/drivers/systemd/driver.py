@@ -15,7 +15,8 @@ from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.installation import POLL_INTERVAL_S, InstallationWatch
-from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey
+from hamgr.drivers.protocols import ChangeTest
+from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceConfig, ServiceKey
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.diagnostics import (
     ACCEPT_ERROR,
@@ -23,6 +24,7 @@ from hamgr.drivers.systemd.diagnostics import (
     diagnose_instances,
     diagnose_unit,
     query_unit,
+    rehearse_unit,
 )
 from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
@@ -62,7 +64,7 @@ class SystemdSettings(Struct, frozen=True, kw_only=True):
 SystemdService = ServiceConfig[SystemdSettings]
 
 
-class SystemdDriver(AsyncDriver[SystemdSettings]):
+class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
     """Manages one unit per service. systemd signals failures, so no monitor is needed."""
 
     settings_type = SystemdSettings
@@ -117,6 +119,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
             yield from diagnose_unit(service.key, query_unit(service.settings.unit))
             if not service.clone:
                 yield from diagnose_instances(service.key, service.settings.unit)
+
+    @classmethod
+    def rehearse(cls, service: SystemdService, directory: Path) -> Rehearsed:
+        """Look for the unit's file, programs and user."""
+        return rehearse_unit(service.key, "unit", service.settings.unit)
 
     @classmethod
     def is_monitored_in_maintenance(cls, service: ServiceConfig[SystemdSettings]) -> bool:
@@ -326,10 +333,6 @@ class SystemdDriver(AsyncDriver[SystemdSettings]):
         """Return the state that systemd has last signalled."""
         unit = self._units[self.services[service].settings.unit]
         return unit.state if unit.known else ObservedState.UNKNOWN
-
-    def installation_errors(self) -> Mapping[ServiceKey, str]:
-        """Return the services that have been removed from this node."""
-        return self._installation.removed
 
     async def _installation_error(self, key: ServiceKey) -> str | None:
         """Return why systemd cannot start a unit that is not running, or None."""

@@ -1,14 +1,15 @@
 """The description of a server's unit, and the configuration key `limits`."""
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from signal import SIGTERM
 from typing import Any
 
 from msgspec import Struct
 
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.drivers.settings import Diagnosis, ServiceConfig, ServiceKey
-from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.options.issues import Issues
 
 SLICE = "system.slice"
@@ -59,6 +60,13 @@ class Unit(Struct, frozen=True, kw_only=True):
     """The directory of its control group, or "" without systemd or cgroup v2."""
     run_dir: str
     """The driver's directory in memory."""
+    settings_hash: str = ""
+    """Identifies the configured `UnitDriver.start_settings`."""
+
+    @property
+    def hash_file(self) -> Path:
+        """The file with the `settings_hash` of the unit's latest start."""
+        return Path(self.run_dir, f"{self.name}.settings")
 
 
 def unit_name(key: ServiceKey) -> str:

@@ -1,17 +1,20 @@
 """The base class of the drivers whose servers run as units."""
 
+import json
 import logging
+from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.cgroup import BOOTED
+from hamgr.control import text_hash
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.protocols import (
     ChangeTest,
 )
 from hamgr.drivers.settings import ServiceConfig, ServiceKey, SettingsT
-from hamgr.drivers.systemd.diagnostics import BOOTED
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, unit_name
 from hamgr.model.effects import RunService
@@ -26,18 +29,16 @@ FORCED_STOP_S = 4.0
 class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
     """Locates the units of its services, and stops a server whose worker does not."""
 
-    defers_secrets = False
-
     @classmethod
     def profile(cls, settings: SettingsT) -> Profile | None:
         """Return how the server runs, or None if hamgr runs no server for these settings."""
         return None
 
     @classmethod
-    def deferred_settings(cls, settings: SettingsT) -> dict[str, object]:
-        """Return the limits of the unit, which a reload does not apply."""
+    def start_settings(cls, settings: SettingsT) -> list[object]:
+        """Return the values that only a start of the server applies. JSON must encode them."""
         profile = cls.profile(settings)
-        return {"start": profile.limits} if profile is not None else {}
+        return [profile.limits] if profile is not None else []
 
     @classmethod
     def test_user(cls, settings: SettingsT) -> str:
@@ -64,7 +65,17 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
             profile=profile,
             cgroup=f"{mount}/{self._slice}/{name}" if mount and self._slice else "",
             run_dir=str(self.context.run_dir),
+            settings_hash=text_hash(
+                json.dumps(self.start_settings(service.settings), sort_keys=True)
+            ),
         )
+
+    def has_old_settings(self, service: ServiceConfig[SettingsT]) -> bool:
+        """Return whether the server runs, and was started with other `start_settings`."""
+        with suppress(OSError):
+            if (unit := self.unit(service)) and unit.hash_file.read_text() != unit.settings_hash:
+                return bool(processes.members(unit.cgroup))
+        return False
 
     def observed_state(self, service: ServiceKey) -> ObservedState:
         """Return whether the unit has a process."""

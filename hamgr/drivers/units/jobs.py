@@ -13,9 +13,11 @@ from pathlib import Path
 from dbus_fast import Variant
 
 from hamgr.adapters.process.cgroup import AGENT_UNIT
+from hamgr.adapters.store import write_copy
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.drivers.systemd.manager import SystemdClient
 from hamgr.drivers.units.definition import NO_SYSTEMD, SLICE, Unit, UnitError
+from hamgr.files import make_room_for_start
 
 JOB_TIMEOUT_S = 20.0
 JOURNAL_DELAY_S = 0.2
@@ -44,9 +46,12 @@ async def start(unit: Unit, argv: Sequence[str], reload_argv: Sequence[str] = ()
         properties["ExecReload"] = _command(reload_argv)
     permit.parent.mkdir(exist_ok=True)
     permit.touch()  # noqa: ASYNC240 - the directory is in memory
+    if unit.settings_hash:
+        write_copy(unit.hash_file, unit.settings_hash.encode())
     try:
         async with _connected(unit, "start") as client:
             while True:
+                make_room_for_start(permit.parent)  # systemd stores the unit in /run.
                 try:
                     return await _run(client, "StartTransientUnit", unit, properties)
                 except CallFailedError as error:

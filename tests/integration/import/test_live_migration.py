@@ -60,7 +60,7 @@ def test_running_pair_is_migrated_without_losing_the_vip():
             try:
                 with cluster.uninterrupted_load():
                     follow_guide(site)
-                    cluster.wait_healthy("change_untried")
+                    cluster.wait_healthy()
             finally:
                 ping.send_signal(signal.SIGINT)
                 print(cluster.journals())  # noqa: T201 - shown for a failed test

@@ -108,7 +108,7 @@ def test_unit_removed_from_an_idle_node(cluster):
     node = next(node for node in cluster.site.nodes if not runs_application(node))
     node.run(f"rm {UNIT_FILE}; systemctl daemon-reload")
     try:
-        wait_reported(cluster, "service_not_installed")
+        wait_reported(cluster, "rehearsal_failed")
     finally:
         node.write(UNIT_FILE, UNIT)
         node.run("systemctl daemon-reload")

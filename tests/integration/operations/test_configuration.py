@@ -212,24 +212,6 @@ def test_node_that_was_down_is_ineligible_until_it_passes_the_test(
     wait_for(lambda: not node.attempt("hamgr switchover web --yes").returncode, "a run of `stop`")
 
 
-def test_changes_are_reported_until_they_have_been_tried(cluster: OperatedCluster) -> None:
-    def untried() -> dict[str, str]:
-        problems = status(node)["problems"]
-        return {p["subject"]: p["remedy"] for p in problems if p["code"] == "change_untried"}
-
-    node = cluster.nodes[0]
-    text = edited(node, 'start = "/bin/true"', 'start = "/bin/true again"')
-    text = text.replace(BUFFERS, f'{BUFFERS}\nparameters.listen_addresses = "0.0.0.0"')
-    text = text.replace(LISTEN, f"{LISTEN}\nlimits.open_files = 16000")
-    added = SERVICE.replace('"new"', '"added"').format('start = "/bin/echo"\nstop = "/bin/echo"')
-    assert apply(node, text.replace("[check.login]", added)).returncode == 0
-    subjects = {"web/app", "web/proxy", "web/added", "crm/db"}
-    wait_for(lambda: untried().keys() == subjects, "the reports")
-    for remedy in sorted({*untried().values()}, reverse=True):
-        node.run(f"{remedy.split('`')[1]} --yes")
-    wait_for(lambda: not untried(), "the end of the reports")
-
-
 def test_role_endpoints_follow_manual_changes_in_maintenance(cluster: OperatedCluster) -> None:
     primary = cluster.holder()
     [proxy] = (node for node in cluster.nodes if node.has_address("10.0.0.101"))

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.agent.reconfigure.config_programs import run_test
-from hamgr.agent.reconfigure.config_test import Findings, _run_as
+from hamgr.agent.reconfigure.config_test import Findings, run_as
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
@@ -53,7 +53,7 @@ def errors(keys: str, directory: Path, **former: object) -> str:
     def test() -> Findings:
         return Findings([*map(str, driver.test_settings(service, old, directory / "0"))])
 
-    return "".join(_run_as(driver.test_user(service.settings), test).errors)
+    return "".join(run_as(driver.test_user(service.settings), test).errors)
 
 
 @pytest.mark.parametrize(

@@ -155,7 +155,7 @@ def test_services_are_compared_by_name_and_by_order() -> None:
         (FILE[: FILE.index("[[group")], ["db is stopped on n1"]),
         (
             FILE.replace("/bin/up", "/bin/upper"),
-            ["db.*command", "db.*degraded"],
+            ["db.*command"],
         ),
         (
             FILE.replace('check" }', 'check", interval = "9s" }'),
@@ -225,7 +225,7 @@ def test_changed_parameters_restart_nothing() -> None:
     changed = document(f'{thing}parameters = {{ state = "/run/db" }}\n')
     assert matches(
         [item.text for item in forecast(document(thing), changed, plan(), ())],
-        ["db.*not restarted", "db.*degraded"],
+        ["db.*not restarted"],
     )
 
 

@@ -84,8 +84,8 @@ class Undeclared(PodmanDriver):
         return QuiesceUse(7)
 
     @classmethod
-    def deferred_settings(cls, settings):
-        return {**super().deferred_settings(settings), "start": settings.container}
+    def secret_files(cls, settings):
+        return {**super().secret_files(settings), "key": settings.container}
 """
 
 Install = Callable[..., None]
@@ -256,7 +256,7 @@ def test_driver_for_version_0_3_keeps_its_hooks(install: Install, tmp_path: Path
     (service,) = config.group["web"].service
     driver, settings = service.driver_class, service.settings
     assert as_proxy(driver).quiesce_use(settings) == QuiesceUse(7)
-    assert as_change_test(driver).deferred_settings(settings) == {"start": "shop"}
+    assert as_change_test(driver).secret_files(settings) == {"key": "shop"}
 
 
 @pytest.mark.parametrize("name", registry.BUILTIN)

@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 from hamgr.engine.group_report import build_report
-from hamgr.model.events import AttributeChanged, ServiceScored
+from hamgr.model.events import AttributeChanged, RehearsalChanged, ServiceScored
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.reasons import Code
 from hamgr.model.types import MILLISECOND, SECOND
@@ -60,3 +60,23 @@ def test_building_a_report_does_not_change_the_group() -> None:
     reason = report_of(cluster, "n2", delay=11 * SECOND).reason
     assert reason is not None and reason.code is Code.SLOW and reason.fields["seconds"] == 10
     assert state() == before
+
+
+@pytest.mark.parametrize(
+    ("failed", "next_holder"), [(("n2",), "n3"), (("n1", "n2", "n3"), "n2"), (("n1",), "n2")]
+)
+def test_failed_rehearsal_ranks_a_node_last_but_moves_and_blocks_nothing(
+    failed: tuple[str, ...], next_holder: str
+) -> None:
+    def active() -> list[str]:
+        engines = cluster.engines.items()
+        return [node for node, each in engines if each.controller.groups["crm"].local.is_active]
+
+    cluster = run("cluster services=app:unit", "advance 3s")
+    for node in failed:
+        cluster.deliver(node, RehearsalChanged(failed=("crm",)))
+    cluster.advance(6 * SECOND)
+    assert active() == ["n1"] and report_of(cluster, "n1").health == 0
+    cluster.crash("n1")
+    cluster.advance(4 * SECOND)
+    assert active() == [next_holder]

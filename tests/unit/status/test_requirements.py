@@ -22,7 +22,7 @@ from hamgr.model.heartbeat import GroupReport
 from hamgr.model.probes import ProbeStatus
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.types import SECOND, Maintenance, ObservedState
-from hamgr.ports import BackendStatus, KernelAddress, ServiceDetails
+from hamgr.ports import BackendStatus, KernelAddress, Rehearsal, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.status import cluster
@@ -355,15 +355,25 @@ def test_database_with_backups_needs_a_recoverable_period(values, keys):
         assert [each.key for each in status(with_backups, primary, on=node).problems] == keys
 
 
-@pytest.mark.parametrize("name", ["server", "promote"])
-def test_untried_change_is_a_problem(name):
-    [problem] = status(details(["n3"], "crm", "db", ServiceDetails(untried=(name,)))).problems
-    assert (problem.code, problem.is_outage) == ("change_untried", False)
+@pytest.mark.parametrize(
+    ("rehearsal", "key"),
+    [
+        (Rehearsal(start_errors={"crm/db": "x"}), "rehearsal_failed/crm/db/n3"),
+        (Rehearsal(start_errors={"hamgr": "x"}), "rehearsal_failed/n3"),
+        (Rehearsal(promotion_errors={"crm/db": "x"}), "environment_mismatch/crm/db/n3"),
+        (Rehearsal(versions={"crm/db": "11.4"}), "environment_mismatch/crm/db/n3"),
+    ],
+)
+def test_failed_rehearsal_is_a_problem(rehearsal, key):
+    primary = fields("n1", rehearsal=Rehearsal(versions={"crm/db": "10.11"}))
+    [problem] = status(primary, fields("n3", rehearsal=rehearsal)).problems
+    assert (problem.key, problem.is_outage) == (key, False)
 
 
-def test_removed_service_has_no_untried_change():
-    untried = details(["n3"], "crm", "old", ServiceDetails(untried=("stop",)))
-    assert "change_untried" not in cluster.codes(status(untried, instance("n3", "crm", name="old")))
+def test_full_file_system_explains_a_failed_rehearsal():
+    rehearsal = Rehearsal(start_errors={"crm/db": "x"})
+    problems = status(fields("n3", rehearsal=rehearsal, full_file_systems=("/run",))).problems
+    assert {each.cause or each.key for each in problems} == {"file_system_full/n3"}
 
 
 def in_maintenance(each):

@@ -129,7 +129,7 @@ def covered_nodes(view):
         (ProblemCode.NOT_REPLICATING, "crm/db/n3", {"n3"}),
         (ProblemCode.SERVICE_PROBLEM, "crm/n3", set()),  # A stray instance blocks the failover.
         (ProblemCode.STATE_DISK_FAILED, "n3", set()),  # The node cannot vote for a promotion.
-        (ProblemCode.CHANGE_UNTRIED, "crm/db", set()),
+        (ProblemCode.REHEARSAL_FAILED, "crm/db/n3", {"n3"}),
     ],
 )
 def test_loss_is_not_covered_while_a_problem_could_prevent_the_recovery(code, subject, covered):

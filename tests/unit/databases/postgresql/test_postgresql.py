@@ -2,6 +2,7 @@
 
 import getpass
 import os
+import shutil
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -154,6 +155,19 @@ def test_existing_cluster_determines_the_version(debian: Path) -> None:
     (debian / "config/17/main").mkdir(parents=True)
     with pytest.raises(LayoutError):
         find_layout(PostgresqlSettings())
+
+
+def test_recorded_layout_lasts_until_its_cluster_is_dropped(debian: Path) -> None:
+    found = find_layout(PostgresqlSettings(), "crm.db")
+    layout.record_layout(PostgresqlSettings(), "crm.db")
+    (debian / "config/17/main").mkdir(parents=True)
+    for settings in (PostgresqlSettings(), PostgresqlSettings(version=15)):
+        assert find_layout(settings, "crm.db") == found
+    with pytest.raises(LayoutError):
+        find_layout(PostgresqlSettings(version=17), "crm.db")
+    for directory in (found.config, found.data):
+        shutil.rmtree(directory)
+    assert find_layout(PostgresqlSettings(), "crm.db").bin == debian / "programs/17/bin"
 
 
 def test_generated_files_keep_the_lines_of_the_operator(debian: Path) -> None:
