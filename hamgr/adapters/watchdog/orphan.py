@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.watchdog.device import KernelDevice, Opener, OpenWatchdog
+from hamgr.files import write_file
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
 MARKER = "watchdog"
@@ -26,8 +27,9 @@ class MarkerFile:
     def __init__(self, run_dir: Path, device: str) -> None:
         """Create the file. Raises OSError."""
         self._path = run_dir / MARKER
-        self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        os.write(self._fd, (_INSTANT % 0 + device).encode())
+        # A failover creates it, so it may need the reserve of a full run directory.
+        write_file(self._path, (_INSTANT % 0 + device).encode(), durable=False)
+        self._fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
 
     def fed(self, until: Instant) -> None:
         """Record the time until which the device may be fed."""
