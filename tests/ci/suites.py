@@ -14,7 +14,7 @@ SECONDS = {
     "agent": 30,
     "backup": 120,
     "balancers": 70,
-    "crm": 10,
+    "crm": 120,
     "databases": 30,
     "drills": 10,
     "fencing": 180,

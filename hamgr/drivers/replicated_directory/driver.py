@@ -22,7 +22,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from hamgr import files
-from hamgr.adapters.attributes.store import Lifetime
+from hamgr.adapters.attributes.store import INFINITY, Lifetime
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.replicated_directory import repair
@@ -48,6 +48,7 @@ _STEP_S = 1.0
 _REPEAT_S = 30.0
 """The time after which a repair is repeated although nothing has changed, if a fault persists."""
 _REPAIR_S = 60
+_UNCHECKED = "the copies have not been checked yet"
 _PATH = Pattern(
     r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
 )
@@ -85,7 +86,9 @@ class _Directory:
     """The result of the latest successful repair."""
     error: str = ""
     has_backlog: bool = False
-    warning: str = "the copies have not been checked yet"
+    is_refused: bool = False
+    """The node has a negative score."""
+    warning: str = _UNCHECKED
     connected: dict[NodeName, bool] = field(default_factory=dict)
     """The copies that the mount knows, and whether it reaches them."""
 
@@ -164,12 +167,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         await super().close()
 
     async def _refusal(self, service: Service) -> str:
-        """Wait until the volume exists."""
+        """Wait until the volume exists, and the node may use it."""
         directory = self._directories[service.settings.path]
-        while not ((outcome := directory.outcome) and (outcome.may_mount or outcome.refusal)):
+        while not (directory.outcome and directory.outcome.may_mount):
             self.report_details(service.key, ServiceDetails(problem=directory.warning))
             await asyncio.sleep(_STEP_S / 4)
-        return outcome.refusal
+        return ""
 
     async def _mount(self, service: Service) -> None:
         await self._run("/bin/systemctl", "start", self._volume(service).unit("mount"))
@@ -184,8 +187,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             while True:
                 try:
                     await asyncio.sleep(await self._step(directory))
-                except (OSError, ValueError) as error:
-                    directory.warning = f"the copies cannot be checked: {error}"
+                except (OSError, ValueError, msgspec.DecodeError) as error:
+                    directory.error = f"the copies cannot be checked: {error}"
                     await asyncio.sleep(CHECK_S)
                 is_removed = directory.request and directory.request.removes and not directory.error
                 if is_removed and not directory.is_configured:
@@ -200,14 +203,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         if directory.is_configured and topology.instances(service.group) is None:
             return _STEP_S  # The agent is cleaning up, and knows nothing of the other nodes.
         await self._volfiles.open()
-        volume, attribute = self._volume(service), f"files:{service.settings.path}"
-        reports = {
-            node: msgspec.json.decode(
-                self.context.attributes.get(node, attribute, Lifetime.REBOOT) or "{}", type=Report
-            )
-            for node in service.nodes
-            if node != volume.node and node in topology.online
-        }
+        volume, reports = self._volume(service), self._reports(service)
         request = Request(
             volume=volume,
             reports={node: replace(each, has_backlog=False) for node, each in reports.items()},
@@ -218,8 +214,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         if is_due and service.group not in topology.maintenance:
             await self._repair(directory, request)
         if (outcome := directory.outcome) is None:
-            directory.warning = directory.error or directory.warning
             return _STEP_S
+        # A score, unlike a failed start, ends by itself when the cause has been corrected.
+        is_refused = bool(outcome.refusal) and not self._marker(service).exists()
+        if directory.is_configured and (is_refused or directory.is_refused):
+            self.report_score(service.key, -INFINITY if is_refused else 0, outcome.refusal)
+        directory.is_refused = is_refused
         directory.connected = await self._connections(volume)
         # After a failed repair, the next mount could get an outdated volume file.
         hosts = (
@@ -227,17 +227,29 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         )
         report = Report(copy=outcome.copy, hosts=hosts, has_backlog=directory.has_backlog)
         value = None if request.removes else msgspec.json.encode(report).decode()
-        if value != self.context.attributes.get(volume.node, attribute, Lifetime.REBOOT):
-            self.context.attributes.set(volume.node, attribute, value, Lifetime.REBOOT)
-        directory.warning = (
-            directory.error
-            or outcome.refusal
-            or outcome.warning
-            or _missing_copy(volume, directory, reports)
-        )
+        attributes, name = self.context.attributes, _attribute(service)
+        if value != attributes.get(volume.node, name, Lifetime.REBOOT):
+            attributes.set(volume.node, name, value, Lifetime.REBOOT)
+        self._update_warning(directory)
+        return _STEP_S if is_due or outcome.warning or not outcome.may_mount else CHECK_S
+
+    def _reports(self, service: Service) -> dict[NodeName, Report]:
+        """Return the reports of the group's other nodes that are online."""
+        reports, online = {}, self.context.topology().online
+        for node in service.nodes:
+            if node != self.context.node and node in online:
+                value = self.context.attributes.get(node, _attribute(service), Lifetime.REBOOT)
+                reports[node] = Report()
+                with suppress(msgspec.DecodeError):
+                    reports[node] = msgspec.json.decode(value or "{}", type=Report)
+        return reports
+
+    def _update_warning(self, directory: _Directory) -> None:
+        service, outcome = directory.service, directory.outcome or Outcome(warning=_UNCHECKED)
+        missing = _missing_copy(self._volume(service), directory, self._reports(service))
+        directory.warning = directory.error or outcome.refusal or outcome.warning or missing
         if details := self.details.get(service.key):
             self.report_details(service.key, replace(details, warning=directory.warning))
-        return _STEP_S if is_due or outcome.warning or not outcome.may_mount else CHECK_S
 
     async def _repair(self, directory: _Directory, request: Request) -> None:
         volume = request.volume
@@ -299,6 +311,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 directory.has_backlog = test.result().code != 1
             else:
                 directory.has_backlog = False
+            self._update_warning(directory)  # A step can wait for a stalled mount.
             await asyncio.sleep(CHECK_S / 2)
 
     def _signal_brick(self, volume: Volume, number: int) -> None:
@@ -323,11 +336,16 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         )
 
 
+def _attribute(service: Service) -> str:
+    return f"files:{service.settings.path}"
+
+
 def _missing_copy(volume: Volume, directory: _Directory, reports: dict[NodeName, Report]) -> str:
     """Return why the directory does not have three current copies, or ""."""
-    if absent := [node for node in volume.hosts if not directory.connected.get(node)]:
+    working = [node for node in (volume.node, *reports) if directory.connected.get(node)]
+    if absent := [node for node in volume.hosts if node not in working]:
         return f"{volume.path} lacks its copy on {', '.join(absent)}; see the status of that node"
-    others = [reports.get(node, Report()) for node in volume.hosts if node != volume.node]
+    others = [reports[node] for node in volume.hosts if node != volume.node]
     if directory.has_backlog or any(each.has_backlog or not each.copy for each in others):
         return f"a copy of {volume.path} is receiving the files that it has missed; wait for that"
     return ""

@@ -176,7 +176,7 @@ def test_power_cuts_lose_no_file(cluster: Cluster) -> None:
     node, *others = cluster.site.nodes
     with uploading(others) as uploads:
         node.power_off()
-        wait_reported(others[0], "app/files")
+        wait_reported(others[0], f"app/files/{others[0]}.*{PATH}")
         assert others[0].attempt(f"hamgr standby {others[0]} --yes").returncode
     cluster.site.power_off()
     cluster.site.heal()
@@ -203,16 +203,13 @@ def test_empty_machine_gets_all_files_and_its_hung_disk_stops_none(cluster: Clus
         old.power_off()
         site.discard(old)
         new = site.add(old.number, {DATA: 512})
-        prepare(new, user_id=881)
+        prepare(new)
         first.run(f"rm -f ~/.ssh/known_hosts; hamgr node replace {new} --yes --ssh")
-        wait_reported(new, "881")
-        assert new.attempt(f"mountpoint {PATH}").returncode
-        new.run("usermod --uid 880 crm")
     assert_complete(cluster, uploads)
     with uploading(site.nodes) as uploads:
         new.disks[DATA].hang()
         try:
-            wait_reported(first, "app/files")
+            wait_reported(first, f"copy on {new}")
             uploads.wait_more()
         finally:
             new.repair_disks()
@@ -223,8 +220,11 @@ def test_added_node_takes_over_the_copy_of_a_removed_one(cluster: Cluster) -> No
     site, (first, old, third) = cluster.site, cluster.site.nodes
     with uploading([first, third]) as uploads:
         new = site.add(4, {})
-        prepare(new)
+        prepare(new, user_id=881)
         first.run(f"hamgr node add {new} {new.address} --yes --ssh")
+        wait_reported(new, "ID 881")
+        assert new.attempt(f"mountpoint {PATH}").returncode
+        new.run("usermod --uid 880 crm")
         cluster.wait_healthy()
         uploads.nodes = [first, third, new]
         old.run("hamgr node leave --yes")
