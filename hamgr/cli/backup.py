@@ -1,4 +1,4 @@
-"""`hamgr database backup`, `backups` and `restore`, and `hamgr drill restore`."""
+"""`hamgr database backup`, `backups`, `ignore-timeline` and `restore`, and the restore drill."""
 
 import shlex
 import subprocess
@@ -118,6 +118,26 @@ def list_backups(group: str, as_json: bool, run_dir: Path) -> None:
         screen.echo(f"recoverable: {period}")
     if found.is_foreign:
         screen.echo("Another cluster has written these backups.")
+
+
+@click.command("ignore-timeline", epilog=EXIT_HELP, short_help="Ignore the WAL of a test copy.")
+@click.argument("group", shell_complete=completion.groups)
+@click.argument("timeline", type=click.IntRange(2))
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@run_dir_option
+def ignore_timeline(group: str, timeline: int, yes: bool, run_dir: Path) -> None:
+    """Keep the repository although a restored copy has archived TIMELINE to it.
+
+    The database archives again, and no restore follows that timeline. Nothing is deleted. Stop the
+    copy first, and verify that it is not a site that has taken over.
+    """
+    with reported_errors():
+        target = DatabaseClient.find(run_dir, group)
+        if not yes:
+            screen.confirm(f"hamgr will never restore the commits of timeline {timeline}.")
+        task = new_task(TaskKind.IGNORE, timeline=timeline)
+        backups.complete(target, backups.acting_member(target), task)
+    screen.echo(f"The backups of {target} no longer include timeline {timeline}.")
 
 
 @click.command(epilog=_EPILOG, short_help="Return the database, or a copy, to an earlier time.")

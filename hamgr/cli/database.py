@@ -12,6 +12,7 @@ from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import json_option, run_dir_option
+from hamgr.client import agent
 from hamgr.client.database import (
     DatabaseClient,
     all_databases,
@@ -19,8 +20,9 @@ from hamgr.client.database import (
 )
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import Summary
-from hamgr.status.databases import no_candidate_message
+from hamgr.status.databases import database_problems
 from hamgr.status.formatting import format_size
+from hamgr.status.inputs import StatusInputs
 
 
 def _operation_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -46,7 +48,7 @@ def _confirm(warning: str, yes: bool) -> None:
         screen.confirm(warning)
 
 
-@click.group(commands=[backup.backup, backup.list_backups, backup.restore])
+@click.group(commands=[backup.backup, backup.list_backups, backup.ignore_timeline, backup.restore])
 def database() -> None:
     """Show and operate the databases that hamgr replicates, such as PostgreSQL.
 
@@ -75,7 +77,11 @@ def show(as_json: bool, run_dir: Path) -> None:
     screen.echo_styled(styled_table(header, rows))
     for each, summary in summaries.items():
         if summary.obstacle:
-            screen.echo(no_candidate_message(each.group, each.service, summary))
+            with reported_errors():
+                inputs = StatusInputs.from_agent(agent.status(run_dir, peers=True))
+            for problem in database_problems(inputs, each.group):
+                if problem.subject == str(each):
+                    screen.echo(problem.text)
 
 
 def _rows(name: str, summary: Summary) -> Iterator[tuple[str, ...]]:

@@ -5,8 +5,9 @@ import sys
 from collections.abc import Iterator
 
 from hamgr.config.apps.application import SETUP
-from hamgr.config.schema import Config
+from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
+from hamgr.drivers import escapes
 from hamgr.drivers.settings import JobConfig
 from hamgr.model.types import GroupName
 from hamgr.options.issues import Issues, KeyPath
@@ -40,6 +41,7 @@ def check_jobs(config: Config, issues: Issues) -> None:
             if job.name in names:
                 issues.error((*here, "name"), "another job of this group has this name; rename it")
             names.append(job.name)
+            _check_safety(f"{name}/{job.name}", job, here, issues)
             if not _USER.fullmatch(job.user):
                 issues.error((*here, "user"), 'is not a user name; write one such as "www-data"')
             for key in ("catch_up", "retry_after"):
@@ -54,6 +56,20 @@ def check_jobs(config: Config, issues: Issues) -> None:
             )
     if is_valid and len(job_configs(config)) > JOBS_MAX:
         issues.error(("group",), f"the cluster has more than {JOBS_MAX} jobs; combine some")
+
+
+def _check_safety(name: str, job: Job, path: KeyPath, issues: Issues) -> None:
+    if not issues.is_set((*path, "user")):
+        issues.refuse(
+            (*path, "user"),
+            f"is missing, so {name} would run as root; write the owner of its files, such as "
+            '"www-data", or "root"',
+        )
+    if words := escapes.container_escape(" ".join(job.command)):
+        issues.refuse(
+            (*path, "command"),
+            f"hamgr cannot end `{words}`, so {name} could run on two nodes; {escapes.REMEDY}",
+        )
 
 
 def _check_environment(environment: dict[str, str], path: KeyPath, issues: Issues) -> None:

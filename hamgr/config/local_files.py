@@ -8,7 +8,7 @@ from msgspec import Struct, structs
 
 from hamgr.config.schema import Config, Job
 from hamgr.options.issues import Issues, KeyPath
-from hamgr.options.permissions import anyone_can_create, unsafe_command
+from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_command
 from hamgr.options.secrets import SecretFileError, read_secret
 from hamgr.options.values import Command
 
@@ -49,6 +49,10 @@ def check_commands(config: Config, issues: Issues) -> None:
     for path, command in _commands(config, ()):
         if problem := unsafe_command(command):
             issues.error(path, f"hamgr refuses to run this command as root: {problem}")
+        elif problem := unsafe_arguments(command):
+            # Other commands still run, because a stop often names the service's own PID file.
+            report = issues.refuse if path[2:3] == ("job",) else issues.warn
+            report(path, f"root would use a file that another user controls: {problem}")
         elif command[0].startswith("/") and anyone_can_create(command[0]):
             issues.warn(
                 path,

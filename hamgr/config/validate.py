@@ -232,7 +232,7 @@ def late_starts(config: Config, name: str) -> list[str]:
     if group.fencing == "required" or not 0 < config.stop_within(name) < _CLEANUP_TIME:
         return []
     return [
-        f"{name}/{each.name} can start processes until systemd has ended a frozen agent, so they "
+        f"{name}/{each.name} can have processes until systemd has ended a frozen agent, so they "
         f"could run on two nodes; set stop_within to {_CLEANUP_TIME} or more, or set fencing = "
         '"required"'
         for each in group.service

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from hamgr.config.quiescing import pooled_group
 from hamgr.config.schema import Config, Group, Service
-from hamgr.drivers.checks.settings import KINDS, QUERY_DRIVERS, Check
+from hamgr.drivers.checks.settings import KINDS, QUERY_DRIVERS, SECRET_PLACE, Check
 from hamgr.drivers.settings import QuiesceUse
 from hamgr.model.spec import DENSE_NODES_MAX
 from hamgr.options.issues import Issues, KeyPath, closest_match
@@ -16,7 +16,7 @@ from hamgr.options.values import ZooKeeperAddress
 _QUERY_USES = ("monitor_checks", "status_checks")
 _QUERY_KEYS = ("database_group", "database", "user", "password_file", "max_age")
 _KINDS_OF_KEY = {
-    **dict.fromkeys(("status", "body", "host", "verify"), ("http",)),
+    **dict.fromkeys(("status", "body", "host", "secret_file", "verify"), ("http",)),
     **dict.fromkeys(_QUERY_KEYS, ("query",)),
     "ca_file": ("http", "query"),
     "interface": ("ping", "arp"),
@@ -61,7 +61,7 @@ def check_health_check_files(config: Config, issues: Issues) -> None:
         if check.command and not os.access(check.command[0], os.X_OK):
             problem = f"{check.command[0]} is missing or not executable"
             issues.warn(("check", name, "command"), f"the check fails on this node: {problem}")
-        for key in ("ca_file", "password_file"):
+        for key in ("ca_file", "password_file", "secret_file"):
             if (file := getattr(check, key)) and not os.path.isfile(file):
                 problem = f"{file} does not exist"
                 issues.warn(("check", name, key), f"the check fails on this node: {problem}")
@@ -230,8 +230,8 @@ def _url(text: str, path: KeyPath, issues: Issues) -> None:
     elif "@" in urlsplit(text).netloc:
         issues.error(
             path,
-            "contains credentials, which would be stored in ZooKeeper; use an endpoint without "
-            "authentication, or a command",
+            "contains credentials, which would be stored in ZooKeeper; put the Authorization "
+            "header into a file, and set secret_file",
         )
 
 
@@ -244,6 +244,10 @@ def _http_options(check: Check, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "body"), f"is not a regular expression ({error}); escape it with \\")
     if not re.fullmatch(r"[\w.:\[\]-]*", check.host, re.ASCII):
         issues.error((*path, "host"), 'is not a host name; write one such as "www.example.com"')
+    if SECRET_PLACE in "".join(check.http.split("/")[:3]).partition("?")[0]:
+        issues.error((*path, "http"), f"has {SECRET_PLACE} in the host; put it after that")
+    elif SECRET_PLACE in check.http and not check.secret_file:
+        issues.error((*path, "http"), f"has {SECRET_PLACE}; set secret_file")
     if check.ca_file and not (check.verify and check.http.lower().startswith("https:")):
         issues.error(
             (*path, "ca_file"), "has no effect without an https:// URL and verify = true; remove it"

@@ -124,7 +124,7 @@ class Driver(Reporter, ABC, Generic[SettingsT]):
 
     @classmethod
     def survives_kill(cls, settings: SettingsT) -> bool:
-        """Return whether the service can start processes after the deadman has killed them.
+        """Return whether the service can have or start processes after the deadman's kill.
 
         Only its `stop` action then ends it, which a frozen agent delays (rule 14.7).
         """

@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
+from hamgr.drivers import escapes
 from hamgr.drivers.base import ActionResult, Driver, DriverContext
 from hamgr.drivers.installation import InstallationWatch, command_error, executable_error
 from hamgr.drivers.protocols import (
@@ -86,6 +87,12 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
     def identity(cls, settings: HookSettings) -> Hashable | None:
         """Identify a service by the command that starts or promotes it."""
         return settings.start or settings.promote
+
+    @classmethod
+    def survives_kill(cls, settings: HookSettings) -> bool:
+        """Return whether a command starts processes outside the group's control group."""
+        commands = "\n".join(" ".join(each or ()) for each in (settings.start, settings.promote))
+        return bool(escapes.container_escape(commands) or escapes.other_manager(commands))
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[HookService]) -> Iterator[Diagnosis]:

@@ -61,6 +61,16 @@ def unsafe_command(argv: Sequence[str]) -> str:
     return ""
 
 
+def unsafe_arguments(argv: Sequence[str]) -> str:
+    """Like `unsafe_command`, but for every existing file among the arguments, as any may be code.
+
+    A relative path is taken from the root directory, in which commands run.
+    """
+    words = {word for argument in argv[1:] for word in (argument, argument.partition("=")[2])}
+    files = sorted(filter(os.path.isfile, (os.path.join("/", word) for word in words)))
+    return unsafe_command(argv) or next(filter(None, map(unsafe_path, files)), "")
+
+
 def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:
     """Yield every directory, symbolic link and file that the kernel visits to resolve `path`."""
     pending = os.path.join(os.getcwd() if not path.startswith("/") else "", path).split("/")

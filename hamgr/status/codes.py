@@ -321,7 +321,7 @@ DESCRIPTIONS = {
     ),
     ProblemCode.NO_SAFE_CANDIDATE: Description(
         "A database without a primary has a member that is certain to have all commits.",
-        "bring the missing nodes back, or run `hamgr database accept-loss`",
+        "bring the missing nodes back, or follow the advice of `hamgr database status`",
         Trait.OUTAGE | Trait.HARMS_GROUP,
     ),
     ProblemCode.NOT_COMMITTING: Description(

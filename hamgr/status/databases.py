@@ -1,12 +1,13 @@
 """The problems of replicated databases that concern the database as a whole."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
-from hamgr.model.database.backups import BACKUP_ERROR, RECOVERABLE_UNTIL
+from hamgr.model.database import remedies
+from hamgr.model.database.backups import BACKUP_CHECK, BACKUP_ERROR, RECOVERABLE_UNTIL
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.model.types import GroupName, ObservedState
@@ -33,11 +34,13 @@ _LOST_ROLES = {
 }
 
 
-def database_problems(agent: AgentStatus, group: GroupName) -> Iterator[Problem]:
+def database_problems(inputs: StatusInputs, group: GroupName) -> Iterator[Problem]:
     """Yield a problem for each database of the group in which no member can be promoted."""
-    for service, summary in agent.databases.get(group, {}).items():
+    assert inputs.agent is not None
+    for service, summary in inputs.agent.databases.get(group, {}).items():
         if summary.obstacle:
-            message = no_candidate_message(group, service, summary)
+            views = (each.databases.get(group, {}).get(service) for each in inputs.agents.values())
+            message = _no_candidate_message(group, service, summary, filter(None, views))
             yield failed(ProblemCode.NO_SAFE_CANDIDATE, f"{group}/{service}", message)
 
 
@@ -48,25 +51,45 @@ def database_notes(group: GroupRow) -> Iterator[str]:
         yield f"{subject} has a pending restart; run `hamgr database restart {subject} --pending`"
 
 
-def no_candidate_message(group: GroupName, service: str, summary: Summary) -> str:
-    """Say why a database has no primary, and how an operator can force one."""
-    cause = f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}"
-    command = f"`hamgr database accept-loss {group}/{service} {summary.newest}`"
+def _no_candidate_message(
+    group: GroupName, service: str, summary: Summary, views: Iterable[Summary]
+) -> str:
+    """Say why a database has no primary, and how an operator can force one.
+
+    `views` are the summaries of other nodes, which may reach a primary that this one does not.
+    """
+    # A primary that is known to lack committed data has a problem, and serves nothing.
+    serving = [
+        member.node
+        for view in views
+        for member in view.members
+        if member.state is State.PRIMARY and not (view.obstacle or member.problem)
+    ]
+    remedy = remedies.accept_loss(
+        _forced_promotion(summary),
+        f"{group}/{service} {summary.newest}",
+        is_served=bool(serving),
+        otherwise=f"But {min(serving, default='')} is a working primary, so check the network",
+    )
+    return f"{group}/{service} has no safe candidate for promotion: {summary.obstacle}. {remedy}"
+
+
+def _forced_promotion(summary: Summary) -> str:
     if not summary.has_positions:
-        return f"{cause}. Make such a node eligible, or give up that data with {command}"
+        return "Make such a node eligible, or give up that data with {}"
     if summary.newest == ANY_NODE:
         return (
-            f"{cause}. Verify that any missing nodes are down, choose the member whose data to "
-            f"keep, and run {command}"
+            "Verify that any missing nodes are down, choose the member whose data to keep, and "
+            "run {}"
         )
     if summary.all_compared:
         return (
-            f"{cause}. All nodes answer, and {summary.newest} has the newest data. To continue "
-            f"with that data and give up any commits that it lacks, run {command}"
+            f"All nodes answer, and {summary.newest} has the newest data. To continue with that "
+            "data and give up any commits that it lacks, run {}"
         )
     return (
-        f"{cause}. Of the reachable nodes, {summary.newest} has the newest data. Bring the missing "
-        f"nodes back, or verify that they are down and run {command}"
+        f"Of the reachable nodes, {summary.newest} has the newest data. Bring the missing nodes "
+        "back, or verify that they are down and run {}"
     )
 
 
@@ -91,6 +114,9 @@ def _recoverable(subject: str, row: ServiceRow) -> Iterator[Requirement]:
         yield degraded(ProblemCode.NOT_RECOVERABLE, subject, f"backups of {subject}: {error}")
     elif RECOVERABLE_UNTIL in row.details:
         yield met(ProblemCode.NOT_RECOVERABLE, subject)
+    elif step := row.details.get(BACKUP_CHECK):
+        text = f"the primary of {subject} has not verified the backups yet; it {step}"
+        yield unverified(ProblemCode.NOT_RECOVERABLE, subject, text, "wait until it has finished")
 
 
 def _commits(

@@ -72,7 +72,7 @@ def _operating_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Probl
     plan = inputs.records.plan if inputs.records is not None else None
     local = inputs.group_view(group.name)
     yield from _placement_problems(agent, plan, group, local)
-    yield from database_problems(agent, group.name)
+    yield from database_problems(inputs, group.name)
     for vip in group.vips:
         yield from _kernel_problems(agent.node, group, vip)
         if vip.probe.replies:  # `probes` judges a lack of replies.

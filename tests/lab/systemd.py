@@ -43,14 +43,14 @@ def missing() -> str:
     return ""
 
 
-def v1_hierarchy() -> Path | None:
-    """Return the mount point of the cgroup v1 hierarchy `name=systemd`, or None.
+def v1_hierarchy(controller: str = "name=systemd") -> Path | None:
+    """Return the mount point of a cgroup v1 hierarchy, or None.
 
-    If it exists, each container needs its own group there too.
+    If that of systemd exists, each container needs its own group there too.
     """
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         fields, _, rest = line.partition(" - ")
-        if rest.startswith("cgroup ") and "name=systemd" in rest:
+        if rest.startswith("cgroup ") and controller in rest.split()[-1].split(","):
             return Path(fields.split()[4])
     return None
 

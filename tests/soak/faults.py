@@ -93,6 +93,12 @@ def frozen_node(_database: Database, node: Node) -> Undo:
     return node.thaw
 
 
+def cpu_quota(_database: Database, node: Node) -> Undo:
+    """Leave a node a tenth of a core, as a hypervisor does that has run out of credits."""
+    node.limit_cpu(0.1)
+    return node.end_cpu_limit
+
+
 def frozen_agent(_database: Database, node: Node) -> Undo:
     agents = node.processes(r"hamgr agent --config ")
     node.signal(agents, signal.SIGSTOP)
@@ -209,6 +215,7 @@ KINDS = {
     "interruption-3s": Kind(partial(interruption, 3), targets=()),
     "frozen-node": Kind(frozen_node),
     "frozen-agent": Kind(frozen_agent, onset_s=3),
+    "cpu-quota": Kind(cpu_quota, onset_s=30),
     "killed-server": Kind(killed_server),
     "zookeeper-down": Kind(zookeeper_down, targets=(), onset_s=3),
     "cold-start": Kind(cold_start, targets=(), is_tolerated=False),

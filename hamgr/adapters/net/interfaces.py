@@ -134,6 +134,25 @@ def missing_interface_reasons(vips: Sequence[GroupVip], others: Sequence[GroupVi
     return [choice if isinstance(choice, str) else "" for choice in map(state.choose, vips)]
 
 
+def foreign_copies(vips: Sequence[GroupVip], lifetime_s: int) -> list[GroupVip]:
+    """Return the VIPs that another program has put on their own interface. Raises OSError.
+
+    Without the kernel's mark, hamgr's own copies are those that expire within `lifetime_s`.
+    """
+    state = _read_state(vips)
+    foreign = {
+        (each.packed, each.ifindex)
+        for each in state.vip_addresses
+        if not each.is_marked and (each.lifetime_s is None or each.lifetime_s > lifetime_s)
+    }
+    choices = ((vip, state.choose(vip)) for vip in vips)
+    return [
+        vip
+        for vip, choice in choices
+        if not isinstance(choice, str) and (vip.packed, choice[0].index) in foreign
+    ]
+
+
 def _read_state(vips: Iterable[GroupVip]) -> NetworkState:
     with closing(Rtnetlink()) as netlink:
         return NetworkState(netlink, {vip.packed for vip in vips})

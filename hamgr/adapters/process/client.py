@@ -112,7 +112,7 @@ class CommandRunner:
 
         `mask` removes secrets from the output of each command.
         """
-        self._mask = mask
+        self.mask = mask
         self.cgroup_parent = cgroup_parent
         self.slowness = 1.0
         """The factor for the fixed limits of the runner's commands (`Timing.slowness`)."""
@@ -233,7 +233,7 @@ class CommandRunner:
         reply = json.loads(packet)
         done, timer = self._running.pop(reply["run"])
         timer.cancel()
-        done(CommandResult(reply["code"], reply["abort_reason"], self._mask(reply["output"])))
+        done(CommandResult(reply["code"], reply["abort_reason"], self.mask(reply["output"])))
 
     def _overdue(self, number: int) -> None:
         """Wait one more period: if the agent itself was stalled, the reply may just be unread."""

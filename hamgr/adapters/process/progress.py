@@ -1,7 +1,7 @@
 """Measures for how long processes have made no progress, so that a limit ends only work that hangs.
 
-Time in which a process waits for a CPU does not count, and disk traffic begins the count again.
-Sleeping, computing and waiting for a disk that does not answer all count. Source: proc(5).
+Time in which a process waits for a CPU or a working disk does not count, and disk traffic begins
+the count again. Sleeping, computing and waiting for a hung disk all count. Source: proc(5).
 
 As a program, this runs Python with the arguments after the first, which is the limit in seconds.
 The command runner imports this module, so it uses only the standard library.
@@ -34,8 +34,9 @@ class ProgressMeter:
         self._stalled_s = 0.0
         self._cpu_s: float | None = None
         self._bytes = 0
+        self._disk_waits: set[bytes] = set()
         self.steps = 0
-        """The number of samples that have shown progress, or mostly a wait for a CPU."""
+        """The number of samples that have shown progress, or mostly such a wait."""
 
     def reset(self) -> None:
         """Begin the count again, because the caller knows that the work advances or is queued."""
@@ -52,15 +53,33 @@ class ProgressMeter:
         cpu_s, traffic = sum(map(_cpu_s, pids)), sum(map(_disk_bytes, pids))
         if self._cpu_s is None:
             self._cpu_s, self._bytes = cpu_s, traffic
-        counted_s = elapsed_s
+        counted_s, is_queued = elapsed_s, self._is_queued(pids)
         if traffic >= self._bytes + PROGRESS_BYTES:
             self._bytes, self._stalled_s, counted_s = traffic, 0.0, 0.0
-        elif any(map(_is_runnable, pids)):
+        elif is_queued:
             counted_s = min(max(cpu_s - self._cpu_s, 0.0), elapsed_s)
         self._cpu_s, self._bytes = cpu_s, min(self._bytes, traffic)  # A process may have ended.
         self._stalled_s += counted_s
         self.steps += counted_s < elapsed_s / 2
         return self._stalled_s
+
+    def _is_queued(self, pids: list[int]) -> bool:
+        """Return whether a thread can run, or has begun a new wait for a disk.
+
+        Unlike the traffic, this is also visible for the processes of another user.
+        """
+        threads = [(pid, name) for pid in pids for name in _threads(pid)]
+        states = {each: _stat(each[0], f"{each[1]}/stat")[:1] for each in threads}
+        # A thread's status ends with the numbers of its context switches.
+        before, self._disk_waits = (
+            self._disk_waits,
+            {
+                name.encode() + _read(pid, f"{name}/status").partition(b"\nvoluntary_ctxt")[2]
+                for (pid, name), state in states.items()
+                if state == [b"D"]
+            },
+        )
+        return [b"R"] in states.values() or not self._disk_waits <= before
 
 
 class CommandLimit:
@@ -120,10 +139,6 @@ def _tree(pid: int) -> list[int]:
 def _stat(pid: int, name: str) -> list[bytes]:
     """Return the fields from the state on."""
     return _read(pid, name).rpartition(b")")[2].split()
-
-
-def _is_runnable(pid: int) -> bool:
-    return any(_stat(pid, f"{each}/stat")[:1] == [b"R"] for each in _threads(pid))
 
 
 def _cpu_s(pid: int) -> float:

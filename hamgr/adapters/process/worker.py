@@ -279,11 +279,12 @@ class Worker:
                 self._answer(message.number, message.result)
             case protocol.Failure():
                 error_type = WorkerTimeoutError if message.timed_out else RequestFailedError
-                self._answer(message.number, error_type(message.message))
+                self._answer(message.number, error_type(self._runner.mask(message.message)))
             case protocol.Pushed():
                 self._notify(self._on_event, msgpack.decode(message.event, type=self._event_type))
             case protocol.Logged():
-                logging.getLogger(message.logger).log(message.level, "%s", message.message)
+                text = self._runner.mask(message.message)
+                logging.getLogger(message.logger).log(message.level, "%s", text)
 
     def _notify(self, callback: Callable[..., None], *arguments: object) -> None:
         try:

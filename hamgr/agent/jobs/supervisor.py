@@ -21,7 +21,7 @@ from typing import IO, Any
 
 from hamgr.adapters.process.masking import masked
 from hamgr.deadman import lock_memory
-from hamgr.options.permissions import unsafe_command
+from hamgr.options.permissions import unsafe_arguments
 
 SPEC, PERMIT, REPORT = "spec", "permit", "report"
 STOP_S = 5.0
@@ -129,8 +129,8 @@ class Supervisor:
             user = pwd.getpwnam(spec["user"])
         except KeyError:
             raise ValueError(f"user {spec['user']} does not exist on this node") from None
-        if not user.pw_uid and (problem := unsafe_command(spec["command"])):
-            raise ValueError(problem)
+        if not user.pw_uid and (problem := unsafe_arguments(spec["command"])):
+            raise ValueError(f"{problem}, or set the job's `user` to the owner of that file")
         groups = None if os.geteuid() else os.getgrouplist(user.pw_name, user.pw_gid)
         login = {"HOME": user.pw_dir, "USER": user.pw_name, "LOGNAME": user.pw_name}
         with open(os.memfd_create("stdin"), "w+b") as stdin:

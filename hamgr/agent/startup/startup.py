@@ -1,19 +1,23 @@
 """Chooses the configuration that an agent starts with."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from hamgr.adapters.net.interfaces import foreign_copies
 from hamgr.adapters.store import StoredConfiguration, load_configuration
 from hamgr.config.diff import merge_configs, requires_cluster_restart
 from hamgr.config.load import ParseResult, parse, read
+from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
 from hamgr.drivers.settings import PlaceholderSettings
-from hamgr.model.types import NodeName
-from hamgr.options.issues import ConfigError
+from hamgr.model.types import SECOND, NodeName
+from hamgr.options.issues import ConfigError, ConfigIssue
 
 logger = logging.getLogger("hamgr.configuration")
 
@@ -64,7 +68,8 @@ def load_startup_config(
     `saved_in` replaces `state_dir` as the source of the saved configuration.
 
     Raises ConfigError if neither configuration is valid, and OSError if the saved one cannot be
-    read.
+    read. With `files`, a new VIP that is an address of this node is such an error. Otherwise that
+    VIP is left out, so that the cleanup does not remove the address.
     """
     saved = load_configuration(saved_in or state_dir)
     local = read(config_file, files=files, placeholders=not files)
@@ -72,14 +77,22 @@ def load_startup_config(
     config, text, revision = _choose(config_file, local, applied, saved, identify_node)
     is_saved_replaced = saved.revision and not revision
     former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
-    former = [parse(former_text, placeholders=True).config for former_text in former_texts]
+    parsed = (parse(former_text, placeholders=True).config for former_text in former_texts)
+    former, node = tuple(each for each in parsed if each is not None), identify_node(config)
+    if not revision:  # An applied revision has passed the same check.
+        own = _own_addresses(config, former, node)
+        if own and files:
+            raise ConfigError(str(config_file), tuple(own.values()))
+        config = _without_vips(config, own)
+    for refusal in (applied if revision else local).refusals if files else ():
+        logger.warning("%s", refusal)
     startup = StartupConfig(
         config=config,
         text=text,
         revision=revision,
-        former=tuple(parsed for parsed in former if parsed is not None),
+        former=former,
         config_file=config_file,
-        node=identify_node(config),
+        node=node,
         run_dir=run_dir,
         state_dir=state_dir,
     )
@@ -92,6 +105,32 @@ def load_startup_config(
                 service.settings.error,
             )
     return startup
+
+
+def _own_addresses(
+    config: Config, former: Sequence[Config], node: NodeName
+) -> dict[bytes, ConfigIssue]:
+    """Return an error for each new VIP that hamgr would remove as a stray copy (rule 12.17)."""
+    known = {
+        vip.address.ip.packed for each in former for g in each.group.values() for vip in g.vips
+    }
+    groups = {vip: name for name, each in group_networks(config, node).items() for vip in each.vips}
+    text = "is already an address of this node; choose another VIP, or remove that address"
+    return {
+        vip.packed: ConfigIssue(
+            line=None, key=f"group.{groups[vip]}.vips", text=f"{vip.address} {text}"
+        )
+        for vip in foreign_copies(list(groups), config.address.lifetime // SECOND)
+        if vip.packed not in known
+    }
+
+
+def _without_vips(config: Config, packed: Collection[bytes]) -> Config:
+    groups = {
+        name: replace(group, vips=tuple(v for v in group.vips if v.address.ip.packed not in packed))
+        for name, group in config.group.items()
+    }
+    return replace(config, group=groups)
 
 
 def _choose(

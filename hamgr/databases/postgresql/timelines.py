@@ -6,7 +6,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.databases.postgresql.programs import parse_lsn
+from hamgr.databases.postgresql.programs import format_lsn, parse_lsn
 
 _ENTRY = re.compile(r"(?m)^(\d+)\t([0-9A-F]+/[0-9A-F]+)\t(.*)")
 _PROMOTION = "no recovery target specified"
@@ -44,6 +44,11 @@ class Lineage(NamedTuple):
     def timeline(self) -> int:
         """The newest timeline."""
         return self.timelines[-1]
+
+    @property
+    def key(self) -> str:
+        """Identifies the newest timeline. A promotion that does not know it reuses its number."""
+        return f"{self.timeline}@{format_lsn(self.starts[-1])}"
 
     def timeline_at(self, offset: int) -> int:
         """Return the timeline on which the byte at `offset` was written."""

@@ -20,6 +20,7 @@ from hamgr.databases.promotion.model import (
     Rewind,
     Stop,
 )
+from hamgr.model.database import remedies
 from hamgr.model.database.state import NO_BALLOT
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND, Instant
@@ -74,10 +75,14 @@ class Follower:
         if not local.examined or data is Data.REBUILDING or not expected:
             return None
         if local.is_replaced:
-            return (
-                f"{election.REPLACED}; it copies the next primary, so if there is none, start the "
-                "node that was restored, or repeat `hamgr database restore`"
+            record = local.stored.sync_set
+            remedy = remedies.restore(
+                "start the node that was restored, or repeat {}",
+                is_served=local.primary(now) is not None
+                or any(record and peer.origin == record.origin for peer in local.peers(now)),
+                otherwise="it gets a copy of the restored data",
             )
+            return f"{election.REPLACED}; {remedy}"
         if not seen.system:
             missing = f"the data directory is missing or empty; mount its file system, or {_REINIT}"
             return None if data is Data.NEW else missing
@@ -99,9 +104,9 @@ class Follower:
         if self._local.stored.is_protected:
             return (
                 "this node has commits that the primary lost, as after a restore from a snapshot, "
-                "so its data is left unchanged; to continue with this data, stop hamgr on the "
-                "primary and run `hamgr database accept-loss` for this node; otherwise "
-                f"{_REINIT}"
+                "so its data is left unchanged; see 'Restored snapshots' in "
+                "docs/reference/drivers/postgresql.md, or keep that data aside and the primary "
+                f"in service: {_REINIT}"
             )
         if self._local.has_lost_data:
             return (

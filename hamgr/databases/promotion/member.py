@@ -314,7 +314,7 @@ class Member:
             )
             return
         if self.local.node in self.local.policy.never_promote and not self.is_forced(now):
-            self.failure = "listed in never_promote; only `hamgr database accept-loss` overrides it"
+            self.failure = "listed in never_promote; promote another node, or change that key"
             return
         self._begin_ballot(epoch, now)
 

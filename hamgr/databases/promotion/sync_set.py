@@ -17,6 +17,7 @@ from hamgr.databases.promotion.model import (
     SyncReplicas,
     SyncSet,
 )
+from hamgr.model.database import remedies
 from hamgr.model.database.state import State
 from hamgr.model.types import SECOND, Duration, Instant, NodeName, majority
 
@@ -101,7 +102,12 @@ class SyncSetManager:
         remedy = (
             'set replication = "synchronous"'
             if policy.mode is CommitMode.STRICT
-            else f"if most voters are lost, run `hamgr database accept-loss` for {record.primary}"
+            # The primary cannot commit, and the command keeps its data.
+            else remedies.accept_loss(
+                f"if most voters are lost, run {{}} for {record.primary}",
+                is_served=False,
+                otherwise="",
+            )
         )
         if replaying := " or ".join(node for node in replicas if node in self._replaying):
             return f"commits wait until {replaying} has replayed its log; wait, or {remedy}"

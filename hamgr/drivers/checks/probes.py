@@ -10,7 +10,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import hamgr
 from hamgr.adapters.net.icmp import IcmpEcho
@@ -22,6 +22,7 @@ from hamgr.drivers.checks.probe_batch import run_batch
 from hamgr.drivers.checks.query import OverdueError, check_query
 from hamgr.drivers.checks.settings import (
     BODY_BYTES_MAX,
+    SECRET_PLACE,
     SERVER_TIMEOUT_S,
     CheckSample,
     Probe,
@@ -32,7 +33,7 @@ from hamgr.drivers.checks.settings import (
 )
 from hamgr.model.probes import ProbeReply
 from hamgr.model.types import NodeName
-from hamgr.options.secrets import SecretFileError, client_context
+from hamgr.options.secrets import SecretFileError, client_context, read_secret
 from hamgr.options.values import ZooKeeperAddress
 
 ERROR_MAX = 200
@@ -81,7 +82,8 @@ class ProbeHandler(Handler):
             probe, target = partial(check_query, request), f"database {request.database}"
         else:
             probe = partial(_PROBES[request.kind], request, connections.append)
-            target = request.target
+            # A URL can have a key in its path or query, and errors are sent to alert receivers.
+            target = urlsplit(request.target).netloc if request.kind == "http" else request.target
         try:
             async with asyncio.timeout(request.timeout_s):
                 await abandonable(run_blocking(probe))
@@ -91,8 +93,10 @@ class ProbeHandler(Handler):
             error = failure.strerror or str(failure)
         except (ProbeError, OverdueError, ValueError) as failure:
             error, is_overdue = str(failure), isinstance(failure, OverdueError)
-        except http.client.HTTPException as failure:
-            error = f"invalid HTTP response: {failure!r}"
+        except http.client.HTTPException as failure:  # Its text can be an echo of the request.
+            error = f"invalid HTTP response ({type(failure).__name__})"
+        except SecretFileError as failure:
+            return CheckSample(f"the check could not be run: {failure}")
         finally:
             for connection in connections:
                 with contextlib.suppress(OSError):
@@ -135,7 +139,8 @@ def _tcp(probe: Probe, register: Register) -> None:
 
 
 def _http(probe: Probe, register: Register) -> None:
-    url = urlsplit(probe.target)
+    secret = read_secret(probe.secret_file) if probe.secret_file else ""
+    url = urlsplit(probe.target.replace(SECRET_PLACE, quote(secret, "")))
     is_tls, hostname = url.scheme == "https", url.hostname or ""
     port = url.port or (443 if is_tls else 80)
     headers = {
@@ -143,6 +148,8 @@ def _http(probe: Probe, register: Register) -> None:
         "User-Agent": f"hamgr/{hamgr.__version__}",
         "Connection": "close",
     }
+    if secret and SECRET_PLACE not in probe.target:
+        headers["Authorization"] = secret.encode().decode("latin-1")
     with contextlib.closing(http.client.HTTPConnection(hostname, port)) as connection:
         connection.sock = socket.create_connection((hostname, port), probe.timeout_s)
         if is_tls:
@@ -153,7 +160,8 @@ def _http(probe: Probe, register: Register) -> None:
         connection.request("GET", path, headers=headers)
         with connection.getresponse() as response:
             if response.status not in (probe.status or range(200, 300)):
-                raise ProbeError(f"HTTP status {response.status} {response.reason}".strip())
+                reason = http.client.responses.get(response.status, "")
+                raise ProbeError(f"HTTP status {response.status} {reason}".strip())
             # Reading the body spares the server a reset connection.
             body = response.read(BODY_BYTES_MAX).decode(errors="replace")
     if not re.search(probe.body, body):

@@ -111,6 +111,7 @@ def probe_of(check: Check, node: NodeName) -> Probe:
         status=check.status,
         body=check.body,
         host=check.host,
+        secret_file=check.secret_file,
         ca_file=check.ca_file,
         verify=check.verify,
     )

@@ -22,6 +22,7 @@ from hamgr.options.values import Command, LinkName, LongTimeSpan, TimeSpan
 KINDS = ("tcp", "http", "command", "ping", "arp", "query")
 """The keys that select the kind of a check. A check has exactly one of them."""
 QUERY_DRIVERS = ("postgresql", "mariadb", "mysql")
+SECRET_PLACE = "{secret}"
 BODY_BYTES_MAX = 64 * 1024
 BATCH_TIMEOUT_S = 1.6
 SERVER_TIMEOUT_S = 4.0
@@ -71,6 +72,9 @@ class Check(Struct, frozen=True, kw_only=True):
     """Regular expression (Python syntax) that must occur in the first 64 KiB of the HTTP body."""
     host: str = ""
     """Name for the HTTP `Host` header and for TLS, if it differs from the host in the URL."""
+    secret_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """File with a credential for `http`, which only root can read. Its line replaces `{secret}` in
+    the URL, or else is the `Authorization` header, as in `Bearer TOKEN`."""
     ca_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Path of the CA certificates (PEM) for HTTPS. The default is the system's certificates. A
     `query` verifies its server only with this key."""
@@ -145,6 +149,7 @@ class Probe(Struct, frozen=True, kw_only=True, tag=True):
     status: tuple[int, ...] = ()
     body: str = ""
     host: str = ""
+    secret_file: str = ""
     ca_file: str = ""
     verify: bool = True
 

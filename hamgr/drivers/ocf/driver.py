@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from hamgr.adapters.attributes.store import CLUSTER, INFINITY, SCORE_PREFIX, Lifetime, parse_score
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandResult
+from hamgr.drivers import escapes
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.context import AGENT_STOPPING, CANCELLED
 from hamgr.drivers.installation import is_missing
@@ -119,6 +120,11 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
         ]
         program = Path(OCF_ROOT, "resource.d", *settings.agent.split(":")[1:])
         return Rehearsed(start=missing, files=[str(program)])
+
+    @classmethod
+    def survives_kill(cls, settings: OcfSettings) -> bool:
+        """Return whether the agent starts a container or a virtual machine through a manager."""
+        return settings.agent.rpartition(":")[2] in escapes.RESOURCE_AGENTS
 
     @classmethod
     def describe_change(cls, old: OcfSettings, new: OcfSettings) -> Iterator[str]:

@@ -7,16 +7,21 @@ import os
 import pwd
 import re
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 from hamgr.adapters.process.cgroup import BOOTED
+from hamgr.drivers import escapes
 from hamgr.drivers.installation import command_error, is_missing
 from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceKey
 
 TIMEOUT_S = 5.0
 ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its connections"
 ACCEPT_REMEDY = "use a socket with Accept=no, or move it to a clone group"
+COMMAND_PROPERTIES = ("ExecStartPre", "ExecStart", "ExecStartPost", "PAMName")
+ESCAPE_REMEDY = f"{escapes.REMEDY}, or use a clone group"
+_SCRIPT_BYTES_MAX = 1 << 16
 _REVERSE_DEPENDENCIES = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
 _REHEARSED = (
     "LoadState,FragmentPath,DropInPaths,ExecStartPre,ExecStart,EnvironmentFiles,User,DynamicUser,"
@@ -63,11 +68,43 @@ def query_unit(unit: str) -> UnitFacts:
     )
 
 
-def diagnose_instances(service: ServiceKey, unit: str) -> Iterator[Diagnosis]:
-    """Yield an error for a socket that starts a unit for each connection (rule 14.7)."""
-    query = ("show", "--value", "--property=Accept", "--", unit)
-    if unit.endswith(".socket") and _systemctl(*query).strip() == "yes":
+def escape_error(unit: str, commands: Mapping[str, str]) -> str:
+    """Return why a unit's processes leave its control group, or "".
+
+    `commands` has the text of COMMAND_PROPERTIES, and may have further commands.
+    """
+    words = "PAMName=" if commands.get("PAMName") else ""
+    words = words or escapes.container_escape("\n".join(commands.values()))
+    words = words or escapes.other_manager(commands.get("ExecStart", ""))
+    return words and (
+        f"{unit} uses `{words}`, whose processes leave the unit, so it could run on two nodes"
+    )
+
+
+def diagnose_escapes(service: ServiceKey, unit: str) -> Iterator[Diagnosis]:
+    """Yield an error for each way in which processes would survive a kill (rule 14.7)."""
+    for name in (unit, *_property(unit, "Triggers").split()):
+        commands = {each: _property(name, each) for each in COMMAND_PROPERTIES}
+        for path in re.findall(r"(?<![^\s=])/\S+", commands["ExecStart"]):
+            commands[path] = _shell_script(path)
+        if error := escape_error(name, commands):
+            yield Diagnosis(service, "unit", error, ESCAPE_REMEDY)
+    if unit.endswith(".socket") and _property(unit, "Accept") == "yes":
         yield Diagnosis(service, "unit", f"{unit} {ACCEPT_ERROR}", ACCEPT_REMEDY)
+
+
+def _property(unit: str, name: str) -> str:
+    return _systemctl("show", "--value", f"--property={name}", "--", unit).strip()
+
+
+def _shell_script(path: str) -> str:
+    """Return the text of a file if it is a shell script, or else ""."""
+    with suppress(OSError):
+        if os.path.isfile(path):
+            with open(path, errors="replace") as file:
+                text = file.read(_SCRIPT_BYTES_MAX)
+            return text if re.match(r"#!.*sh\b", text) else ""
+    return ""
 
 
 def diagnose_unit(service: ServiceKey, unit: UnitFacts) -> Iterator[Diagnosis]:

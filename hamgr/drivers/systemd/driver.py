@@ -21,8 +21,10 @@ from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.diagnostics import (
     ACCEPT_ERROR,
     ACCEPT_REMEDY,
-    diagnose_instances,
+    ESCAPE_REMEDY,
+    diagnose_escapes,
     diagnose_unit,
+    escape_error,
     query_unit,
     rehearse_unit,
 )
@@ -110,7 +112,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
             if (unit := query_unit(service.settings.unit)).load_state not in ("", "loaded"):
                 yield from diagnose_unit(service.key, unit)
             if not service.clone:
-                yield from diagnose_instances(service.key, service.settings.unit)
+                yield from diagnose_escapes(service.key, service.settings.unit)
 
     @classmethod
     def diagnose(cls, services: Sequence[SystemdService]) -> Iterator[Diagnosis]:
@@ -118,7 +120,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         for service in services:
             yield from diagnose_unit(service.key, query_unit(service.settings.unit))
             if not service.clone:
-                yield from diagnose_instances(service.key, service.settings.unit)
+                yield from diagnose_escapes(service.key, service.settings.unit)
 
     @classmethod
     def rehearse(cls, service: SystemdService, directory: Path) -> Rehearsed:
@@ -196,8 +198,12 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
     def kill_obstacle(self) -> str | None:
         """Return the reason why the control groups of the units are unknown, or None."""
         for service in self.services.values():
-            if not service.clone and self._units[service.settings.unit].starts_instances:
-                return f"{service.settings.unit} {ACCEPT_ERROR}; {ACCEPT_REMEDY}"
+            own = self._units[service.settings.unit]
+            if not service.clone and own.starts_instances:
+                return f"{own.name} {ACCEPT_ERROR}; {ACCEPT_REMEDY}"
+            for unit in () if service.clone else (own, *own.triggered):
+                if error := escape_error(unit.name, unit.commands):
+                    return f"{error}; {ESCAPE_REMEDY}"
         return self._cgroup_error or None
 
     async def start(self) -> None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from dbus_fast import Message, Variant
 
 from hamgr.drivers.systemd.bus import MANAGER, MANAGER_PATH, PROPERTIES, SYSTEMD, Bus
+from hamgr.drivers.systemd.diagnostics import COMMAND_PROPERTIES
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 
 UNIT = "org.freedesktop.systemd1.Unit"
@@ -90,6 +91,7 @@ class SystemdClient:
             wanted |= dict.fromkeys(
                 ("Result", "ExecMainCode", "ExecMainStatus", "NRestarts", "Slice"), SERVICE
             )
+            wanted |= dict.fromkeys(COMMAND_PROPERTIES, SERVICE)
         return {
             "ActiveState": status.active,
             "SubState": status.sub,
@@ -147,14 +149,17 @@ class SystemdClient:
                 raise
 
     async def processes(self, unit: str) -> list[str]:
-        """Return the processes in a unit's control group, each as "PID COMMAND"."""
+        """Return the processes in a unit's control group, each as "PID PROGRAM".
+
+        The arguments are left out, because they can contain a secret.
+        """
         try:
             [entries] = await self.bus.call("GetUnitProcesses", "s", unit)
         except CallFailedError as error:
             if error.name == NO_SUCH_UNIT:  # systemd unloads only units without processes
                 return []
             raise
-        return [f"{pid} {command}" for _, pid, command in entries]
+        return [f"{pid} {command.partition(' ')[0]}" for _, pid, command in entries]
 
     async def shutting_down(self) -> bool:
         """Return whether the machine is shutting down."""

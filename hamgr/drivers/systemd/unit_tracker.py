@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from hamgr.drivers.systemd import states
+from hamgr.drivers.systemd.diagnostics import COMMAND_PROPERTIES
 from hamgr.drivers.systemd.states import ExitInfo
 from hamgr.model.types import ObservedState
 
@@ -44,6 +45,8 @@ class WatchedUnit:
         """The units that a timer, path or socket unit starts. They have no subscription."""
         self.starts_instances = False
         """Whether it is a socket that starts a unit for each connection."""
+        self.commands: dict[str, str] = {}
+        """The text of each of COMMAND_PROPERTIES, with one command on each line."""
         self._active = ""
         self._sub = ""
         self._restarts = 0
@@ -98,6 +101,10 @@ class WatchedUnit:
         self.invocation = bytes(properties.get("InvocationID", self.invocation))
         self.condition_met = properties.get("ConditionResult", self.condition_met)
         self.slice = properties.get("Slice", self.slice)
+        for name in properties.keys() & COMMAND_PROPERTIES:
+            value = properties[name]
+            lines = [value] if isinstance(value, str) else [" ".join(each[1]) for each in value]
+            self.commands[name] = "\n".join(lines)
         self._restarts = properties.get("NRestarts", self._restarts)
         self._exit = ExitInfo(
             properties.get("Result", self._exit.result),

@@ -11,6 +11,8 @@ RECOVERABLE_FROM, RECOVERABLE_UNTIL = "recoverable_from", "recoverable_until"
 LAST_BACKUP, LAST_PROVEN_RESTORE = "last_backup", "last_proven_restore"
 BACKUP_ERROR = "backup_error"
 """Why the latest commits could not be restored."""
+BACKUP_CHECK = "backup_check"
+"""What a new primary is doing until it knows whether its commits can be restored."""
 BACKUP_NEEDED = "backup_needed"
 """Present if a new backup would end that error."""
 UNARCHIVED_BYTES = "unarchived_bytes"
@@ -48,6 +50,8 @@ class TaskKind(StrEnum):
     RESTORE = "restore"
     COPY = "copy"
     """Restore into `Task.directory`."""
+    IGNORE = "ignore"
+    """Record that a copy, and not the database, has written `Task.timeline`."""
     POLL = "poll"
     CANCEL = "cancel"
 
@@ -66,6 +70,7 @@ class Task(Struct, frozen=True, kw_only=True):
     """The label of the backup to use instead of the latest suitable one."""
     directory: str = ""
     port: int = 0
+    timeline: int = 0
 
     def as_operation(self) -> str:
         """Return the value for `DatabaseCommand.operation`."""

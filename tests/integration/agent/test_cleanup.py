@@ -1,17 +1,41 @@
 """Tests of the cleanup at startup and of `hamgr agent --cleanup`, with and without maintenance."""
 
 import signal
+import socket
 
 import pytest
 
+from hamgr.adapters.net import messages
+from hamgr.adapters.net.rtnetlink import Rtnetlink
 from tests.integration.agent.machine import Machine
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.nightly
 
 
+def leave_vip_behind() -> None:
+    """Add the VIP as an agent does."""
+    request = messages.add_address(
+        socket.inet_aton("10.0.0.100"), socket.if_nametoindex("eth0"), 600
+    )
+    assert Rtnetlink().apply([request]) == [0]
+
+
+@pytest.mark.parametrize("prefix", [24, 32])
+def test_own_address_that_the_file_names_as_a_vip_is_never_removed(
+    machine: Machine, prefix: int
+) -> None:
+    machine.lan.ip("n1", f"address add 10.0.0.100/{prefix} dev eth0")
+    try:
+        assert machine.start().wait(60) == 78
+        assert machine.hamgr("agent", "--cleanup", *machine.arguments()).returncode == 0
+        assert machine.lan.has("n1", "10.0.0.100")
+    finally:
+        machine.lan.ip("n1", "address flush to 10.0.0.100")
+
+
 def test_cleanup_completes_before_the_first_heartbeat(machine: Machine) -> None:
-    machine.lan.ip("n1", "address add 10.0.0.100/24 dev eth0")
+    machine.lan.call("n1", leave_vip_behind)
     machine.set_demote_script("test -e $(dirname $0)/may-stop")
     machine.start(WATCHDOG_USEC="400000")
     machine.wait_for_notification(

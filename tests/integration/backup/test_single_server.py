@@ -4,6 +4,7 @@ import asyncio
 import fcntl
 import os
 import shutil
+import subprocess
 import sys
 import tempfile
 import time
@@ -37,6 +38,7 @@ from hamgr.model.database.summary import ARCHIVE_ERROR, WARNING
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from tests.integration.install.disks import LoopMount
+from tests.integration.install.nodes import wait_for
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.machine import Machine
 from tests.support import s3
@@ -386,6 +388,50 @@ async def test_returning_old_site_does_not_archive(machine: BackedUp) -> None:
         assert set(machine.repository.rglob("*")) == before
 
 
+def archive_from_a_copy(machine: BackedUp, *options: str) -> None:
+    """Restore with pgBackRest alone, and let the copy archive a row of its own."""
+    [repository] = machine.repository.glob("archive/*")
+    copy, command = (
+        machine.directory("copy"),
+        settings.command(machine.base / "hamgr-db", repository.name),
+    )
+    command.append(f"--pg1-path={copy}")
+    subprocess.run([*command, "restore", *options], user="postgres", cwd="/", check=True)
+    (copy / "postgresql.conf").write_text(
+        f"port = {machine.port + 1}\nlisten_addresses = ''\nhot_standby = off\n"
+        f"unix_socket_directories = '{machine.base}'\narchive_mode = on\n"
+        f"archive_command = '{' '.join(command)} archive-push %p'\n"
+    )
+    machine.program("pg_ctl", "-D", copy, "-l", copy / "log", "start")
+    try:
+        wait_for(lambda: "ready" in (copy / "postmaster.pid").read_text(), "the copy's promotion")
+        machine.query("INSERT INTO t VALUES (-1)", "SELECT pg_switch_wal()", port=machine.port + 1)
+    finally:
+        machine.program("pg_ctl", "-D", copy, "stop")
+
+
+@pytest.mark.parametrize("options", [("--type=immediate", "--target-action=promote"), ()])
+@in_event_loop
+async def test_timeline_of_a_test_copy_is_not_followed(
+    machine: BackedUp, options: tuple[str, ...]
+) -> None:
+    async with machine.backed_up():
+        await machine.result(TaskKind.LIST, target=machine.insert(1))
+        await asyncio.to_thread(archive_from_a_copy, machine, *options)
+        stray = max(int(each.stem, 16) for each in machine.repository.rglob("0*.history"))
+        machine.insert(2)
+        await machine.wait(lambda own: f"GROUP {stray}`" in own.details.get(BACKUP_ERROR, ""))
+        print(machine.own.details[BACKUP_ERROR])  # noqa: T201 - pytest shows it after a failure
+        assert "database restore" not in machine.own.details[BACKUP_ERROR]
+        assert (await machine.task(TaskKind.CHECK)).error
+        assert (await machine.task(TaskKind.IGNORE, timeline=stray - 1)).error
+        await machine.result(TaskKind.IGNORE, timeline=stray)
+        await machine.wait_recoverable()
+        machine.insert(3)
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1, 2, 3]
+
+
 @in_event_loop
 async def test_period_ends_before_a_new_tablespace(machine: BackedUp) -> None:
     async with machine.backed_up():
@@ -434,7 +480,7 @@ async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: Backe
 
         target, _ = machine.insert(2), machine.insert(3)
         await machine.result(TaskKind.LIST, target=target)
-        histories, place = set(machine.repository.rglob("*.history")), machine.base / "copy"
+        histories, place = set(machine.repository.rglob("0*.history")), machine.base / "copy"
         await machine.result(TaskKind.COPY, target=target, directory=str(place), port=5433)
         machine.program("pg_ctl", "start", "-D", place, "-l", place / "log")
         try:
@@ -443,7 +489,7 @@ async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: Backe
         finally:
             machine.program("pg_ctl", "stop", "-D", place)
         assert machine.rows() == [1, 2, 3]
-        assert set(machine.repository.rglob("*.history")) == histories
+        assert set(machine.repository.rglob("0*.history")) == histories
 
         assert await machine.restore(target) == ""
         assert machine.rows() == [1, 2]

@@ -50,6 +50,7 @@ _ENVIRONMENT = (
     "DEBIAN_FRONTEND=noninteractive",
 )
 _ROOT_DISK_MB = 4096
+_CPU_PERIOD_US = 100_000
 _FUSE = "/dev/fuse"
 _MASKED_UNITS = ("console-getty.service", "timers.target")
 _POWER_SUPPLY = """
@@ -82,6 +83,12 @@ def wait_for(condition: Callable[[], T | None], what: str, within_s: float = TIM
     return result
 
 
+def _move(pids: Iterable[int], group: Path) -> None:
+    for pid in pids:
+        with suppress(OSError):  # The process may have ended.
+            (group / "cgroup.procs").write_text(str(pid))
+
+
 class Node:
     """One machine."""
 
@@ -97,6 +104,9 @@ class Node:
         self._cgroup = Cgroup(mount() / self._machine)
         v1 = systemd.v1_hierarchy()
         self._groups = [self._cgroup.path, *([v1 / self._machine] if v1 else [])]
+        cpu = systemd.v1_hierarchy("cpu")
+        self._cpu_group = cpu / self._machine if cpu else None
+        """With cgroup v1, the group that exists while the node has a CPU quota."""
 
     def __repr__(self) -> str:
         return self.name
@@ -297,6 +307,7 @@ class Node:
         self._cgroup.kill()
         for group in self._groups:
             wait_for(lambda: systemd.remove_cgroup_tree(group), f"{self.name} to go off")  # noqa: B023
+        self.end_cpu_limit()
         netns.delete([name for name in netns.existing(self._machine) if name == self._machine])
         systemd.remove_leftovers(self._machine)
 
@@ -319,6 +330,42 @@ class Node:
     def thaw(self) -> None:
         """Let the processes continue."""
         self._cgroup.freeze(False)
+
+    def limit_cpu(self, cores: float) -> None:
+        """Give all of the node's processes one CPU quota. Raises LabError.
+
+        It lasts until `end_cpu_limit` or a power cut. Only version 1 limits real-time processes.
+        """
+        quota_us, group = int(cores * _CPU_PERIOD_US), self._cpu_group
+        if not self.is_on:
+            return
+        if group is None:
+            if not (limit := self._cgroup.path / "cpu.max").exists():
+                raise LabError(f"{limit} is missing; enable the cpu controller of its parent")
+            limit.write_text(f"{quota_us} {_CPU_PERIOD_US}")
+            return
+        group.mkdir(exist_ok=True)
+        (group / "cpu.cfs_period_us").write_text(str(_CPU_PERIOD_US))
+        (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+        with suppress(OSError):  # A kernel with this file admits no real-time process without it.
+            (group / "cpu.rt_period_us").write_text(str(_CPU_PERIOD_US))
+            (group / "cpu.rt_runtime_us").write_text(str(quota_us))
+        for _ in range(2):  # A process can fork before it has been moved.
+            _move(self._cgroup.pids(), group)
+
+    def end_cpu_limit(self) -> None:
+        """Remove the quota of `limit_cpu`, if there is one."""
+        if (group := self._cpu_group) is None:
+            if (limit := self._cgroup.path / "cpu.max").exists():
+                limit.write_text("max")
+            return
+
+        def remove() -> bool:
+            _move(map(int, (group / "cgroup.procs").read_text().split()), group.parent)
+            return systemd.remove_cgroup_tree(group)
+
+        if group.exists():
+            wait_for(remove, f"the end of the CPU quota of {self.name}")
 
     def unplug(self) -> None:
         """Pull the cable, so that eth0 loses its carrier."""

@@ -26,6 +26,7 @@ GROUPS = f"""
 [[group.crm.job]]
 name = "endless"
 command = "{PROGRAM} job"
+user = "root"
 schedule = "@yearly"
 catch_up = true
 
@@ -38,7 +39,7 @@ secrets.key = "/etc/hamgr/job.key"
 
 [group.alone]
 nodes = ["n1", "n2", "n3"]
-job = [{{ name = "often", command = "/bin/true", schedule = "every 10s" }}]
+job = [{{ name = "often", command = "/bin/true", user = "root", schedule = "every 10s" }}]
 
 [group.timer]
 nodes = ["n1", "n2", "n3"]

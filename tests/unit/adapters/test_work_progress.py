@@ -21,7 +21,8 @@ WORK = {
     "loops": ("R", 100, 0),
     "only writes its log": ("S", 1, 4096),
     "has a tenth of a core": ("R", 10, 0),
-    "waits for a slow disk": ("D", 0, 100_000),
+    "writes slowly": ("S", 0, 100_000),
+    "waits for a slow disk as another user": ("D", 0, 0),
 }
 """The state, and the clock ticks and bytes per second."""
 HUNG = list(WORK)[:5]
@@ -35,6 +36,8 @@ def clock(work, monkeypatch):
     def read(pid, name):
         if name == "io":
             return f"rchar: {clock.now << 30}\nwrite_bytes: {int(clock.now * traffic)}\n".encode()
+        if name.endswith("status"):
+            return f"\nvoluntary_ctxt_switches: {clock.now * (work not in HUNG)}".encode()
         used = int(clock.now * ticks)
         return f"7 (a) b) {state} {'0 ' * 10}{used} 0 0 0".encode() if "stat" in name else b""
 

@@ -165,6 +165,7 @@ VALUES: dict[str, list[str]] = {
         'database = "crm"\nuser = "crm"\npassword_file = "/etc/password"',
         'http = false\nping = "10.0.0.1"',
         'http = false\narp = "10.0.0.1"\ninterface = "eth0"',
+        'secret_file = "/etc/password"',
         'status = [200]\nbody = "ok"\nhost = "crm.example.com"\nca_file = "/etc/ca.pem"',
     ],
     "Group": [
@@ -183,7 +184,7 @@ VALUES: dict[str, list[str]] = {
         'anti_colocate_with = ["db"]',
         'start_after = ["db"]',
         'service = [{ name = "app", driver = "systemd", unit = "app.service" }]',
-        'job = [{ name = "a", command = "/bin/true" }]',
+        'job = [{ name = "a", command = "/bin/true", user = "root" }]',
     ],
     "Route": ['interface = "eth0"', 'source = "10.0.0.102"'],
     "Rule": ['destination = "10.1.0.0/16"'],

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.config.load import read
-from hamgr.options.permissions import unsafe_command, unsafe_path
+from hamgr.options.permissions import unsafe_arguments, unsafe_command, unsafe_path
 from tests.unit.config.files import changed
 
 pytestmark = pytest.mark.quick
@@ -59,6 +59,27 @@ def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path
     assert unsafe_command(["/bin/bash", "-eo", "pipefail", str(script)])
     assert unsafe_command(["/usr/bin/env", "-u", "A", "/bin/sh", str(script)])
     assert not unsafe_command(["/bin/cat", str(script)])
+
+
+def test_every_file_among_the_arguments_of_a_job_counts(script: Path) -> None:
+    forms = ([str(script)], ["-f", str(script)[1:]], [f"--file={script}"])
+    assert not any(unsafe_arguments(["/usr/bin/php", *each]) for each in forms)
+    script.chmod(0o666)
+    assert all(unsafe_arguments(["/usr/bin/php", *each]) for each in forms)
+    assert not unsafe_arguments(["/bin/tar", "/dev/null", "/tmp", "", "\0"])
+
+
+@pytest.mark.parametrize("user", ["root", "www-data"])
+def test_unsafe_job_is_refused_but_keeps_no_agent_from_starting(
+    script: Path, tmp_path: Path, user: str
+) -> None:
+    file, job = tmp_path / "hamgr.toml", f'name = "a"\ncommand = "/usr/bin/php {script}"\n'
+    file.write_text(f'{changed()}\n[[group.crm.job]]\n{job}user = "{user}"\n')
+    file.chmod(0o644)
+    script.chmod(0o666)
+    parsed = read(file, files=True)
+    assert parsed.config is not None
+    assert bool(parsed.as_proposal().errors) is (user == "root")
 
 
 def test_configuration_is_rejected_if_it_or_a_command_is_writable(

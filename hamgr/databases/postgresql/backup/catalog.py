@@ -13,9 +13,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import DecodeError, json
+from msgspec import DecodeError, Meta, json
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
@@ -39,6 +39,15 @@ _LAST_COMMIT = '"$0" -r Transaction "$1" | grep "desc: COMMIT" | tail -n 1'
 _LAST_END = '"$0" -r Transaction "$@" | grep -E "desc: (COMMIT|ABORT|PREPARE)" | tail -n 1'
 _COMMIT = re.compile(r"lsn: (\w+/\w+),.*?(\d{4}-\d\d-\d\d [\d:.]+)")
 _COMMITS_MAX = 10000
+_OwnerKey = Annotated[str, Meta(pattern=r"^\d{1,10}@")]
+
+
+def ignore_advice(stray: Lineage) -> str:
+    """Return the remedy for a timeline that may be that of a test copy."""
+    return (
+        f"if that is a test copy, stop it and run `hamgr database ignore-timeline GROUP "
+        f"{stray.timeline}`"
+    )
 
 
 class _DamagedFileError(Exception):
@@ -127,6 +136,11 @@ class Catalog:
         self._creations: dict[int, int] = {}
         """The repository's copy of the values of CREATION, for a site that lacks the state."""
         self._creations_path = f"hamgr/{repository.stanza}.tablespaces"
+        self.owners: dict[str, bool] = {}
+        """By `Lineage.key`: True if a primary of hamgr has written the timeline, and False if an
+        operator has said that a copy has. `timelines` omits such a copy."""
+        self._owners_path = f"hamgr/{repository.stanza}.timelines"
+        self._newest_history = 1
         self._damaged: set[str] = set()
         self._deleted: set[str] = set()
         """The labels that pgBackRest still lists, although some of their files are missing."""
@@ -157,7 +171,7 @@ class Catalog:
     @property
     def newest_timeline(self) -> int:
         """The highest timeline of any archived file."""
-        return max(*self.timelines, timeline_of(max(self.segments, default="1")))
+        return max(self._newest_history, timeline_of(max(self.segments, default="1")))
 
     async def refresh(self, since: str = "") -> None:
         """List the repository: all of it, or only the WAL files from the one named `since`."""
@@ -168,9 +182,13 @@ class Catalog:
             with suppress(ProgramError, DecodeError):  # A restore must work without this file.
                 text = await repository.read_plain(self._creations_path)
                 self._creations = json.decode(text or "{}", type=dict[int, int])
+            with suppress(ProgramError):
+                await self._read_owners()
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
         self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.
+        self._newest_history = max(self.timelines)
+        await self._omit_copies()
         for directory in _DIRECTORY.findall(text) if since else ():
             if directory >= since[:16]:
                 text += await repository.list_archive(stanza, directory, recurse=False)
@@ -180,6 +198,44 @@ class Catalog:
             return kept | {match[1]: match[0] for match in _SEGMENT.finditer(text)}
 
         self.segments = await run_blocking(parse)
+
+    async def record_owner(self, lineage: Lineage, *, is_own: bool) -> None:
+        """Add the newest timeline of a lineage to `owners`, and to the repository."""
+        await self._read_owners()
+        owners = self.owners | {lineage.key: is_own}
+        await self.repository.write_plain(self._owners_path, json.encode(owners))
+        self.owners = owners
+
+    async def stray(self) -> Lineage | None:
+        """Return the newest lineage if nothing shows that a primary of hamgr has written it."""
+        newest = await self.lineage(max(self.timelines))
+        own = [int(key.partition("@")[0]) for key, is_own in self.owners.items() if is_own]
+        with_backup = (timeline_of(each.archive.stop or "0") for each in self.backups)
+        # Version 0.3 has recorded no owners, but has followed each restore with a backup.
+        is_checked = bool(own) or newest.last_restore == newest.timeline
+        return newest if is_checked and newest.timeline > max([1, *own, *with_backup]) else None
+
+    async def describe_fork(self, lineage: Lineage) -> str:
+        """Say where and when the newest timeline of a lineage has left its parent."""
+        timeline, offset = lineage.timeline, lineage.starts[-1]
+        at = await self.repository.archived_at(self.stanza, history_name(timeline))
+        return (
+            f"another server has archived timeline {timeline}"
+            + (f" at {format_time(at)}" if at else "")
+            + f", which leaves timeline {lineage.timeline_at(offset - 1)} at {format_lsn(offset)}"
+        )
+
+    async def _read_owners(self) -> None:
+        with suppress(DecodeError):
+            text = await self.repository.read_plain(self._owners_path)
+            self.owners = json.decode(text or "{}", type=dict[_OwnerKey, bool])
+
+    async def _omit_copies(self) -> None:
+        numbers = {key.partition("@")[0] for key, is_own in self.owners.items() if not is_own}
+        for timeline in [each for each in self.timelines if each > 1 and str(each) in numbers]:
+            if self.owners.get((await self.lineage(timeline)).key) is False:
+                self.timelines.remove(timeline)
+                del self._lineages[timeline]
 
     async def store_creations(self, state: ArchiveState) -> None:
         """Record in the repository when tablespaces were created."""
@@ -212,6 +268,12 @@ class Catalog:
             return chains
 
         chain = _choose(await candidates(), target, label)
+        stray = None if label else await self.stray()
+        if stray and (target is None or chain.lineage == stray):
+            raise ServerError(
+                f"{await self.describe_fork(stray)}; {ignore_advice(stray)}; to restore its data "
+                "instead, name a backup with --backup"
+            )
         if target is not None:
             return chain
         assert chain.period is not None

@@ -16,17 +16,17 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
-from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, merge_periods
+from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, ignore_advice, merge_periods
 from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import OTHER_CONTENT, ProgramError, Repository
 from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
-from hamgr.databases.postgresql.programs import WAL_FILE, wal_file_offset
+from hamgr.databases.postgresql.programs import FIRST_USER_OID, WAL_FILE, wal_file_offset
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
-from hamgr.model.database import backups
+from hamgr.model.database import backups, remedies
 from hamgr.model.database.backups import Period
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
@@ -43,6 +43,10 @@ REPLICA_WAIT_S = 20.0
 DELAY_MAX_S = 90.0
 """By how much the period's end may be older than `archive_interval` before that is reported."""
 _POLL_S = 0.1
+_HAS_DATA = (
+    f"SELECT 1 FROM pg_database WHERE oid >= {FIRST_USER_OID} UNION ALL "
+    f"SELECT 1 FROM pg_class WHERE oid >= {FIRST_USER_OID} LIMIT 1"
+)
 
 
 class Primary(NamedTuple):
@@ -85,6 +89,7 @@ class BackupMonitor:
         self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
         self._error, self._needs_backup, self._last_backup = "", False, 0
         self._verified_file, self._listed_at = "", 0.0
+        self._step = "waits for a replica"
         self._began = self._advanced_at = time.monotonic()
         self._state.own.pop(keys.HAS_COPIED, None)
 
@@ -118,6 +123,7 @@ class BackupMonitor:
             backups.RECOVERABLE_UNTIL: format_time(period.end) if period else "",
             backups.LAST_BACKUP: format_time(self._last_backup) if self._last_backup else "",
             backups.BACKUP_ERROR: error,
+            backups.BACKUP_CHECK: "" if period or error else self._step,
             backups.BACKUP_NEEDED: "yes" if self._needs_backup else "",
         }
 
@@ -151,13 +157,14 @@ class BackupMonitor:
         await self._wait_for_replica(session)
         primary = await self.read_primary(session)
         await self.tablespaces.check(session)
+        self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
         if await self.is_foreign(catalog, primary):
             self.forbid_archiving()
-            raise ServerError(
-                "the repository has the backups of another cluster, so nothing is archived; run "
-                "`hamgr database restore` to take them over, or set another backup.stanza"
-            )
+            raise ServerError(await self._describe_foreign(session, catalog, primary))
+        self._step = "archives its latest commits"
+        if primary.lineage.key not in catalog.owners:
+            await catalog.record_owner(primary.lineage, is_own=True)
         self._state.merge({f"{keys.REPOSITORY}:{repository.settings.checksum}": 1})
         if await session.query("SHOW archive_mode") != [("on",)]:
             raise ServerError("archiving needs a restart; run `hamgr database restart GROUP`")
@@ -174,7 +181,35 @@ class BackupMonitor:
         archived = min((primary.offset, *(wal_file_offset(name, size) for name in waiting)))
         await catalog.refresh("" if has_copied else self._verified_file)
         await self.tablespaces.check(session)
-        self._conclude(await catalog.chains(self._state), primary, archived)
+        chains, stray = await catalog.chains(self._state), await catalog.stray()
+        # A recovery without a target leaves a history like that of a promotion.
+        error = stray and f"{await catalog.describe_fork(stray)}; {ignore_advice(stray)}"
+        self._conclude(chains, primary, archived)
+        if error:
+            self._error, self._verified_file = error, ""
+
+    async def _describe_foreign(
+        self, session: PostgresqlSession, catalog: Catalog, primary: Primary
+    ) -> str:
+        newest, has_used = (
+            await catalog.lineage(max(catalog.timelines)),
+            self.has_used(catalog.repository),
+        )
+        is_same_system = catalog.stanza.db[-1].system == primary.system
+        if has_used and is_same_system and newest.last_restore > primary.lineage.last_restore:
+            return (
+                f"nothing is archived, because {await catalog.describe_fork(newest)}. This primary "
+                f"has later commits; {ignore_advice(newest)}; if another site has taken over, send "
+                "all clients there"
+            )
+        remedy = remedies.restore(
+            "run {} to take them over, or set another backup.stanza",
+            is_served=has_used or bool(await session.query(_HAS_DATA)),
+            otherwise="set another backup.stanza, or see docs/how-to/backups.md",
+        )
+        return (
+            f"the repository has the backups of another cluster, so nothing is archived; {remedy}"
+        )
 
     def _conclude(self, chains: list[Chain], primary: Primary, archived: int) -> None:
         """Decide whether a backup reaches the offset up to which the server has archived."""
@@ -251,6 +286,8 @@ class BackupMonitor:
         if catalog.stanza.db[-1].system != primary.system:
             return True
         own, archived = primary.lineage, await catalog.lineage(max(catalog.timelines))
+        if catalog.owners.get(own.key) is False:
+            return True  # The first site has kept the repository.
         if archived.last_restore != own.last_restore:
             return archived.last_restore > own.last_restore
         if self.has_used(catalog.repository) or not catalog.segments:

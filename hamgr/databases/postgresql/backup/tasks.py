@@ -49,6 +49,9 @@ class PostgresBackups:
             # The copy's disk may hang, which must not delay the observation of the database.
             self._copy_thread = self._copy_thread or ServerThread()
             return await self._copy_thread.run(self._copy(task, progress))
+        if task.kind is TaskKind.IGNORE:
+            await self._ignore(task)
+            return TaskResult()
         if task.kind is TaskKind.CHECK:
             recovery = await self._prepare(task)
             await self._plan(recovery)
@@ -86,6 +89,20 @@ class PostgresBackups:
                 with suppress(OSError):
                     await run_blocking(lambda: rebuild.discard_staging(layout, locations.values()))
                 raise
+
+    async def _ignore(self, task: Task) -> None:
+        catalog, number = await self._read_catalog(task), task.timeline
+        if number not in catalog.timelines:
+            raise ServerError(f"timeline {number} is not in the repository, or is already ignored")
+        lineage = await catalog.lineage(number)
+        local = await run_blocking(lambda: Lineage.read(self._layout.data / WAL, number))
+        # Only the cluster that has used the repository can know that another site was a test.
+        may_overrule = self._monitor.has_used(catalog.repository) and number == max(
+            catalog.timelines
+        )
+        if lineage == local or (catalog.owners.get(lineage.key) and not may_overrule):
+            raise ServerError(f"timeline {number} is the database's own; see `hamgr status`")
+        await catalog.record_owner(lineage, is_own=False)
 
     async def _archive_latest(self) -> None:
         if self._state.own.get(HAS_COPIED):

@@ -204,6 +204,7 @@ class Stanza(Struct):
 
 class _File(Struct):
     size: int = 0
+    time: int = 0
 
 
 def _backup_sizes(listing: str) -> dict[str, int]:
@@ -298,6 +299,13 @@ class Repository:
     async def read_history(self, stanza: Stanza, name: str) -> str:
         """Return the text of an archived history file."""
         return await self._query("repo-get", self.archive_path(stanza, name))
+
+    async def archived_at(self, stanza: Stanza, name: str) -> int:
+        """Return the Unix time at which a history file was archived, or 0 if it is unknown."""
+        listing = ("repo-ls", "--output=json", f"--filter=^{name}$", self.archive_path(stanza, ""))
+        with suppress(DecodeError, KeyError):
+            return json.decode(await self._query(*listing), type=dict[str, _File])[name].time
+        return 0
 
     async def read_plain(self, path: str) -> str:
         """Return the text of a file that is not encrypted, or "" if it is missing."""

@@ -4,7 +4,7 @@ import pytest
 import tomlkit
 
 from hamgr.config.jobs import job_configs
-from hamgr.config.load import parse, to_tables
+from hamgr.config.load import digest, parse, to_tables
 from hamgr.drivers.hook import HookDriver
 from hamgr.drivers.settings import JobConfig
 
@@ -44,6 +44,19 @@ def test_a_group_may_have_only_a_job():
 )
 def test_an_error_names_its_line(line):
     assert [error.line for error in parse(GROUP + JOB + line).errors] == [9]
+
+
+@pytest.mark.parametrize("job", [JOB, JOB.replace("/bin/true", "/bin/docker run a") + 'user = "a"'])
+def test_unsafe_job_is_accepted_only_if_it_has_been_applied(job):
+    applied = parse(GROUP + job)
+    assert applied.config is not None and applied.warnings
+    assert parse(GROUP + job).as_proposal().errors
+    assert not parse(f"{GROUP}priority = 1\n{job}").as_proposal(applied).errors
+
+
+def test_naming_root_keeps_the_digest_of_an_older_version():
+    named = parse(GROUP + JOB + 'user = "root"').as_proposal()
+    assert digest(named.config) == digest(parse(GROUP + JOB).config)
 
 
 def test_a_clone_cannot_have_a_job():

@@ -16,9 +16,16 @@ from hamgr.databases.bootstrap.membership import (
     BootstrapReport,
     SelfElectingMember,
 )
+from hamgr.databases.mariadb.driver import MariadbDriver
+from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql.server import MysqlServer
 from hamgr.databases.self_electing import server as servers
+from hamgr.drivers.base import ActionResult
+from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.effects import RunService
 from hamgr.model.timing import Timing
+from hamgr.model.types import SECOND, ServiceAction
+from tests.support.drivers import driver_context
 
 pytestmark = pytest.mark.quick
 
@@ -88,6 +95,28 @@ def test_server_that_hamgr_has_not_started_is_never_killed(server, process):
     server.start_progress = Mock(stalled_s=lambda: 1e9)
     assert not server.kill_if_start_hangs()
     assert Path(f"/proc/{process.pid}").exists()
+
+
+@pytest.mark.parametrize(("steps", "is_forced"), [([0, 1, 2, 3], False), ([0, 1, 1, 1], True)])
+def test_agent_waits_for_a_shutdown_only_while_it_advances(steps, is_forced, monkeypatch):
+    async def scenario():
+        events, rounds = [], iter(steps[1:])
+        driver = MariadbDriver(driver_context(events.append))
+        service = ServiceConfig(group="g", name="db", driver="", settings=MariadbSettings())
+
+        async def act(*_):
+            driver._statuses[service.key] = Mock(stop_progress=(step := next(rounds)))
+            return ActionResult(step == 3)
+
+        driver._act, driver._stop_without_worker = act, AsyncMock()
+        stop = RunService(
+            run=1, group="g", service="db", action=ServiceAction.STOP, epoch=1, timeout=30 * SECOND
+        )
+        await driver.execute(service, stop)
+        assert driver._stop_without_worker.called is is_forced
+        assert len(events) == (1 if is_forced else 2) and all(each.is_stop for each in events)
+
+    asyncio.run(scenario())
 
 
 def test_only_a_member_without_a_donor_waits_for_the_copy_of_another():

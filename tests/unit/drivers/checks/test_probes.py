@@ -25,6 +25,7 @@ class Pages(BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(int(self.path[1:4]), "\x1b[2J" * 9000 if "long" in self.path else None)
         self.end_headers()
+        self.wfile.write(f"{self.headers['Authorization']} ".encode())
         self.wfile.write(f"host={self.headers['Host']} path={self.path}".encode())
 
     def log_message(self, *arguments):
@@ -114,3 +115,25 @@ def test_commands_and_the_worker_return_samples():
         samples = asyncio.run(sample_all(server))
     assert [not sample.error for sample in samples] == [True, True, False, False, False]
     assert None not in [sample.latency_s for sample in samples]
+
+
+def test_error_names_only_the_host():
+    with serving() as server:
+        check = Check(http=f"http://{server}/503/PATHSECRET?key=QUERYSECRET", timeout=LONG)
+        error = asyncio.run(ProbeHandler(print).sample(probe_of(check, "n1"))).error
+    assert server in error and "SECRET" not in error
+
+
+def test_credential_comes_from_a_file(tmp_path):
+    file = tmp_path / "secret"
+    keys = {"secret_file": str(file)}
+    with serving() as server:
+        probe = probe_of(Check(http=f"http://{server}/200", **keys), "n1")
+        missing = asyncio.run(ProbeHandler(print).sample(probe))
+        assert missing.error and missing.latency_s is None, "a restart would not help"
+        file.write_text("Bearer a&b\n")
+        file.chmod(0o600)
+        assert passes(http=f"http://{server}/200", body="^Bearer a&b ", **keys)
+        assert passes(
+            http=f"http://{server}/200?k={{secret}}", body="^None .*=Bearer%20a%26b$", **keys
+        )

@@ -1,0 +1,37 @@
+"""Recognizes the commands whose processes run outside their control group (rule 14.7).
+
+A kill of the control group does not end such processes, and an empty one does not prove their end.
+"""
+
+import re
+
+_OPTIONS = r"(?: +-\S+(?: +[^-\s]\S*)??)*"
+_CONTAINER = re.compile(
+    rf"(?<![\w.-])(docker|docker-compose|nerdctl|podman|podman-compose){_OPTIONS}"
+    rf"(?: +(?:compose|container|pod|kube){_OPTIONS})? +(run|start|restart|exec|up|play)\b"
+)
+_OTHER_MANAGER = re.compile(
+    r"(?<![\w.-])(systemd-run|lxc-start|su|runuser(?= .*(?:-l|--login)\b)"
+    rf"|(?:systemctl|machinectl|virsh|lxc|incus)(?={_OPTIONS} +(?:re)?start\b))(?![^\s;])"
+)
+"""su and `runuser --login` open a session, which logind moves to a scope of its own."""
+_STAYS = re.compile(r"--cgroups[= ](disabled|split)\b")
+
+RESOURCE_AGENTS = ("docker", "docker-compose", "lxc", "podman", "VirtualDomain", "Xen")
+REMEDY = "use Podman with --cgroups=disabled or --cgroups=split, or run the program itself"
+
+
+def container_escape(commands: str) -> str:
+    """Return the words with which a line starts a container outside its control group, or ""."""
+    for line in commands.replace("\\\n", " ").splitlines():
+        for match in () if line.lstrip().startswith("#") else _CONTAINER.finditer(line):
+            # `podman start` uses the option that the container got at its creation.
+            options = {"run": line, "start": commands}.get(match[2], "")
+            if match[1] != "podman" or not _STAYS.search(options):
+                return f"{match[1]} {match[2]}"
+    return ""
+
+
+def other_manager(commands: str) -> str:
+    """Return the program by which a command leaves its start to another manager, or ""."""
+    return match[1] if (match := _OTHER_MANAGER.search(commands)) else ""
