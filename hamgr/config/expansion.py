@@ -4,6 +4,7 @@ A table of the file that has the name of a generated one overrides its keys. Ser
 matched by name.
 """
 
+import shlex
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -205,9 +206,12 @@ def _schedulers(app: Application) -> Table:
         if scheduler.query:
             table["status_checks"].append(app.group(f"{name}-ran"))
         if scheduler.schedule:
+            # The launcher drops root, so it is the only file that must belong to root.
+            shell, launcher, *arguments = app.argv(scheduler.command, name)
             job = {
                 "name": name,
-                "command": app.argv(scheduler.command, name),
+                "user": "root",
+                "command": [shell, "-c", f'exec {shell} "$0" {shlex.join(arguments)}', launcher],
                 "schedule": str(scheduler.schedule),
                 "timeout": str(scheduler.timeout),
                 "catch_up": True,
