@@ -169,6 +169,7 @@ def install(
         screen.echo(
             f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
         )
+        draft = cluster.share_files(draft)
         if not draft.app.is_installed:
             cluster.check(draft)
             _confirm(draft.app, yes)

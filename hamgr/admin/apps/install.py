@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from hamgr.admin.changes.proposal import absence
 from hamgr.admin.provision import files
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
+from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
@@ -32,7 +34,8 @@ from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
 from hamgr.model.jobs import RunState, job_unit_name
-from hamgr.model.types import InstanceState
+from hamgr.model.records import Request
+from hamgr.model.types import GroupName, InstanceState, RequestKind
 from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
@@ -42,6 +45,11 @@ ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 FIRST_USER_ID = 60800
 """Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
 NODES_WAIT_S, SETTLE_S, POLL_S, PROGRESS_S = 120.0, 60.0, 1.0, 5.0
+FAILURES_MAX = 3
+_UNFINISHED = (
+    "the installation is not finished: {}\n"
+    "see `hamgr status` and `hamgr app logs`, remove the cause, and repeat this command"
+)
 _COPIED_BACKUP_KEYS = ("encryption_key_file", "s3_key_file", "s3_secret_file", "ca_file")
 
 
@@ -131,6 +139,24 @@ class AppChanges:
         text = with_stored(text, stored)
         return AppDraft(name, text, _validated(text), secrets, revision)
 
+    def share_files(self, draft: AppDraft) -> AppDraft:
+        """Give the nodes of a known application the operator's new files.
+
+        They would refuse a revision that names a file before they have it.
+        """
+        text, old, revision = self.applied()
+        if (former := old.applications.get(draft.name)) is None or revision != draft.revision:
+            return draft
+        if (
+            unseal(former.state.secrets, secrets_key(old), draft.name).copies
+            == draft.secrets.copies
+        ):
+            return draft
+        state = structs.replace(former.state, secrets=draft.app.state.secrets)
+        stored = structs.replace(old.stored, app=old.stored.app | {draft.name: state})
+        self.progress("copying files to all nodes")
+        return replace(draft, revision=self._apply(draft, with_stored(text, stored)).revision)
+
     def check(self, draft: AppDraft) -> None:
         """Have the application's nodes report what they lack for the finished installation."""
 
@@ -179,16 +205,11 @@ class AppChanges:
         """Start or update the servers, wait until users are served, and return what is amiss."""
         app, text = draft.app, draft.at_stage(RUNNING)
         if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
-            if app.is_installed:  # The nodes refuse [alerts] until they have the file.
-                draft = self._apply(draft, text)
-            text = with_stored(
-                _with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE}), _validated(text).stored
-            )
-        if not app.is_installed:
-            self.progress("starting the servers and the proxies")
+            alerts = _with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE})
+            text = with_stored(alerts, _validated(text).stored)
+        self.progress("updating the nodes" if app.is_installed else "starting the servers")
         self._apply(draft, text, rollback=app.is_installed)
-        if not app.is_installed:
-            self._await(app, GROUP_SUFFIXES)
+        self._await(app, GROUP_SUFFIXES)
         self.progress("verifying the result")
 
         def problems(inputs: StatusInputs) -> str:
@@ -234,31 +255,20 @@ class AppChanges:
         return _usable(compare(self._client(), file, parse(text), has_state=True), revision)
 
     def _await(self, app: Application, suffixes: tuple[str, ...]) -> None:
-        """Wait until these groups run on all nodes, and users are served if that includes them."""
-
-        def obstacle(inputs: StatusInputs) -> str:
-            status = build_status(inputs)
-            for node, agent in inputs.agents.items():
-                for problem in agent.apps[app.name].problems if app.name in agent.apps else ():
-                    return f"{node}: {problem}"
-            rows = {row.name: row for row in status.groups}
-            groups = [rows[name] for name in map(app.group, suffixes) if name in rows]
-            for name, service in ((row.name, each) for row in groups for each in row.services):
-                if service.state is InstanceState.BLOCKED or (service.failures or 0) > 1:
-                    return f"{name}/{service.name} fails on {service.node}: {service.last_error}"
-            for row in groups:
-                if len(row.active or ()) < (len(app.nodes) if row.clone else 1):
-                    return f"{row.name} is starting"
-            served = (m.about.group for m in status.met if m.code is ProblemCode.END_TO_END_FAILING)
-            if "proxy" in suffixes and {*served}.isdisjoint(map(app.group, suffixes)):
-                return f"{app.url} does not pass the profile's health check yet"
-            return ""
-
-        if cause := self._poll(obstacle, self.timeout_s):
-            raise StateUnknown(
-                f"the installation is not finished: {cause}\nsee `hamgr status` and `hamgr app "
-                "logs`, remove the cause, and repeat this command"
-            )
+        """Wait until these groups run, and users are served if that includes the proxies."""
+        groups, client = [*map(app.group, suffixes)], self._client()
+        for row in build_status(client.inputs()).groups:
+            if row.name in groups and any(each.last_error for each in row.services):
+                # The operator has removed the cause of an earlier attempt's failure.
+                request = Request(
+                    id=new_request_id(),
+                    kind=RequestKind.CLEAR,
+                    group=row.name,
+                    by=current_operator(),
+                )
+                client.submit(request, lambda step: None, self.timeout_s)
+        if cause := self._poll(partial(_obstacle, app, groups), self.timeout_s):
+            raise StateUnknown(_UNFINISHED.format(cause))
 
     def _poll(
         self, obstacle: Callable[[StatusInputs], str], within_s: float, *, quiet: bool = False
@@ -268,7 +278,7 @@ class AppChanges:
         while True:
             try:
                 cause = obstacle(self._client().inputs())
-            except (StateUnknown, AgentRefused) as error:
+            except (StateUnknown, AgentRefused) as error:  # The agent may be restarting.
                 cause = str(error)
             if not cause or time.monotonic() > deadline:
                 return cause
@@ -279,6 +289,35 @@ class AppChanges:
 
     def _client(self) -> ConfigClient:
         return ConfigClient(self.run_dir, Path(files.CONFIG))
+
+
+def _obstacle(app: Application, groups: list[GroupName], inputs: StatusInputs) -> str:
+    """Return what the groups wait for, or "". Raises AppError if a service keeps failing.
+
+    The first installation needs all nodes. Afterwards, some may be down or in standby.
+    """
+    status = build_status(inputs)
+    rows = [row for row in status.groups if row.name in groups]
+    if app.is_installed and any(inputs.group_plan(row.name).stop for row in rows):
+        return ""
+    for row in rows:
+        if len(row.active or ()) >= (len(app.nodes) if row.clone and not app.is_installed else 1):
+            continue
+        for each in row.services:
+            if each.state is InstanceState.BLOCKED or (each.failures or 0) >= FAILURES_MAX:
+                cause = f"{row.name}/{each.name} fails on {each.node}: {each.last_error}"
+                raise AppError(_UNFINISHED.format(cause))
+        reports = ((node, agent.apps.get(app.name)) for node, agent in inputs.agents.items())
+        problems = (
+            f"{node}: {each.problems[0]}" for node, each in reports if each and each.problems
+        )
+        return next(problems, f"{row.name} is starting")
+    served = (
+        each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
+    )
+    if app.group("proxy") in groups and {*served}.isdisjoint(groups):
+        return f"{app.url} does not pass the profile's health check yet"
+    return ""
 
 
 def backup_key_file(name: str) -> str:

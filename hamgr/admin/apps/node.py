@@ -72,7 +72,7 @@ class NodeFiles:
                 continue
             if found != _hash(content):
                 make_directory(path.parent, 0o755)
-                write_file(path, content, file.mode & ~0o070 if file.mode == 0o640 else file.mode)
+                write_file(path, content, file.mode)
                 self.changed.append(name)
             if not file.is_copy:
                 _set_access(path, group if file.mode == 0o640 else os.getegid(), file.mode)
@@ -171,18 +171,22 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
             if node in app.nodes:
                 reports[name] = _set_up_member(config, app, secrets, may_delete)
             else:
-                # A witness can send alerts, too.
-                copies = generated.copied_files(secrets).items()
-                wanted = {
-                    path: file for path, file in copies if path.startswith(f"{WEB_DIRECTORY}/")
-                }
-                _finish(own := NodeFiles(name), [*own.write(wanted, 0), *wanted], may_delete)
+                _set_up_witness(name, secrets)
         except (OSError, AppError) as error:
             reports[name] = AppReport(problems=(f"cannot be set up: {error}",))
     for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     return reports
+
+
+def _set_up_witness(name: str, secrets: AppSecrets) -> None:
+    """Write only the receivers of alerts, which any node can send."""
+    copies = generated.copied_files(secrets).items()
+    if wanted := {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}:
+        own = NodeFiles(name)
+        list(own.write(wanted, 0))
+        _finish(own, wanted, may_delete=False)
 
 
 def _set_up_member(

@@ -85,7 +85,7 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
     if app.has_backup:
         yield from (("pgbackrest", "pgbackrest"), ("zstd", "zstd"))
     if app.has_replicated_files:
-        yield "glusterfs-server", "glusterfsd"
+        yield "glusterfs-client", "glusterfs"
     if app.images:
         yield "podman", "podman"
     if any(server.document_root for server in app.profile.server.values()):

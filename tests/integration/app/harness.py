@@ -45,7 +45,7 @@ class App:
         address = f"--address {self.vip}/24" if self.vip else ""
         return (
             f"hamgr app install {self.product.profile} --name {self.name} {address} "
-            f"--hostname {self.hostname} --yes {options}"
+            f"--hostname {self.hostname} --yes {self.product.options} {options}"
         )
 
     def install(self, options: str = "") -> None:

@@ -4,7 +4,6 @@ import base64
 import http.client
 import json
 import secrets
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -23,6 +22,8 @@ class Product(ABC):
     """The argument of `hamgr app install`."""
     packages: ClassVar[tuple[str, ...]]
     """The Debian packages of the nodes' image."""
+    options: ClassVar[str] = ""
+    """Further options for that command."""
     scheduler_period_s: ClassVar[float] = 60
 
     def shared(self) -> list[Path]:
@@ -41,26 +42,29 @@ class Product(ABC):
 
 
 class TrytonSession(tryton.Api):
-    """Creates opportunities, and attaches files to a customer."""
+    """Creates customers, and attaches files to the administrator."""
 
     def __init__(self, browser: Browser, password: str) -> None:
         super().__init__(browser.hostname)
         self._browser = browser
-        self.log_in(password)
+        user, token, *_ = self._request("common.db.login", tryton.USER, {"password": password})
+        session = base64.b64encode(f"{tryton.USER}:{user}:{token}".encode()).decode()
+        self._headers["Authorization"] = f"Session {session}"
 
     def _connection(self) -> AbstractContextManager[http.client.HTTPConnection]:  # type: ignore[override]
         return self._browser.connection()
 
     def write(self, reference: str) -> None:
-        self.create_opportunity(reference)
+        self.create("party.party", name=reference)
 
     def records(self) -> set[str]:
-        return self.references()
+        rows = self.call("party.party", "search_read", [], 0, None, None, ["name"])
+        return {row["name"] for row in rows}
 
     def upload(self, content: bytes) -> str:
         data = {"__class__": "bytes", "base64": base64.b64encode(content).decode()}
         name = secrets.token_hex(8)
-        return str(self.create("ir.attachment", name=name, resource="party.party,1", data=data))
+        return str(self.create("ir.attachment", name=name, resource="res.user,1", data=data))
 
     def download(self, name: str) -> bytes:
         (row,) = self.call("ir.attachment", "read", [int(name)], ["data"])
@@ -77,16 +81,11 @@ class Tryton(Product):
     """The shipped profile, with the programs from the cache."""
 
     profile = "tryton"
+    options = "--set settings.modules=party"  # The default modules take minutes to initialize.
     packages = ("postgresql", "pgbouncer", "haproxy", "pgbackrest", "zstd")
 
     def shared(self) -> list[Path]:
         return [Path(f"{tryton_cache.installation().environment}:{tryton_cache.PREFIX}")]
-
-    def first_login(self, browser: Browser, password: str) -> None:
-        session = TrytonSession(browser, password)
-        if not session.call("company.company", "search", [], 0, None, None):
-            session.create_company()
-            time.sleep(6)  # Until its cache expires, a worker knows the user without a company.
 
     def log_in(self, browser: Browser, password: str) -> Session:
         return TrytonSession(browser, password)
@@ -120,7 +119,7 @@ class Notes(Product):
     """An operator's own profile, for a small application with a directory and a scheduled job."""
 
     profile = "./notes.toml"
-    packages = (*Tryton.packages, "glusterfs-server")
+    packages = (*Tryton.packages, "glusterfs-client")
     scheduler_period_s = 10
     _FILES = Path(__file__).with_name("notes")
 

@@ -45,7 +45,7 @@ def test_example_in_the_manual_is_a_valid_profile() -> None:
 
 
 @pytest.mark.parametrize("database", ["postgresql", "mariadb"])
-@pytest.mark.parametrize("files", [NFS])
+@pytest.mark.parametrize("files", ["", NFS])
 def test_every_part_names_a_generated_group_or_service(database: str, files: str) -> None:
     config = valid(stored_text(f'{TABLE}{files}database = "{database}"\n', COMPLETE))
     app = config.applications["crm"]
