@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from msgspec import Meta, Struct, field
 
 from hamgr.config.apps.application import Application
-from hamgr.config.apps.table import REMOVED, App, Stored, StoredApp
+from hamgr.config.apps.table import REMOVED, App, StoredApp, StoredTables
 from hamgr.config.monitoring import (
     AlertSettings,
     ConsulSettings,
@@ -605,7 +605,7 @@ class Config(Struct, frozen=True, kw_only=True):
     group: dict[GroupName, Group] = field(default_factory=dict)
     """Includes the groups of the applications, as `check` includes their checks."""
     app: dict[str, App] = field(default_factory=dict)
-    stored: Stored = field(default_factory=Stored)
+    stored: StoredTables = field(default_factory=StoredTables)
 
     @property
     def applications(self) -> dict[str, Application]:

@@ -62,7 +62,7 @@ def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:
 
 
 def sealed_key(config: Config, key: bytes) -> str:
-    """Return the value of `Stored.key`. It changes only if the cluster key has."""
+    """Return the value of `StoredTables.key`. It changes only if the cluster key has."""
     keys = _cluster_keys(config)
     with suppress(ValueError):
         if decrypt(b64decode(config.stored.key), keys[:1], _KEY_PURPOSE) == key:

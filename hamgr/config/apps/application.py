@@ -26,7 +26,7 @@ from hamgr.options.values import Address
 
 ROOT = "/etc/hamgr/apps"
 KEY_FILE = f"{ROOT}/secrets.key"
-"""A node's copy of `Stored.key` in clear text, which a rotation of the cluster key leaves valid."""
+"""A node's copy of `StoredTables.key` in clear text. It outlasts a rotation of the cluster key."""
 UNIT = "hamgr-apps.service"
 NEXT_REVISION, REPORT = Path("/run/hamgr-apps.toml"), Path("/run/hamgr-apps.json")
 """UNIT's input while the agent prepares for a revision, and its output. /run is in memory."""

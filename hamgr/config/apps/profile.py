@@ -213,7 +213,7 @@ def is_inline(template: str) -> bool:
 
 
 def read_profile(name: str) -> dict[str, str]:
-    """Return the text of a profile and of its readable templates, for `Stored.profile`.
+    """Return the text of a profile and of its readable templates, for `StoredTables.profile`.
 
     Raises OSError with a remedy. Mistakes in the text are reported when it is parsed.
     """

@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec import structs
 
 from hamgr.config.apps.profile import read_profile
-from hamgr.config.apps.table import REMOVED, Stored
+from hamgr.config.apps.table import REMOVED, StoredTables
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
 
@@ -27,9 +27,9 @@ def without_stored(text: str) -> str:
     return _SECTION.sub("", text)
 
 
-def with_stored(text: str, stored: Stored) -> str:
+def with_stored(text: str, stored: StoredTables) -> str:
     """Return a configuration whose section is `stored`. The lines above it keep their numbers."""
-    section = "" if stored == Stored() else "\n".join(("", *_lines(stored), _END, ""))
+    section = "" if stored == StoredTables() else "\n".join(("", *_lines(stored), _END, ""))
     if _SECTION.search(text):
         return _SECTION.sub(lambda match: section, text)
     return text + ("\n" if section and not text.endswith("\n") else "") + section
@@ -53,7 +53,7 @@ def with_current_profiles(text: str) -> tuple[str, dict[str, str]]:
     return _replaced(text, stored, structs.replace(stored, profile=profiles)), errors
 
 
-def with_state_of(text: str, applied: Stored) -> str:
+def with_state_of(text: str, applied: StoredTables) -> str:
     """Give a proposed configuration the secrets and stages of the applied one.
 
     An older revision or a file from configuration management lacks them, and must neither remove
@@ -61,7 +61,7 @@ def with_state_of(text: str, applied: Stored) -> str:
     """
     names, stored = _read(text)
     known = applied.profile | stored.profile
-    carried = Stored(
+    carried = StoredTables(
         key=applied.key,
         app={
             name: state if name in names else structs.replace(state, stage=REMOVED)
@@ -72,24 +72,26 @@ def with_state_of(text: str, applied: Stored) -> str:
     return _replaced(text, stored, carried)
 
 
-def _replaced(text: str, old: Stored, new: Stored) -> str:
+def _replaced(text: str, old: StoredTables, new: StoredTables) -> str:
     with suppress(ValueError, RecursionError):
         if old != new and tomllib.loads(text):
             return with_stored(text, new)
     return text
 
 
-def _read(text: str) -> tuple[dict[str, str], Stored]:
+def _read(text: str) -> tuple[dict[str, str], StoredTables]:
     """Return the profile's name of each application, and the section."""
     with suppress(ValueError, RecursionError, AttributeError):
         tree = tomllib.loads(text)
         names = {name: table.get("profile") for name, table in tree.get("app", {}).items()}
-        stored = convert(Stored, tree.get("stored", {}), Issues({}), ("stored",)) or Stored()
+        stored = (
+            convert(StoredTables, tree.get("stored", {}), Issues({}), ("stored",)) or StoredTables()
+        )
         return {app: name for app, name in names.items() if isinstance(name, str)}, stored
-    return {}, Stored()
+    return {}, StoredTables()
 
 
-def _lines(stored: Stored) -> Iterator[str]:
+def _lines(stored: StoredTables) -> Iterator[str]:
     yield from ("[stored]", _NOTE, f"key = {_value(stored.key)}")
     for name, state in sorted(stored.app.items()):
         yield from _table(f"stored.app.{_value(name)}", structs.asdict(state))

@@ -100,7 +100,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """See `admin.apps.secrets`."""
 
 
-class Stored(Struct, frozen=True, kw_only=True):
+class StoredTables(Struct, frozen=True, kw_only=True):
     """The part of a revision that hamgr maintains."""
 
     key: str = ""

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from tests.integration.app.users import Browser, Session
+from tests.integration.crm.sites import CrmSite
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql import tryton, tryton_cache
 
@@ -20,8 +21,8 @@ class Product(ABC):
 
     profile: ClassVar[str]
     """The argument of `hamgr app install`."""
-    packages: ClassVar[tuple[str, ...]]
-    """The Debian packages of the nodes' image."""
+    packages: ClassVar[tuple[str, ...]] = CrmSite.packages
+    """The Debian packages of the nodes' image. Each other set needs another image."""
     options: ClassVar[str] = ""
     """Further options for that command."""
     scheduler_period_s: ClassVar[float] = 60
@@ -82,7 +83,6 @@ class Tryton(Product):
 
     profile = "tryton"
     options = "--set settings.modules=party"  # The default modules take minutes to initialize.
-    packages = ("postgresql", "pgbouncer", "haproxy", "pgbackrest", "zstd")
 
     def shared(self) -> list[Path]:
         return [Path(f"{tryton_cache.installation().environment}:{tryton_cache.PREFIX}")]
@@ -119,7 +119,6 @@ class Notes(Product):
     """An operator's own profile, for a small application with a directory and a scheduled job."""
 
     profile = "./notes.toml"
-    packages = (*Tryton.packages, "glusterfs-client")
     scheduler_period_s = 10
     _FILES = Path(__file__).with_name("notes")
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from hamgr.agent.status import encode_for_peers
 from hamgr.config.apps.profile import MAIN_FILE
 from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import RUNNING, Stored, StoredApp
+from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
@@ -57,7 +57,9 @@ hostname = "crm.example.com"
 {settings}
 """
     state = StoredApp(stage=RUNNING, profile="sample")
-    return with_stored(text, Stored(app={"crm": state}, profile={"sample": {MAIN_FILE: PROFILE}}))
+    return with_stored(
+        text, StoredTables(app={"crm": state}, profile={"sample": {MAIN_FILE: PROFILE}})
+    )
 
 
 def large_document() -> str:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import RUNNING, Stored, StoredApp
+from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 
@@ -54,7 +54,7 @@ def stored_text(
     templates: Mapping[str, str] = TEMPLATES,
 ) -> str:
     """Return a revision in which the applications `crm` and `shop`, if present, have one stage."""
-    stored = Stored(
+    stored = StoredTables(
         key="a2V5",
         app={name: StoredApp(stage=stage, user_id=60800) for name in ("crm", "shop")},
         profile={PATH: {"profile.toml": profile, **(templates if "notes.in" in profile else {})}},
