@@ -351,6 +351,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """In maintenance, the result of `Driver.observed_state` or the monitor. hamgr sets this too."""
     serves_reads: bool = False
     """Despite `problem`, the replica answers queries and is not known to fall behind a primary."""
+    fails_requests: bool = False
+    """Because of `problem`, balancers should prefer the other instances of the group."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):

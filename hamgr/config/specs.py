@@ -1,5 +1,6 @@
 """Conversion of the configuration to the specifications that the engine and the drivers use."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -11,7 +12,14 @@ from hamgr.config.schema import Config, Fence, Group, Service
 from hamgr.config.web import parse_listener
 from hamgr.drivers.checks.settings import Check, ChecksConfig, QueriedDatabase
 from hamgr.drivers.protocols import as_database, as_proxy
-from hamgr.drivers.settings import BackendGroup, DriversConfig, Monitor, QuiesceUse, ServiceConfig
+from hamgr.drivers.settings import (
+    BackendGroup,
+    DriversConfig,
+    Monitor,
+    QuiesceUse,
+    ServiceConfig,
+    ServiceKey,
+)
 from hamgr.model.spec import (
     DENSE_NODES_MAX,
     CheckSpec,
@@ -151,7 +159,26 @@ def drivers_config(config: Config) -> DriversConfig:
         node_attributes={name: node.attributes for name, node in config.node.items()},
         checks=_checks_config(config),
         slowness=config.timing.slowness,
+        databases={name: tuple(_databases(config, name)) for name in config.group},
     )
+
+
+def _databases(config: Config, name: GroupName) -> Iterator[ServiceKey]:
+    """Yield the databases of a group, and of all that it follows, starts after or proxies."""
+    names = [name]
+    for each in names:
+        group = config.group[each]
+        needed = [*group.start_after, *(c.group for c in group.colocate_with if c.score > 0)]
+        for service in group.service:
+            proxy = as_proxy(service.driver_class)
+            if service.driver_class.offer(service.settings).is_database:
+                yield each, service.name
+            if backends := proxy.backend_use(service.settings):
+                needed.append(backends.group)
+            if pooled := proxy.quiesce_use(service.settings):
+                needed.append(pooled.database_group)
+            needed.append(service.restart_with_primary)
+        names += sorted({*needed}.intersection(config.group).difference(names))
 
 
 def service_configs(config: Config) -> tuple[ServiceConfig[Any], ...]:
@@ -227,6 +254,7 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
             if node in config.node
         },
         drain_timeout=use.drain_timeout,
+        services=tuple(each.name for each in services),
         clone=group.mode == "clone",
         promotable=any(each.promotable for each in services),
         database=next(

@@ -13,7 +13,7 @@ child process with `DriverContext.runner`, and import such libraries only in tha
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, ClassVar, Generic
 
@@ -226,6 +226,10 @@ class Driver(Reporter, ABC, Generic[SettingsT]):
     def has_old_settings(self, service: ServiceConfig[SettingsT]) -> bool:
         """Return whether a running service needs a restart to apply its settings."""
         return False
+
+    def worker_problems(self) -> Mapping[ServiceKey, str]:
+        """Return a warning for each service whose worker process keeps failing."""
+        return {}
 
     def kill_obstacle(self) -> str | None:
         """Return why `control_groups` is incomplete, or None. `hamgr status` shows it."""

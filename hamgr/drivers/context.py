@@ -12,6 +12,7 @@ from hamgr.adapters.process.client import (
     CommandResult,
     CommandRunner,
 )
+from hamgr.drivers.draining import publish_fault
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import (
     ServiceKey,
@@ -113,6 +114,7 @@ class DriverContext:
             finished.set_result,
             stdin=stdin,
             group=effect.group if effect.action in STARTING_ACTIONS else "",
+            repeatable=effect.action not in STARTING_ACTIONS,
         )
         try:
             return await asyncio.shield(finished)
@@ -137,9 +139,13 @@ class Reporter:
     def report_details(self, service: ServiceKey, details: ServiceDetails) -> None:
         """Replace what `hamgr status` shows about this node's instance of a service.
 
-        The details do not affect any decision. They are hidden while the service is stopped.
+        Only `fails_requests` affects a decision. They are hidden while the service is stopped.
         """
-        self.details[service] = details
+        before, self.details[service] = self.details.get(service), details
+        if before is None or before.fails_requests != details.fails_requests:
+            publish_fault(
+                self.context.attributes, self.context.node, service, details.fails_requests
+            )
 
     def report_progress(self, service: ServiceKey, *, is_stop: bool = False) -> None:
         """Report that a start or promotion has advanced, so that its timeout begins again.

@@ -32,9 +32,22 @@ def publish(
     attributes: Attributes, node: NodeName, balancer: ServiceKey, in_use: Sequence[str] | None
 ) -> None:
     """Announce the backends that a balancer on `node` uses. None means that it has stopped."""
-    name, value = attribute_name(balancer), " ".join(in_use or ()) or None
+    _update(attributes, node, attribute_name(balancer), " ".join(in_use or ()) or None)
+
+
+def publish_fault(attributes: Attributes, node: NodeName, service: ServiceKey, fails: bool) -> None:
+    """Announce whether a service on `node` fails requests."""
+    _update(attributes, node, fault_attribute(service), "1" if fails else None)
+
+
+def _update(attributes: Attributes, node: NodeName, name: str, value: str | None) -> None:
     if attributes.get(node, name, Lifetime.REBOOT) != value:
         attributes.set(node, name, value, Lifetime.REBOOT)
+
+
+def fault_attribute(service: ServiceKey) -> str:
+    """Return the name of the attribute that a node has while `ServiceDetails.fails_requests`."""
+    return f"failing-{'@'.join(service)}"
 
 
 class Draining:

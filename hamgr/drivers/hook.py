@@ -156,6 +156,7 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
             effect.timeout / SECOND,
             partial(self._on_exit, effect),
             group=effect.group if effect.action in STARTING_ACTIONS else "",
+            repeatable=effect.action not in STARTING_ACTIONS,
         )
 
     def cancel(self, run: int) -> None:

@@ -34,6 +34,10 @@ class ServiceWorkers(Generic[WorkerT]):
             self._tasks[key] = asyncio.create_task(self._run(key, worker))
         return self._workers[key]
 
+    def problems(self) -> dict[ServiceKey, str]:
+        """Return the value for `Driver.worker_problems`."""
+        return {key: worker.problem for key, worker in self._workers.items() if worker.problem}
+
     def retain(self, keys: Collection[ServiceKey]) -> None:
         """End the workers of all other services, without waiting for them."""
         for key in self._tasks.keys() - keys:

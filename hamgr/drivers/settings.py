@@ -67,6 +67,7 @@ class BackendGroup(Struct, frozen=True, kw_only=True):
     addresses: dict[NodeName, tuple[str, ...]]
     """The nodes of the group, each with its address on every ring."""
     drain_timeout: Duration = 0
+    services: tuple[ServiceName, ...] = ()
     clone: bool = False
     promotable: bool = False
     database: ServiceName = ""
@@ -171,6 +172,8 @@ class DriversConfig:
     checks: ChecksConfig = field(default_factory=ChecksConfig)
     slowness: float = 1.0
     """See `Timing.slowness`."""
+    databases: Mapping[GroupName, tuple[ServiceKey, ...]] = field(default_factory=dict)
+    """The databases of each group, and of the groups on which it depends."""
 
 
 class JobConfig(Struct, frozen=True, kw_only=True):

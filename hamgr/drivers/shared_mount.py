@@ -204,6 +204,7 @@ class MountDriver(AsyncDriver[MountT]):
         details = ServiceDetails(
             problem=hung if result is None else result.error,
             warning=self._copies_warning(service, is_usable=not (result and result.needs_mount)),
+            fails_requests=result is None or bool(result.error),
         )
         self.report_details(service.key, details)
         return result
@@ -235,7 +236,9 @@ class MountDriver(AsyncDriver[MountT]):
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         runner = self.context.runner
         done, is_patient = finished.set_result, timeout_s < math.inf
-        number = runner.start(argv, {}, timeout_s, done, kill_children=True, is_patient=is_patient)
+        number = runner.start(
+            argv, {}, timeout_s, done, kill_children=True, is_patient=is_patient, repeatable=True
+        )
         try:
             return await asyncio.shield(finished)
         finally:

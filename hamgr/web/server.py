@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import os
 import signal
 import socket
 import sys
@@ -9,6 +10,7 @@ import time
 from pathlib import Path
 
 from hamgr.adapters.ecs_log import add_ecs_handler
+from hamgr.adapters.systemd import Notifier
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.load import digest, load, parse
 from hamgr.config.schema import Config
@@ -26,6 +28,8 @@ log = logging.getLogger(__name__)
 _SWITCH_INTERVAL_S = 0.0002
 """While a thread builds a report, the event loop waits this long for the GIL after each system
 call. Python's default of 5 ms would delay the role endpoints."""
+_WATCHDOG_S = 60
+"""The time after which systemd replaces a process whose event loop does not run."""
 
 
 class WebServer:
@@ -136,6 +140,7 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
             background = [
                 tasks.create_task(collector.run()),
                 tasks.create_task(server.follow_agent(digest(config))),
+                tasks.create_task(_notify_watchdog()),
             ]
             restart = await ended.get()
             for task in background:
@@ -162,6 +167,14 @@ async def send_test_alert(config_file: Path, run_dir: Path) -> dict[str, str]:
         text="This is a test of the alerts of hamgr.",
     )
     return {receiver.name: await receiver.send(notice) for receiver in receivers(config.alerts)}
+
+
+async def _notify_watchdog() -> None:
+    """Turn the unit's watchdog on only now, so that it cannot end a slow start (sd_notify(3))."""
+    notifier = Notifier(dict(os.environ))  # The program needs the variables again after SIGHUP.
+    while True:
+        notifier.notify(f"WATCHDOG_USEC={_WATCHDOG_S * 10**6}\nWATCHDOG=1")
+        await asyncio.sleep(_WATCHDOG_S / 4)
 
 
 def _copied_config(state_dir: Path) -> Config | None:

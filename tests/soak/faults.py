@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from enum import StrEnum
 from functools import partial
 from itertools import permutations
+from pathlib import Path
 from typing import NamedTuple
 
 from tests.integration.install.cluster import VIP
@@ -22,8 +23,11 @@ Undo = Callable[[], object]
 Inject = Callable[[Database, Node], Undo]
 """Injects a fault. The other fault of a pair may be in effect, even on the same node."""
 
+WORKERS = r"hamgr\.adapters\.process\.worker_server "
 _SNAPSHOT_AGE_S = 3.0
 _DISK_ONSET_S = 12.0
+_NODE_PAGES = 1 << 19
+"""The memory that the OOM killer assumes for a node: 2 GiB."""
 
 
 class Target(StrEnum):
@@ -107,6 +111,50 @@ def frozen_agent(_database: Database, node: Node) -> Undo:
 
 def killed_server(database: Database, node: Node) -> Undo:
     node.signal(node.processes(database.server_pattern), signal.SIGKILL)
+    return lambda: None
+
+
+def removed_shared_memory(_database: Database, node: Node) -> Undo:
+    """Do what logind's RemoveIPC does. Only PostgreSQL needs its shared memory afterwards."""
+    with suppress(LabError):  # The node is off.
+        if not node.is_frozen:
+            node.run("find /dev/shm -type f -delete; ipcrm --all=shm")
+    return lambda: None
+
+
+def signalled_workers(number: signal.Signals, _database: Database, node: Node) -> Undo:
+    """Signal all workers of a node. hamgr must replace a frozen one, so nothing resumes it."""
+    node.signal(node.processes(WORKERS), number)
+    return lambda: None
+
+
+def oom_killer(_database: Database, node: Node) -> Undo:
+    """Kill one process. The kernel takes the worst; here, its badness is a process's weight.
+
+    The badness is the memory in use, plus `oom_score_adj` thousandths of all memory (proc(5)). A
+    protected process keeps a small weight, because it is killed when nothing else is left.
+    """
+    weights = {}
+    for pid in node.processes("."):
+        with suppress(OSError, IndexError):
+            process = Path(f"/proc/{pid}")
+            is_inside = (
+                len((process / "status").read_text().partition("NSpid:")[2].split("\n")[0].split())
+                > 1
+            )
+            adjustment = int((process / "oom_score_adj").read_text())
+            pages = int((process / "statm").read_text().split()[1])
+            if (
+                is_inside
+                and adjustment > -1000
+                and "/init.scope" not in (process / "cgroup").read_text()
+            ):
+                weights[pid] = max(pages + adjustment * _NODE_PAGES // 1000, pages // 10)
+    for pid in random.choices(list(weights), list(weights.values())) if weights else ():
+        with suppress(OSError):
+            command = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+            print(f"the OOM killer of {node} takes {command[:150]}", flush=True)  # noqa: T201
+        node.signal([pid], signal.SIGKILL)
     return lambda: None
 
 
@@ -217,6 +265,10 @@ KINDS = {
     "frozen-agent": Kind(frozen_agent, onset_s=3),
     "cpu-quota": Kind(cpu_quota, onset_s=30),
     "killed-server": Kind(killed_server),
+    "removed-shared-memory": Kind(removed_shared_memory, onset_s=20),
+    "killed-worker": Kind(partial(signalled_workers, signal.SIGKILL), onset_s=3),
+    "frozen-worker": Kind(partial(signalled_workers, signal.SIGSTOP), onset_s=15),
+    "oom-killer": Kind(oom_killer, onset_s=3),
     "zookeeper-down": Kind(zookeeper_down, targets=(), onset_s=3),
     "cold-start": Kind(cold_start, targets=(), is_tolerated=False),
     **{

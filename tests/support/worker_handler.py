@@ -9,6 +9,9 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.databases.promotion.actions import Result
+from hamgr.databases.runtime.messages import Act, Configure, Status
+from hamgr.model.database.summary import Summary
 
 
 class Do(Struct):
@@ -43,6 +46,28 @@ class Obedient(Handler):
             case "log":
                 logging.getLogger("obedient").warning(request.argument)
         return os.getpid()
+
+
+class Primary(Handler):
+    """The worker of a primary, which learns its role from an action. `progress` is its ID."""
+
+    request_type = Configure | Act
+    _has_role = False
+
+    async def handle(self, request: Configure | Act) -> object:
+        role = self._has_role = self._has_role or isinstance(request, Act)
+        self.push(
+            Status(
+                score=100 if role else -1,
+                score_reason="",
+                is_primary=role,
+                has_role=role,
+                failure="",
+                summary=Summary(),
+                progress=os.getpid(),
+            )
+        )
+        return Result(True) if isinstance(request, Act) else None
 
 
 class Importing(Obedient):

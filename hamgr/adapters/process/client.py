@@ -1,9 +1,10 @@
 """The agent's interface to the command runner process (see `runner`).
 
-If the runner dies, its commands count as failed, and the next command starts a new runner.
+If the runner dies or hangs, its commands are killed, and the next command starts a new runner.
 """
 
 import asyncio
+import contextlib
 import errno
 import json
 import logging
@@ -13,6 +14,8 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -104,6 +107,15 @@ def cgroup_name(group: GroupName) -> str:
     return f"group-{group}"
 
 
+@dataclass
+class _Command:
+    done: ResultCallback
+    overdue: asyncio.TimerHandle
+    repeat: Callable[[], None] | None
+    """Submits the command again. It is None if that is not allowed."""
+    pid: int = 0
+
+
 class CommandRunner:
     """Runs commands and reports the result of each exactly once, in the event loop's thread."""
 
@@ -118,7 +130,7 @@ class CommandRunner:
         """The factor for the fixed limits of the runner's commands (`Timing.slowness`)."""
         self.process: subprocess.Popen[bytes] | None = None
         self._last_number = 0
-        self._running: dict[int, tuple[ResultCallback, asyncio.TimerHandle]] = {}
+        self._running: dict[int, _Command] = {}
         self._socket: socket.socket | None = None
 
     async def open(self) -> None:
@@ -147,6 +159,7 @@ class CommandRunner:
         reported_timeout_s: float | None = None,
         stdin_socket: socket.socket | None = None,
         is_patient: bool = False,
+        repeatable: bool = False,
     ) -> int:
         """Start a command and return its number for `cancel`. `done` is always called later.
 
@@ -157,48 +170,56 @@ class CommandRunner:
         only part of a configured timeout. `timeout_s` may be infinite. `stdin_socket` becomes the
         command's standard input instead of `stdin`, and the caller may close it on return. With
         `is_patient`, the timeout is multiplied by `slowness`, and is a `progress.CommandLimit`.
+        A `repeatable` command runs once more if its runner is lost, or if something else kills it,
+        as the OOM killer does.
         """
         timeout_s *= self.slowness if is_patient else 1
-        self._last_number += 1
-        loop = asyncio.get_running_loop()
-        try:
-            self._send(
-                {
-                    "run": self._last_number,
-                    "argv": argv,
-                    "timeout": timeout_s,
-                    "reported_timeout": reported_timeout_s or timeout_s,
-                    "env": env,
-                    "stdin": stdin,
-                    "kill_children": kill_children,
-                    "is_patient": is_patient,
-                    "cgroup": str(self.cgroup_parent / cgroup_name(group))
-                    if self.cgroup_parent and group
-                    else "",
-                },
-                stdin_socket,
-            )
-        except OSError as error:
-            loop.call_soon(
-                done, CommandResult(None, f"{runner.EXEC_FAILED_PREFIX}{argv[0]}: {error}")
-            )
-            return self._last_number
         longest_s = timeout_s * (progress.PATIENCE if is_patient else 1)
-        timer = loop.call_later(longest_s + REPLY_TIMEOUT_S, self._overdue, self._last_number)
-        self._running[self._last_number] = (done, timer)
-        return self._last_number
+        number = self._last_number = self._last_number + 1
+        loop, parent = asyncio.get_running_loop(), self.cgroup_parent
+        request = {
+            "run": number,
+            "argv": argv,
+            "timeout": timeout_s,
+            "reported_timeout": reported_timeout_s or timeout_s,
+            "env": env,
+            "stdin": stdin,
+            "kill_children": kill_children,
+            "is_patient": is_patient,
+            "cgroup": str(parent / cgroup_name(group)) if parent and group else "",
+        }
+
+        def submit(repeat: Callable[[], None] | None) -> None:
+            try:
+                self._send(request, stdin_socket)
+            except OSError as error:
+                reason = f"{runner.EXEC_FAILED_PREFIX}{argv[0]}: {error}"
+                loop.call_soon(done, CommandResult(None, reason))
+                return
+            timer = loop.call_later(longest_s + REPLY_TIMEOUT_S, self._overdue, number)
+            self._running[number] = _Command(done, timer, repeat)
+
+        submit(partial(submit, None) if repeatable else None)
+        return number
 
     def cancel(self, number: int) -> None:
         """Kill a command and its process group, if it is still running."""
-        if number in self._running:
+        if command := self._running.get(number):
+            loop, command.repeat = asyncio.get_running_loop(), None
+            # A worker has no timeout, so nothing else would reveal that its runner hangs.
+            if command.overdue.when() > loop.time() + REPLY_TIMEOUT_S:
+                command.overdue.cancel()
+                command.overdue = loop.call_later(REPLY_TIMEOUT_S, self._overdue, number)
             try:
                 self._send({"cancel": number})
             except OSError as error:
-                self._abandon(f"cannot reach the command runner: {error}")
+                self._replace(f"cannot reach the command runner: {error}")
 
     async def close(self) -> None:
         """Fail all running commands, and wait until the runner has killed them and exited."""
         process = self.process
+        for command in self._running.values():
+            command.repeat = None
         self._abandon("the agent is stopping")
         if process is not None:
             await asyncio.to_thread(_wait_or_kill, process)
@@ -228,30 +249,48 @@ class CommandRunner:
         except OSError:
             packet = b""
         if not packet:
-            self._abandon("the command runner died")
+            self._replace("the command runner died")
             return
         reply = json.loads(packet)
-        done, timer = self._running.pop(reply["run"])
-        timer.cancel()
-        done(CommandResult(reply["code"], reply["abort_reason"], self.mask(reply["output"])))
+        if "pid" in reply:
+            self._running[reply["run"]].pid = reply["pid"]
+            return
+        command = self._running.pop(reply["run"])
+        command.overdue.cancel()
+        result = CommandResult(reply["code"], reply["abort_reason"], self.mask(reply["output"]))
+        if command.repeat and result.code == -signal.SIGKILL and not result.abort_reason:
+            command.repeat()
+        else:
+            command.done(result)
 
     def _overdue(self, number: int) -> None:
         """Wait one more period: if the agent itself was stalled, the reply may just be unread."""
-        timer = asyncio.get_running_loop().call_later(
-            REPLY_TIMEOUT_S, self._abandon, "the command runner does not respond"
+        self._running[number].overdue = asyncio.get_running_loop().call_later(
+            REPLY_TIMEOUT_S, self._replace, "the command runner does not respond"
         )
-        self._running[number] = (self._running[number][0], timer)
+
+    def _replace(self, reason: str) -> None:
+        """Kill a failed runner and its commands, which would otherwise overlap the next ones."""
+        if self.process is not None:
+            self.process.kill()  # If it resumed, it would start the commands that it has not read.
+        for pid in filter(None, (command.pid for command in self._running.values())):
+            with contextlib.suppress(OSError):
+                os.killpg(pid, signal.SIGKILL)
+        self._abandon(reason)
 
     def _abandon(self, reason: str) -> None:
-        """Fail all commands and close the socket, which makes the runner kill them and exit."""
+        """Fail or repeat all commands, and close the socket, which ends a working runner."""
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._socket.close()
             self._socket = None
         lost, self._running = self._running, {}
-        for done, timer in lost.values():
-            timer.cancel()
-            done(CommandResult(None, reason))
+        for command in lost.values():
+            command.overdue.cancel()
+            if command.repeat:
+                command.repeat()
+            else:
+                command.done(CommandResult(None, reason))
         if lost:
             log.warning("aborted %d running commands: %s", len(lost), reason)
 

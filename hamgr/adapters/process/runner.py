@@ -9,6 +9,7 @@ Each packet is one JSON object. `CommandRunner.start` and `CommandResult` descri
     request  {"run": 7, "argv": ["/bin/x"], "env": {}, "timeout": 5.0, "reported_timeout": 5.0,
               "stdin": "", "kill_children": false, "is_patient": false, "cgroup": ""}
     request  {"cancel": 7}
+    reply    {"run": 7, "pid": 4711}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
 
 A file descriptor that accompanies a "run" request (SCM_RIGHTS) becomes the standard input.
@@ -192,6 +193,7 @@ class RunnerProcess:
         self._children[child.number] = child
         self._selector.register(child.process, selectors.EVENT_READ, lambda: self._on_exit(child))
         self._selector.register(output, selectors.EVENT_READ, lambda: self._drain(child))
+        self._send({"run": child.number, "pid": pid})  # The agent kills it if this process dies.
 
     def _on_exit(self, child: Child) -> None:
         self._selector.unregister(child.process)
@@ -218,9 +220,11 @@ class RunnerProcess:
                 "abort_reason": child.abort_reason,
                 "output": child.tail.decode(errors="replace"),
             }
-            # serve() will notice that the agent has gone
-            with contextlib.suppress(ConnectionError):
-                self._agent.send(json.dumps(reply).encode())
+            self._send(reply)
+
+    def _send(self, reply: dict[str, Any]) -> None:
+        with contextlib.suppress(ConnectionError):  # serve() will notice that the agent has gone
+            self._agent.send(json.dumps(reply).encode())
 
 
 def _discard_output(pipe: int, cgroup: str) -> None:

@@ -29,7 +29,7 @@ from msgspec import DecodeError, Raw, Struct, msgpack
 from hamgr.adapters.process import worker_protocol as protocol
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.model.retry import RetryPolicy
-from hamgr.model.types import SECOND
+from hamgr.model.types import CRASH_WINDOW, SECOND, Instant
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ STARTUP_TIMEOUT_S = 60.0
 """Time that a new worker gets for its imports, which are slow on a busy machine."""
 RESTART = RetryPolicy(SECOND // 10, 10 * SECOND)
 """Bounds of the delay before a restart. It doubles while workers keep failing early."""
+LOSSES_MAX = 3
+"""More failures than this within CRASH_WINDOW are reported, although each worker has started."""
 _PINGS_PER_TIMEOUT = 4
 
 ResultT = TypeVar("ResultT")
@@ -100,9 +102,31 @@ class Worker:
         """The calls that wait for a process to become ready."""
         self._fail_fast: set[int] = set()
         """The calls that do not wait for a worker that cannot start."""
+        self._repeatable: dict[int, bytes] = {}
+        """The calls that the next process receives if the present one is lost."""
+        self._losses: list[tuple[Instant, str]] = []
+        """When and why the latest processes that had become ready have failed."""
+        self._hangs = 0
+        """The number of processes in a row that have hung soon after their start."""
         self._start_failure = ""
         """Why the last process ended before it was ready, until another one is ready."""
         self._was_ready = False
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether a process is ready, and is not overdue with its answer to a ping."""
+        return self._ready.is_set() and self._unanswered_pings <= 1
+
+    @property
+    def keeps_hanging(self) -> bool:
+        """Whether the replacement of a hung process has also hung, as it does on a hung disk."""
+        return self._hangs > 1
+
+    @property
+    def problem(self) -> str:
+        """A message if processes keep failing after their start, or ""."""
+        recent = [text for at, text in self._losses if time.monotonic_ns() - at < CRASH_WINDOW]
+        return f"its worker keeps failing: {recent[-1]}" if len(recent) > LOSSES_MAX else ""
 
     def start(self) -> None:
         """Start the process in the background, unless that was done. `call` does this too."""
@@ -125,13 +149,14 @@ class Worker:
         timeout_s: float,
         *,
         fail_fast: bool = False,
+        repeatable: bool = False,
     ) -> ResultT:
         """Send a request and return its result. Raises WorkerError.
 
-        The timeout includes any wait for the process to start. A request is never repeated, and a
-        worker never begins one whose deadline has passed. A timeout, or the cancellation of the
-        calling task, cancels the handler. With `fail_fast`, the call fails as soon as a process
-        has failed to start.
+        The timeout includes any wait for the process to start. A worker never begins a request
+        whose deadline has passed. A timeout, or the cancellation of the calling task, cancels the
+        handler. With `fail_fast`, the call fails as soon as a process has failed to start. A
+        `repeatable` request is sent once more if its process dies or hangs.
         """
         self.start()
         if fail_fast and self._start_failure:
@@ -143,12 +168,15 @@ class Worker:
         answer = self._calls[number] = asyncio.get_running_loop().create_future()
         if fail_fast:
             self._fail_fast.add(number)
+        if repeatable:
+            self._repeatable[number] = self._unsent[number]
         self._send_calls()
         try:
             await asyncio.wait([answer], timeout=timeout_s)
         finally:
             del self._calls[number]
             self._fail_fast.discard(number)
+            self._repeatable.pop(number, None)
             if self._unsent.pop(number, None) is None and not answer.done():
                 self._send(protocol.frame(protocol.CancelCall(number)))
         outcome = answer.result() if answer.done() else WorkerTimeoutError()
@@ -165,6 +193,7 @@ class Worker:
 
     async def replace(self) -> None:
         """Disconnect a process that has received requests, so that it ends and another starts."""
+        self._repeatable.clear()
         if self._writer is not None and self._ready.is_set():
             self._ready.clear()
             self._writer.transport.abort()
@@ -173,6 +202,7 @@ class Worker:
         """Fail all calls and end the process. Call this before closing the command runner."""
         supervisor, self._supervisor = self._supervisor, None
         self._unsent.clear()
+        self._repeatable.clear()
         self._fail_sent_calls(f"the {self._name} worker was stopped")
         if supervisor is not None:
             supervisor.cancel()
@@ -191,7 +221,9 @@ class Worker:
                 log.error("%s; restarting it", reason)
             self._last_failure = reason
             self._fail_sent_calls(reason)
-            if not self._was_ready:
+            if self._was_ready:
+                self._losses = [*self._losses[-LOSSES_MAX:], (time.monotonic_ns(), reason)]
+            else:
                 self._start_failure = reason
                 for number in self._fail_fast:
                     self._answer(number, WorkerError(reason))
@@ -256,11 +288,16 @@ class Worker:
             async with asyncio.timeout(limit_s):
                 await self._ready.wait()
         except TimeoutError:
+            self._hangs += 1
             return f"did not start in {limit_s:g} s"
+        settles_at = time.monotonic() + self._hang_timeout_s
         while self._unanswered_pings < _PINGS_PER_TIMEOUT:
+            if not self._unanswered_pings and time.monotonic() > settles_at:
+                self._hangs = 0
             self._unanswered_pings += 1
             self._send(protocol.frame(protocol.Ping()))
             await asyncio.sleep(self._hang_timeout_s / _PINGS_PER_TIMEOUT)
+        self._hangs += 1
         return f"did not respond for {self._hang_timeout_s:g} s"
 
     def _handle(self, message: protocol.ToAgent) -> None:
@@ -297,8 +334,13 @@ class Worker:
             self._calls[number].set_result(outcome)
 
     def _fail_sent_calls(self, reason: str) -> None:
-        for number in self._calls:
-            if number not in self._unsent:
+        for number, answer in self._calls.items():
+            if number in self._unsent or answer.done():
+                continue
+            if request := self._repeatable.pop(number, None):
+                self._unsent[number] = request
+                self._fail_fast.add(number)
+            else:
                 self._answer(number, WorkerLostError(reason))
 
     def _send_calls(self) -> None:

@@ -25,6 +25,8 @@ from hamgr.model.types import Epoch
 
 _REPORT_S = 1.0
 """The time that the supervisor gets beyond STOP_S, before the agent kills the unit."""
+SILENCE_MAX_S = 60.0
+"""A supervisor that has not touched its report for this long no longer enforces the permit."""
 
 
 class Launcher:
@@ -84,6 +86,8 @@ class JobExecution:
         self._stopped: tuple[RunState, str] | None = None
         self._is_output_public = job.is_from_driver
         self._kill_at = float("inf")
+        self._touched = 0, time.monotonic()
+        """The modification time of the report, and when that was first seen."""
         with suppress(OSError):  # `_start` then fails.
             self._directory.mkdir(mode=0o700, parents=True)
         self._starting = asyncio.create_task(self._start(job))
@@ -119,12 +123,21 @@ class JobExecution:
                 self.stop(RunState.FAILED, error)
             elif run.is_finished:
                 self.stop(run.state, run.message)
+            elif self._silent_s() > SILENCE_MAX_S:
+                self.stop(RunState.FAILED, "its supervisor process does not respond")
             return replace(run, state=RunState.RUNNING)
         elif error := self._starting.result():
             self.stop(RunState.FAILED, error)
         result = self._result()
         shutil.rmtree(self._directory, ignore_errors=True)
         return result
+
+    def _silent_s(self) -> float:
+        with suppress(OSError):  # Without a report, as on a full /run, nothing is known.
+            if (at := (self._directory / REPORT).stat().st_mtime_ns) == self._touched[0]:
+                return time.monotonic() - self._touched[1]
+            self._touched = at, time.monotonic()
+        return 0.0
 
     def _reported(self) -> Run:
         if (report := supervisor.read(self._directory / REPORT)) is None:

@@ -80,6 +80,8 @@ class Supervisor:
         threading.Thread(target=self._execute, daemon=True).start()
         while self._is_permitted() and self._error is None:
             self._report("running", "")
+            with suppress(OSError):
+                os.utime(self._directory / REPORT)  # The agent ends a supervisor that hangs.
             time.sleep(_POLL_S)
         error = self._error  # An exit status of 0 after SIGTERM does not prove that work was done.
         self._is_terminated = True

@@ -137,6 +137,8 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     server_id: str = ""
     listed_ids: tuple[str, ...] = ()
     """The `server_id` of each server that the group lists, if none of them may join (M1)."""
+    fails_logins: bool = False
+    """The server works, but keeps failing new sessions for a cause of its own (M14)."""
 
 
 class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
@@ -683,14 +685,16 @@ class SelfElectingMember:
         )
 
     def _is_next_to_restart(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
-        """Return whether all members work, and this one is the next to enter its unit (M14)."""
+        """Return whether all members work, and this one is the next that must restart (M14)."""
         reports = {**peers, self.report.node: self.report}
         ready = [
             report
             for node in self.members
             if (report := reports.get(node)) and _is_healthy(report) and report.may_restart
         ]
-        waiting = [report for report in ready if report.server.is_outside_unit]
+        waiting = [
+            each for each in ready if each.server.is_outside_unit or each.server.fails_logins
+        ]
         first = min(waiting, key=lambda r: r.server.phase is ServerPhase.PRIMARY, default=None)
         # A restart while another member is down or restarting could cost the group its majority.
         return len(ready) == len(self.members) and first is self.report

@@ -36,6 +36,7 @@ from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.mariadb.suspicion import SuspectTimeout
 from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
 from hamgr.databases.mariadb.writer import WriterRole
+from hamgr.databases.mysql.diagnosis import SERVER_FAULTS, schema_change_details
 from hamgr.databases.mysql.settings import arguments
 from hamgr.databases.runtime.identity import Identity, authority_secrets
 from hamgr.databases.runtime.inspection import Inspection
@@ -307,6 +308,17 @@ class MariadbServer(SelfElectingServer):
             raise
         self._durable = before
 
+    def log_in(self) -> str:
+        """Open a new session, and return why a working server refuses it, or ""."""
+        try:
+            with closing(MariadbSession(self.settings)) as session:
+                session.query("SELECT 1")
+        except MariadbStatementError as error:
+            if error.number in SERVER_FAULTS:
+                raise
+            return str(error)
+        return ""
+
     async def start(self) -> None:
         """Create or recover the data, and start the server outside the cluster."""
         await run_blocking(self._check_supported)
@@ -533,4 +545,7 @@ class MariadbServer(SelfElectingServer):
             )
         if self._maintainer.query(_IS_FULL):
             details[WARNING] = CONNECTIONS_EXHAUSTED
+        if member.is_writable:
+            query, table = self._maintainer.query, "information_schema.processlist"
+            details |= schema_change_details(query, table, blocks_all=True)
         return details

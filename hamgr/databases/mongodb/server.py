@@ -340,6 +340,20 @@ class MongodbServer(OnlineJoinServer):
         if failure := reply.get("writeConcernError"):
             raise ServerError(f"{failure.get('errmsg')}; check the other members")
 
+    def log_in(self) -> str:
+        """Open a new session, and return why a working server refuses it, or ""."""
+        try:
+            with self._as_member(QUERY_S) as client:
+                command(client, "ping")
+        except AuthenticationError as error:
+            return str(error)
+        except ServerError:
+            # At its limit, the server closes a connection without a message. A client needs two.
+            if command(self._privileged(), "serverStatus")["connections"]["available"] > 2:
+                raise
+            return CONNECTIONS_EXHAUSTED
+        return ""
+
     def volumes(self) -> list[Path]:
         """Return the data directory and the journal, which may be a link to another volume."""
         return [self.data, self.data / "journal"]
@@ -616,6 +630,11 @@ class MongodbServer(OnlineJoinServer):
                 if host != hello["primary"]:
                     _freeze(client, int(SWITCHOVER_S))
             _freeze(local, 0)
+            try:
+                command(clients[hello["primary"]], "ping")
+            except ServerError:  # The election also deposes a primary that accepts no connection.
+                _step_up(local)
+                return
             command(
                 clients[hello["primary"]],
                 "replSetStepDown",

@@ -29,6 +29,7 @@ from hamgr.databases.bootstrap.membership import (
     ServerPhase,
 )
 from hamgr.databases.mysql import adoption, options
+from hamgr.databases.mysql.diagnosis import SERVER_FAULTS, schema_change_details
 from hamgr.databases.mysql.settings import MysqlSettings
 from hamgr.databases.mysql.tls import GroupTls
 from hamgr.databases.runtime.inspection import Inspection
@@ -380,6 +381,17 @@ class MysqlServer(OnlineJoinServer):
                 session.query("CREATE DATABASE IF NOT EXISTS hamgr")
                 session.query(_HEARTBEAT_TABLE)
 
+    def log_in(self) -> str:
+        """Open a new session, and return why a working server refuses it, or ""."""
+        try:
+            with self._session(QUERY_S) as session:
+                session.query("SELECT 1")
+        except MysqlStatementError as error:
+            if error.number in SERVER_FAULTS:
+                raise
+            return str(error)
+        return ""
+
     def volumes(self) -> list[Path]:
         """Return the data directory and the directories of the logs."""
         return [self.data, *self._log_directories]
@@ -577,6 +589,8 @@ class MysqlServer(OnlineJoinServer):
                 details[WRITE_ERROR] = f"{name} is on; run SET GLOBAL {name} = OFF"
             for lag, proposed in session.query(_QUEUE):
                 details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
+            table = "performance_schema.processlist"
+            details |= schema_change_details(session.query, table, blocks_all=False)
         return details
 
 

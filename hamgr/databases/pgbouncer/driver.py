@@ -166,6 +166,10 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         await self._workers.close()
         await super().close()
 
+    def worker_problems(self) -> dict[ServiceKey, str]:
+        """Return the services whose workers keep failing."""
+        return self._workers.problems()
+
     async def execute(self, service: Service, effect: RunService) -> ActionResult:
         """Perform an action. A probe and a stop do not need the worker."""
         timeout_s, is_monitor = effect.timeout / SECOND, effect.action is ServiceAction.MONITOR
@@ -269,4 +273,6 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         )
         request = PoolerRequest(setup, epoch, action)
         worker = self._workers.ensure(service.key)
-        return (await worker.call(request, PoolerReply, timeout_s, fail_fast=True)).obstacle
+        is_start = isinstance(action, StartPooler)
+        call = worker.call(request, PoolerReply, timeout_s, fail_fast=True, repeatable=is_start)
+        return (await call).obstacle

@@ -78,6 +78,12 @@ class PoolerServer:
         host = "127.0.0.1" if ip_address(files.host).is_unspecified else files.host
         self._connect("pgbouncer", ADMIN, files.password_file.read_text(), host).close()
 
+    async def check_new_session(self) -> None:
+        """Log in at the clients' port. The console is exempt from `max_connections`."""
+        files = self.configuration
+        (files.socket_directory / f".s.PGSQL.{files.port}").stat()  # A pause needs this socket.
+        await _limited(self._check_listener)
+
     async def reconfigure(self) -> None:
         """Load changed settings, passwords and certificates."""
         files = self.configuration

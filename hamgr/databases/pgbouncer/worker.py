@@ -46,6 +46,7 @@ class PgbouncerHandler(Handler):
         self._deadline: asyncio.TimerHandle | None = None
         """Exists while the pooler is paused."""
         self._login_problem, self._login_due = _UNCHECKED, 0.0
+        self._session_due = 0.0
 
     async def handle(self, request: PoolerRequest) -> PoolerReply:
         """Follow the database, and perform the action. Raises OSError."""
@@ -68,6 +69,9 @@ class PgbouncerHandler(Handler):
                 await self._server.start()
         elif isinstance(request.action, PingPooler):
             await self._server.command("SHOW VERSION")
+            if time.monotonic() >= self._session_due:
+                await self._server.check_new_session()
+                self._session_due = time.monotonic() + LOGIN_INTERVAL_S
         elif isinstance(request.action, Pause) and (
             count := await self._server.wait_drained(request.action.within_s)
         ):
@@ -151,7 +155,13 @@ class PgbouncerHandler(Handler):
             "clients": sum(int(row["cl_active"]) + int(row["cl_waiting"]) for row in pools),
             "waiting": sum(int(row["cl_waiting"]) for row in pools),
         }
-        return ServiceDetails(values=values, problem=self._login_problem, warning=warning)
+        problem = self._login_problem
+        return ServiceDetails(
+            values=values,
+            problem=problem,
+            warning=warning,
+            fails_requests=problem not in ("", _UNCHECKED),
+        )
 
     async def _check_logins(self) -> None:
         began, problem, files = time.monotonic(), "", self._server.configuration
@@ -165,7 +175,8 @@ class PgbouncerHandler(Handler):
             except OSError as error:
                 problem = (
                     f"the pooler cannot log in to database {files.settings.check_database} as role "
-                    f"{role}: {error}; check its password, pg_hba and check_database"
+                    f"{role}: {error}; if the database works and is reachable, check the password, "
+                    "pg_hba and check_database"
                 )
                 break
         if not problem or self._paused_at < began:

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from hamgr.databases.postgresql.session import PostgresqlSession
+from hamgr.databases.runtime import schema_change
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED
 
 # The setting of a role overrides that of a database, which overrides the server's. One read-only
@@ -27,8 +28,18 @@ SELECT NOT pg_is_in_recovery() AND NOT EXISTS (SELECT FROM overrides WHERE NOT i
     (SELECT count(*) FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend')
         >= current_setting('max_connections')::int
         - current_setting('superuser_reserved_connections')::int
-        - coalesce(current_setting('reserved_connections', true)::int, 0)
+        - coalesce(current_setting('reserved_connections', true)::int, 0),
+    EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'relation')
 FROM server
+"""
+_BLOCKER = f"""
+SELECT holder.pid, holder.query FROM pg_stat_get_activity(NULL) AS holder
+WHERE NOT pg_is_in_recovery() AND holder.pid IN (
+    SELECT unnest(pg_blocking_pids(pid)) FROM pg_stat_get_activity(NULL)
+    WHERE wait_event = 'relation' AND query_start < now() - interval '{schema_change.WAIT_S} s'
+) AND holder.pid IN (
+    SELECT pid FROM pg_lock_status() WHERE locktype = 'relation' AND mode = 'AccessExclusiveLock'
+) ORDER BY holder.xact_start LIMIT 1
 """
 _READ_ONLY = (
     "default_transaction_read_only is on; remove it from `parameters` or postgresql.conf, or "
@@ -41,9 +52,15 @@ class Refusals(NamedTuple):
 
     writes: str = ""
     connections: str = ""
+    schema_change: str = ""
 
 
 async def find_refusals(session: PostgresqlSession) -> Refusals:
     """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
-    [(is_read_only, is_full)] = await session.query(_QUERY)
-    return Refusals(_READ_ONLY if is_read_only else "", CONNECTIONS_EXHAUSTED if is_full else "")
+    [(is_read_only, is_full, has_waiters)] = await session.query(_QUERY)
+    blockers = await session.query(_BLOCKER) if has_waiters else []
+    return Refusals(
+        _READ_ONLY if is_read_only else "",
+        CONNECTIONS_EXHAUSTED if is_full else "",
+        next((schema_change.describe(pid, text or "") for pid, text in blockers), ""),
+    )

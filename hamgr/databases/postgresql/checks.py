@@ -30,7 +30,7 @@ from hamgr.drivers.units.definition import missing_systemd
 from hamgr.options.secrets import SecretFileError, read_secret
 
 Service = ServiceConfig[PostgresqlSettings]
-PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_isready", "pg_rewind", "pg_waldump")
+PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump")
 _OFF = ("off", "false", "no", "0")
 
 

@@ -1,13 +1,17 @@
 """Prepares a primary for a planned handover, while it still serves its clients."""
 
 import asyncio
+import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.settings import replica_name
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.types import NodeName
+
+log = logging.getLogger(__name__)
 
 REPLAY_MAX_S = 1.0
 """A target has caught up if it replays all WAL that exists at some moment within this time."""
@@ -28,10 +32,16 @@ class Handover:
         """Wait for the target, and shorten the shutdown. Raises ServerError with the obstacle."""
         try:
             async with asyncio.timeout(within_s):
+                try:
+                    await self._session.reconnect()
+                except ServerError as error:  # The promotion loses no commit in any case.
+                    log.warning("moving without preparation, for lack of a session: %s", error)
+                    return
                 # A checkpoint causes full-page writes, which would set a lagging target back.
                 await self._catch_up()
                 self._obstacle = "the primary's checkpoint has not finished"
-                await checkpoint()
+                with suppress(ServerError):  # It needs a second session, and only saves time.
+                    await checkpoint()
                 await self._catch_up()
         except TimeoutError:
             raise ServerError(self._obstacle) from None

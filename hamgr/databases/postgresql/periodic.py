@@ -12,11 +12,13 @@ from hamgr.databases.postgresql import diagnosis, volumes
 from hamgr.databases.postgresql.admission import Refusals, find_refusals
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles, password
+from hamgr.databases.postgresql.login import log_in
 from hamgr.databases.postgresql.programs import LIMITS, format_lsn
 from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, PostgresqlSession, Row
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
 from hamgr.databases.promotion.model import CommitMode, PromotionObservation
-from hamgr.databases.runtime.system import ServerError, run
+from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.summary import LOGIN_FAILS, LOGIN_REFUSED
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, expiry_dates
 
@@ -55,6 +57,8 @@ class PeriodicWork:
         """Why the replica cannot connect to its source."""
         self.connection_error = ""
         """Why the local server accepts no new connection."""
+        self.login_refusal = ""
+        """Why it has refused the last login, although it works."""
         self._connected_at = time.monotonic()
         self.pending_restart: list[str] = []
         self.config_error = ""
@@ -88,7 +92,7 @@ class PeriodicWork:
         self._checkpoint_rounds = 0
         self.archiver.forget_server()
         self.serves_copies = False
-        self.slot_warning, self.refusals = "", Refusals()
+        self.slot_warning, self.login_refusal, self.refusals = "", "", Refusals()
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
@@ -366,20 +370,19 @@ class PeriodicWork:
             [list(SAFE_COMMIT_LEVELS)],
         )
 
-    async def check_connection(self, is_ready: bool) -> None:
-        """Find out whether the postmaster answers. Open sessions keep working if it hangs.
-
-        For pg_isready, a refusal because of too many clients is an answer.
-        """
-        is_due = is_ready and time.monotonic() - self._connected_at > CONNECTION_CHECK_S
+    async def check_connection(self, is_open: bool) -> None:
+        """Find out whether a new session works. Open ones hide a hung or broken postmaster."""
+        is_due = is_open and time.monotonic() - self._connected_at > CONNECTION_CHECK_S
         if not (is_due or self.connection_error):
             return
-        program = self._configuration.layout.bin / "pg_isready"
+        layout, settings = self._configuration.layout, self._configuration.settings
         try:
-            await run(program, "-d", self._conninfo, "-t", CONNECT_TIMEOUT_S)
+            socket = layout.sockets / f".s.PGSQL.{settings.port}"
+            refusal = await log_in(socket, settings.user, CONNECT_TIMEOUT_S)
+            self.login_refusal = refusal and f"{LOGIN_REFUSED}: {refusal}"
             self.connection_error, self._connected_at = "", time.monotonic()
         except ServerError as error:
-            self.connection_error = f"the server accepts no connections: {error}"
+            self.connection_error = f"{LOGIN_FAILS}: {error}"
 
     def forget_source(self) -> None:
         """Discard the results of `check_source`, including those of a call in progress."""

@@ -60,6 +60,7 @@ from hamgr.model.database.backups import UNARCHIVED_BYTES
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import (
     ARCHIVE_ERROR,
+    BLOCKED,
     ERROR,
     PENDING_RESTART,
     TRANSACTIONS,
@@ -131,6 +132,8 @@ class PostgresServer:
         self._control: tuple[str, ControlData] | None = None
         """The system identifier, and the control data as of the last start or stop."""
         self._seen = PromotionObservation()
+        self._is_open = False
+        """The postmaster has finished its start, whether or not a session can be opened."""
         self._unused: bool | None = None
         self._receiver_age, self._recovery_age = _Age(), _Age()
         self._wal_end: tuple[object, int | None] = None, None
@@ -174,6 +177,12 @@ class PostgresServer:
             periodic.config_error,
             self._periodic_error,
         )
+        warnings = (
+            periodic.refusals.connections or periodic.login_refusal,
+            periodic.refusals.schema_change,
+            periodic.slot_warning,
+            self._access.warning,
+        )
         details = {
             **self._repairs.progress,
             TRANSACTIONS: str(periodic.transactions or ""),
@@ -181,7 +190,8 @@ class PostgresServer:
             ARCHIVE_ERROR: periodic.archiver.problem,
             UNARCHIVED_BYTES: str(periodic.archiver.waiting_bytes or ""),
             **self._monitor.details(),
-            WARNING: periodic.refusals.connections or periodic.slot_warning or self._access.warning,
+            WARNING: next(filter(None, warnings), ""),
+            BLOCKED: "yes" if periodic.refusals.schema_change else "",
             WRITE_ERROR: periodic.refusals.writes,
             ERROR: next(filter(None, errors), ""),
         }
@@ -228,6 +238,7 @@ class PostgresServer:
         is_running = process is not None or bool(self._postmaster.processes())
         # Orphaned backends and servers that someone else started must be stopped, like a primary.
         is_managed = process is not None and process.is_managed
+        self._is_open = process is not None and process.status == "ready"
         seen = PromotionObservation(
             running=is_running,
             archive=self._archive_state.report(),
@@ -512,7 +523,7 @@ class PostgresServer:
             is_urgent = not seen.ready or (seen.primary and not self._periodic.serves_copies)
             await asyncio.sleep(PERIODIC_INTERVAL_S / 5 if is_urgent else PERIODIC_INTERVAL_S)
             try:
-                await self._periodic.check_connection(self._seen.ready)
+                await self._periodic.check_connection(self._is_open)
                 if self._files.service.paused:
                     if self._seen.ready:
                         await self._periodic.check_refusals()

@@ -6,6 +6,7 @@ from hamgr.databases.promotion.member import Member
 from hamgr.databases.promotion.model import Data
 from hamgr.databases.promotion.stages import Goal
 from hamgr.model.database.state import State
+from hamgr.model.database.summary import LOGIN_FAILS
 from hamgr.model.effects import RunService
 from hamgr.model.types import Instant, ObservedState, ServiceAction
 
@@ -103,10 +104,14 @@ def _found(member: Member) -> ObservedState:
 def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     """Check the role. A member that has just been created also learns its role this way."""
     seen = member.local.seen
+    # The engine would repeat a monitor that times out, because a timeout proves no fault.
+    silent_since, silent = member.supervisor.silent_since, None
+    if silent_since is not None and now - silent_since >= run.timeout // 2:
+        silent = Result(False, ObservedState.FAILED, LOGIN_FAILS)
     if not run.active:
         if member.goal is Goal.UNKNOWN:
             member.run_as_replica()
-        return Result(True, ObservedState.STARTED)
+        return silent or Result(True, ObservedState.STARTED)
     if member.goal is Goal.UNKNOWN and (seen.ready or not seen.running):
         member.resume_as_primary()
     if member.goal not in (Goal.UNKNOWN, Goal.PRIMARY):
@@ -117,8 +122,4 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
         return Result(True, ObservedState.PROMOTED)  # Rule R12 decides whether a move can help.
     if seen.ready or member.is_restarting:
         return Result(True, ObservedState.PROMOTED)
-    # The engine would repeat a monitor that times out, because a timeout proves no fault.
-    silent_since = member.supervisor.silent_since
-    if silent_since is not None and now - silent_since >= run.timeout // 2:
-        return Result(False, ObservedState.FAILED, "the server accepts no new connections")
-    return None
+    return silent

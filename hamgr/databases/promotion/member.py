@@ -255,8 +255,12 @@ class Member:
     @property
     def can_commit(self) -> bool:
         """Whether a flush has just been proven, and commits do not wait for a missing replica."""
-        is_waiting = self._manager is not None and self._manager.is_waiting
-        return self.local.seen.ready and not self.flush.age and not is_waiting
+        return self.is_ready_to_commit and not self.flush.age
+
+    @property
+    def is_ready_to_commit(self) -> bool:
+        """Whether the server answers, and commits do not wait for a missing replica."""
+        return self.local.seen.ready and not (self._manager and self._manager.is_waiting)
 
     def problem(self, now: Instant) -> str | None:
         """Return the local fault that an operator should know of, or None."""

@@ -12,8 +12,15 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from hamgr.adapters.process.client import STARTING_ACTIONS
 from hamgr.adapters.process.nft import run_nft
-from hamgr.adapters.process.worker import Worker, WorkerError, WorkerLostError, WorkerTimeoutError
+from hamgr.adapters.process.worker import (
+    RequestFailedError,
+    Worker,
+    WorkerError,
+    WorkerLostError,
+    WorkerTimeoutError,
+)
 from hamgr.control import CommandError, ErrorCode
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.model import Policy
@@ -25,7 +32,7 @@ from hamgr.drivers.protocols import Database
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import ACTIONS, Diagnosis, Monitor, ServiceConfig, ServiceKey, SettingsT
 from hamgr.drivers.units.definition import Unit
-from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
+from hamgr.drivers.units.driver import MONITOR_SHARE, UnitDriver, worker_stop_time_s
 from hamgr.drivers.units.processes import members, survivors
 from hamgr.model.database.backups import Task, TaskState
 from hamgr.model.database.requests import MemberOperation, RequestRefusedError
@@ -40,7 +47,7 @@ from hamgr.model.database.summary import (
 )
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceChanged
-from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
+from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 from hamgr.ports import DetailValue, ServiceDetails
 
@@ -126,6 +133,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         self._workers = ServiceWorkers(self._create_worker, self._keep_configured)
         self._sent: dict[ServiceKey, Configure] = {}
         self._statuses: dict[ServiceKey, Status] = {}
+        self._resuming: set[ServiceKey] = set()
+        """The primaries whose new worker has yet to learn its role from a monitor."""
         self._holds: dict[int, ClientHold] = {}
         """The hold of each server's TCP port."""
 
@@ -148,6 +157,10 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         await asyncio.gather(*(hold.close() for hold in self._holds.values()))
         await self._workers.close()
         await super().close()
+
+    def worker_problems(self) -> dict[ServiceKey, str]:
+        """Return the services whose workers keep failing."""
+        return self._workers.problems()
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Perform an action, and hold the clients for as long as the primary is suspended."""
@@ -182,6 +195,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
 
     async def _execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker. If that fails to stop the server, the agent stops it."""
+        if effect.action is ServiceAction.MONITOR:
+            return await self._act(service, effect, MONITOR_SHARE * effect.timeout / SECOND)
         if effect.action not in (ServiceAction.DEMOTE, ServiceAction.STOP):
             return await self._act(service, effect, ACTION_MAX_S)
         unit, is_stop = self._unit(service), effect.action is ServiceAction.STOP
@@ -210,6 +225,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         unit, worker = self._unit(service), self._workers.ensure(service.key)
         await worker.replace()  # If it resumed, it could start the server in its former role.
         self._statuses.pop(service.key, None)
+        self._resuming.discard(service.key)
         self.report_score(service.key, -1, cause)
         return await self.force_stop(unit, effect, cause, awaits_exit=self.self_electing)
 
@@ -223,15 +239,38 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     ) -> ActionResult:
         worker = self._workers.ensure(service.key)
         configure = self._configuration(service, may_pause=effect.action not in ACTIONS)
-        self._sent[service.key] = configure
-        is_urgent = effect.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP)
+        # The request may never arrive, so it must not count as the setup of a new worker.
+        if configure != self._sent.get(service.key):
+            self._sent.pop(service.key, None)
+        is_starting = effect.action in STARTING_ACTIONS
         try:
             result = await worker.call(
-                Act(configure, effect), Result, timeout_s, fail_fast=is_urgent
+                Act(configure, effect),
+                Result,
+                timeout_s,
+                fail_fast=not is_starting,
+                repeatable=is_starting or effect.action in (ServiceAction.PROBE, *HANDOVER_ACTIONS),
             )
         except WorkerError as error:
-            return ActionResult(False, reason=str(error))
+            if effect.action is not ServiceAction.MONITOR:
+                # An operator must be able to move a primary whose worker cannot start.
+                is_moving = effect.action in HANDOVER_ACTIONS and not worker.is_responsive
+                return ActionResult(is_moving, reason=str(error))
+            return await self._judge_monitor(service, effect, error)
         return ActionResult(*result)
+
+    async def _judge_monitor(
+        self, service: ServiceConfig[SettingsT], effect: RunService, error: WorkerError
+    ) -> ActionResult:
+        worker = self._workers.ensure(service.key)
+        if isinstance(error, RequestFailedError):
+            log.error("%s: the worker cannot monitor the server: %s", "/".join(service.key), error)
+            await worker.replace()
+        if not (effect.active or worker.is_responsive):
+            if service.key not in self._statuses:
+                self.report_score(service.key, -1, str(error))
+            return ActionResult(True)  # The next worker starts the replica if that is necessary.
+        return self.monitor_without_worker(service, worker, error)
 
     def describe_timeout(self, effect: RunService) -> str:
         """Return what the member was waiting for."""
@@ -347,7 +386,12 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             self.report_progress(key)
         # The score comes first, so that a failed primary hands over instead of restarting.
         score = status.score, status.score_reason, status.is_suspended
-        if not before or (before.score, before.score_reason, before.is_suspended) != score:
+        is_resuming = key in self._resuming
+        if is_resuming and not status.has_role:
+            return  # Until then, its score is negative, which would move a working primary.
+        self._resuming.discard(key)
+        previous = before and (before.score, before.score_reason, before.is_suspended)
+        if is_resuming or previous != score:
             self.report_score(key, status.score, status.score_reason, resumable=status.is_suspended)
         if self.suspendable:
             self._hold(self.services[key]).update(admits_clients=status.admits_clients)
@@ -363,8 +407,12 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         self._sent.pop(key, None)
         before = self._statuses.pop(key, None)
         self.report_details(key, ServiceDetails(problem=reason))
-        if before is not None and (before.is_suspended or not before.is_primary):
+        if before is None or key in self._resuming:
+            return
+        if before.is_suspended or not before.is_primary:
             self.report_score(key, -1, reason)
+        elif not self.self_electing:
+            self._resuming.add(key)
 
 
 def member_details(member: MemberSummary, status: Status) -> ServiceDetails:

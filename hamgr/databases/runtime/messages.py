@@ -117,6 +117,8 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     """Changes whenever the work advances for which a start or promotion waits."""
     stop_progress: int = 0
     """Changes whenever a shutdown advances that no other node waits for."""
+    has_role: bool = True
+    """An action has told this process which role its server should have."""
     is_settled: bool = False
     """The member is a detached replica that has replayed its log, so only others can delay it."""
     primary_term: int = 0

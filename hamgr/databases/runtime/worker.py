@@ -24,6 +24,7 @@ from hamgr.databases.promotion.model import (
     Stored,
     describe,
 )
+from hamgr.databases.promotion.stages import Goal
 from hamgr.databases.promotion.summarize import summarize
 from hamgr.databases.runtime.backup_tasks import Backups, BackupTasks
 from hamgr.databases.runtime.disk_check import DiskCheck
@@ -34,7 +35,7 @@ from hamgr.databases.runtime.store import PositionFile, StateFile
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import State
-from hamgr.model.database.summary import OPERATION
+from hamgr.model.database.summary import BLOCKED, OPERATION
 from hamgr.model.effects import RunService
 from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState, ServiceAction
 
@@ -353,6 +354,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             admits_clients=member.admits_clients,
             replica_connections=member.local.seen.replica_connections,
             progress=member.recovery.progress,
+            has_role=member.goal is not Goal.UNKNOWN,
             is_settled=member.local.final,
             observed=actions.observed_state(member),
             serves_reads=actions.serves_reads(member, now),
@@ -375,6 +377,9 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         details = self._server.details() if self._server is not None else {}
         if self._member.is_restarting or self._member.is_reinitializing:
             details[OPERATION] = "restart" if self._member.is_restarting else "reinit"
+        member = self._member
+        if member.is_primary and (member.flush.is_stalled or not member.is_ready_to_commit):
+            details[BLOCKED] = "yes"
         return details | self._order_details
 
     def _send(self) -> None:

@@ -7,10 +7,14 @@ from collections.abc import Callable
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.summary import LOGIN_FAILS, LOGIN_REFUSED
 from hamgr.model.types import CRASH_WINDOW, CRASHES_MAX, Instant
 
 COMMIT_INTERVAL_S = 1.0
 STALLED_AFTER_S = 4.0
+LOGIN_INTERVAL_S = 5.0
+LOGIN_FAILURES_MAX = 3
+"""The number of failed logins in a row after which a server is restarted (rule M14)."""
 
 
 class CommitBlockedError(ServerError):
@@ -18,7 +22,7 @@ class CommitBlockedError(ServerError):
 
 
 class Evidence:
-    """Counts a server's crashes, and proves that a primary can commit (rule M13)."""
+    """Counts a server's crashes, and tests its logins and a primary's commits (rule M13)."""
 
     def __init__(self) -> None:
         self._crashes: deque[Instant] = deque(maxlen=CRASHES_MAX + 1)
@@ -29,9 +33,19 @@ class Evidence:
         """The last test commit has raised CommitBlockedError."""
         self._committing_since: float | None = None
         self._error = ""
+        self.login_error = self.login_refusal = ""
+        """The fault of the server, or the other cause, for which the last login has failed."""
+        self._login_failures = 0
+
+    @property
+    def fails_logins(self) -> bool:
+        """Whether the server should be restarted, because it keeps failing new sessions."""
+        return self._login_failures >= LOGIN_FAILURES_MAX
 
     def observed(self, *, is_working: bool, has_exited: bool) -> None:
         """Record the server's state. `has_exited` excludes a stop that hamgr has ordered."""
+        if not is_working:
+            self.login_error, self.login_refusal, self._login_failures = "", "", 0
         if has_exited and self._has_worked:
             self._crashes.append(time.monotonic_ns())
         self._has_worked = is_working or (self._has_worked and not has_exited)
@@ -54,6 +68,20 @@ class Evidence:
                 self.was_blocked = isinstance(error, CommitBlockedError)
             self._committing_since = None
             await asyncio.sleep(COMMIT_INTERVAL_S)
+
+    async def prove_logins(self, log_in: Callable[[], str], is_working: Callable[[], bool]) -> None:
+        """Call the blocking `log_in` until cancelled. Open sessions hide a failure of new ones."""
+        while True:
+            await asyncio.sleep(LOGIN_INTERVAL_S)
+            if not is_working():
+                continue
+            try:
+                refusal = await run_blocking(log_in)
+                self.login_refusal = refusal and f"{LOGIN_REFUSED}: {refusal}"
+                self.login_error, self._login_failures = "", 0
+            except (ServerError, OSError) as error:
+                self.login_error = f"{LOGIN_FAILS}: {error}"
+                self._login_failures += 1
 
     def crash_times(self) -> tuple[Instant, ...]:
         """Return the latest crashes within CRASH_WINDOW."""

@@ -118,6 +118,14 @@ class SelfElectingServer(ABC):
         Raises CommitBlockedError if the cause is one that a failover would remove (rule M12).
         """
 
+    @abstractmethod
+    def log_in(self) -> str:
+        """Open a new session, and run a query (rule M14).
+
+        Return why a working server refuses that, such as a limit or a wrong password, or "". Raise
+        only if the cause is a fault of the server.
+        """
+
     def volumes(self) -> list[Path]:
         """Return the directories to which a commit writes (rule M12)."""
         return [self.data]

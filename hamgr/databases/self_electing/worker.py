@@ -40,7 +40,7 @@ from hamgr.databases.self_electing.evidence import Evidence
 from hamgr.databases.self_electing.server import QUERY_S, SelfElectingServer
 from hamgr.databases.self_electing.settings import ServerSettings, prerequisites
 from hamgr.model.database.requests import MemberOperation
-from hamgr.model.database.summary import ERROR, OPERATION, WARNING
+from hamgr.model.database.summary import BLOCKED, ERROR, OPERATION, WARNING
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, NodeName, ObservedState, ServiceAction
 
@@ -144,6 +144,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             self._spawn(self._watch(server))
             self._spawn(self._maintain(server))
             self._spawn(self._evidence.prove_commits(server.prove_commit, self._may_write))
+            self._spawn(self._evidence.prove_logins(server.log_in, self._is_working))
             self._spawn(self._supervise(server))
             self._spawn(self._supervise_starts(server))
             self._spawn(self._check_adoption(server))
@@ -176,6 +177,9 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     def _is_primary(self) -> bool:
         return self._member.report.is_valid_primary
+
+    def _is_working(self) -> bool:
+        return self._member.report.server.phase in WORKING
 
     def _may_write(self) -> bool:
         return self._member.score(time.monotonic_ns())[0] > 0
@@ -350,6 +354,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 is_working=observation.phase in WORKING,
                 has_exited=observation.phase is ServerPhase.STOPPED and bool(observation.problem),
             )
+            observation = replace(observation, fails_logins=self._evidence.fails_logins)
             if completed is None:
                 self._member.observe(observation, comparison)
             else:
@@ -465,8 +470,15 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     def _details(self) -> dict[str, str]:
         details = dict(self._measured)
-        if error := self._evidence.error() or self._adoption_error:
-            details[ERROR] = error
+        if error := self._evidence.login_error or self._evidence.error():
+            # A schema change explains why the test commit waits.
+            details[ERROR] = details.pop(WARNING) if BLOCKED in details else error
+            if self._is_primary():
+                details[BLOCKED] = "yes"
+        elif self._adoption_error:
+            details[ERROR] = self._adoption_error
+        if self._evidence.login_refusal:
+            details.setdefault(WARNING, self._evidence.login_refusal)
         if self._save_error:
             details.setdefault(ERROR, self._save_error)
         own = self._member.report.server.client_settings

@@ -17,12 +17,7 @@ from msgspec import to_builtins
 
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.nft import run_nft
-from hamgr.adapters.process.worker import (
-    RequestFailedError,
-    Worker,
-    WorkerError,
-    WorkerLostError,
-)
+from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
 from hamgr.drivers import draining
 from hamgr.drivers.balancer import validate
 from hamgr.drivers.balancer.connection_hold import ConnectionHold
@@ -53,6 +48,7 @@ from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import (
+    BackendGroup,
     BackendUse,
     Diagnosis,
     Monitor,
@@ -63,9 +59,9 @@ from hamgr.drivers.settings import (
     ServiceKey,
 )
 from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
-from hamgr.drivers.units.driver import UnitDriver, worker_stop_time_s
+from hamgr.drivers.units.driver import MONITOR_SHARE, UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, Duration, ObservedState, ServiceAction
+from hamgr.model.types import SECOND, Duration, NodeName, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
@@ -121,6 +117,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
+        self._failing: dict[str, tuple[float, tuple[NodeName, ...]]] = {}
+        """For each backend group, a result of `_failing_nodes`, after the time of its expiry."""
         self._is_started: dict[ServiceKey, bool] = {}
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
 
@@ -141,6 +139,10 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         await self._workers.close()
         await super().close()
 
+    def worker_problems(self) -> dict[ServiceKey, str]:
+        """Return the services whose workers keep failing."""
+        return self._workers.problems()
+
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker."""
         if effect.action == ServiceAction.STOP:
@@ -150,8 +152,10 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         except RequestFailedError as error:
             return ActionResult(False, ObservedState.FAILED, str(error))
         except WorkerError as error:
-            # A proxy works without its worker, so the loss of a worker must not restart it.
-            return ActionResult(effect.action == ServiceAction.MONITOR, reason=str(error))
+            if effect.action == ServiceAction.MONITOR:
+                worker = self._workers.ensure(service.key)
+                return self.monitor_without_worker(service, worker, error)
+            return ActionResult(False, reason=str(error))
         return ActionResult(True, state)
 
     def observed_state(self, service: ServiceKey) -> ObservedState:
@@ -177,23 +181,14 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
 
     async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
         """Call the worker, and its replacement if it dies. Every action can be repeated."""
-        timeout_s = effect.timeout / SECOND
-        while True:
-            request = BalancerAction(self._update(service), effect.action, timeout_s)
-            worker = self._workers.ensure(service.key)
-            try:
-                return await worker.call(
-                    request,
-                    ObservedState,
-                    timeout_s + 1,
-                    fail_fast=effect.action in (ServiceAction.PROBE, ServiceAction.STOP),
-                )
-            except WorkerLostError:
-                if (
-                    effect.action == ServiceAction.MONITOR
-                    or self._workers.get(service.key) is not worker
-                ):
-                    raise
+        timeout_s, is_monitor = effect.timeout / SECOND, effect.action == ServiceAction.MONITOR
+        return await self._workers.ensure(service.key).call(
+            BalancerAction(self._update(service), effect.action, timeout_s),
+            ObservedState,
+            timeout_s * MONITOR_SHARE if is_monitor else timeout_s + 1,
+            fail_fast=effect.action != ServiceAction.START,
+            repeatable=not is_monitor,
+        )
 
     def _local_services(self) -> list[ServiceConfig[SettingsT]]:
         return [each for each in self.services.values() if self.context.node in each.nodes]
@@ -246,6 +241,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 is_quorate=topology.quorate and instances is not None,
                 in_maintenance=group.name in topology.maintenance,
                 instances=instances or (),
+                failing=self._failing_nodes(group),
                 lags=replica_lags(summary, group) if needs_lags else None,
             ),
         )
@@ -253,6 +249,15 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
     def _listens_on_vip(self, service: ServiceConfig[SettingsT]) -> bool:
         listen = getattr(service.settings, "listen", "")
         return listen.rpartition(":")[0].strip("[]") in service.vips
+
+    def _failing_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:
+        expires_at, nodes = self._failing.get(group.name, (0.0, ()))
+        if group.clone and time.monotonic() >= expires_at:
+            names = {draining.fault_attribute((group.name, each)) for each in group.services}
+            attributes = self.context.attributes
+            nodes = tuple(each for each in group.addresses if names & attributes.of(each).keys())
+            self._failing[group.name] = time.monotonic() + REPEAT_INTERVAL_S, nodes
+        return nodes
 
     def _on_report(self, key: ServiceKey, report: BalancerReport) -> None:
         if self._workers.get(key) is not None:

@@ -236,7 +236,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             self._command("show version")
         except ProviderError as error:
             return str(error) if self.main_process() else "haproxy is not running"
-        return None
+        return self.listener_failure()
 
     def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Change the servers that differ from the pool. Other servers are left alone."""

@@ -264,10 +264,12 @@ class Nginx(ProxyProvider[NginxSettings]):
                 connection.recv(1024)
         except TimeoutError:
             return f"nginx has not answered for {ANSWER_TIMEOUT_S:g} s"
+        except FileNotFoundError:
+            return f"nginx has lost its socket {self._socket}"
         except OSError:
             # NGINX resets connections at its limit.
             pass
-        return None
+        return self.listener_failure()
 
     def apply(self, pool: Pool) -> dict[str, BackendTraffic]:
         """Reload NGINX if the upstream has changed. NGINX cannot close a server's connections."""

@@ -58,6 +58,8 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     """The group's services may be running on a node whose agent is stopped."""
     instances: tuple[Instance, ...] = ()
     """The nodes of the group that are reachable and have joined."""
+    failing: tuple[NodeName, ...] = ()
+    """The nodes on which a service of the group reports that it fails requests."""
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""
@@ -121,6 +123,8 @@ def desired_backends(
         for each in observation.instances
     }
     active = {node for node, is_usable in usable.items() if is_usable}
+    if role is BackendRole.INSTANCES:  # A fault that all of them share must not empty the pool.
+        active = active.difference(observation.failing) or active
     is_uncertain = not observation.is_quorate or observation.in_maintenance
     if (
         (is_uncertain and not active)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeVar
 from zlib import crc32
 
-from hamgr.adapters.net.port_owner import tcp_connections
+from hamgr.adapters.net.port_owner import all_tcp_listeners, tcp_connections
 from hamgr.adapters.process import progress
 from hamgr.adapters.process.client import join_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
@@ -113,6 +113,11 @@ class ProxyProvider(Provider[SettingsT]):
     @abstractmethod
     def old_processes(self) -> list[int]:
         """Return those of `own_processes` that only finish the connections from before a reload."""
+
+    def listener_failure(self) -> str | None:
+        """Return why new clients are refused, or None. A test connection would reach a backend."""
+        port = self.settings.ports[0]
+        return None if any(all_tcp_listeners(port)) else f"{self.program} has closed port {port}"
 
     def close_old_connections(self) -> None:
         """Close the connections from before a reload, by terminating the old proxy processes."""

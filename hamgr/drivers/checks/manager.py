@@ -71,6 +71,8 @@ class CheckManager:
         self.is_group_up: Callable[[GroupName], bool] = lambda group: False
         self.primary_of: Callable[[GroupName], PrimaryRun | None] = lambda group: None
         self._databases: Mapping[GroupName, QueriedDatabase] = {}
+        self.is_excused: Callable[[GroupName, ServiceName], bool] = lambda group, service: False
+        """Returns whether the outage of a database explains a failure of a service."""
 
     def configure(
         self, config: ChecksConfig, monitors: Iterable[Use], ready: Iterable[Use]
@@ -171,7 +173,7 @@ class CheckManager:
             if entry.check.query:
                 await self._query(use, entry)
             elif self._applies(use):
-                sample = await self._sample(use, entry.check)
+                sample = await self._sample(use, entry.check, use.group, use.service)
                 if not use.group:
                     self._track(use, entry, sample)
                 elif starts == entry.starts and self._applies(use):
@@ -206,9 +208,12 @@ class CheckManager:
     def _track(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
         """Record a sample of a tracked check, and report a change of its state.
 
-        A sample that could not be taken counts as failed, so that a verified node is preferred.
+        A sample that could not be taken is only displayed, because the target may well work.
         """
         history, before = entry.history, entry.history.state
+        if sample.latency_s is None:
+            history.note(sample)
+            return
         history.add(sample, entry.check)
         if history.state is before:
             return
@@ -221,9 +226,10 @@ class CheckManager:
     def _monitor(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
         """Record a sample of a service's check, and report the service if the check is failing.
 
-        A sample that could not be taken is only displayed, because a restart would not help.
+        A sample that could not be taken, or that has failed while the service's database is
+        unavailable, is only displayed, because a restart would not help.
         """
-        if sample.latency_s is None:
+        if sample.latency_s is None or (sample.error and self.is_excused(use.group, use.service)):
             entry.history.note(sample)
             return
         entry.history.add(sample, entry.check)
@@ -254,13 +260,13 @@ class CheckManager:
         finally:
             entry.is_awaited = False
 
-    async def _sample(self, use: Use, check: Check) -> CheckSample:
+    async def _sample(self, use: Use, check: Check, *user: str) -> CheckSample:
         names: Mapping[str, str] = {
             "HAMGR_CHECK": use.check,
             "HAMGR_GROUP": use.group,
             "HAMGR_SERVICE": use.service,
         }
-        return await self.sampler.sample(check, {**self._environment, **names})
+        return await self.sampler.sample(check, {**self._environment, **names}, *user)
 
     def _report(self, use: Use, history: CheckHistory) -> None:
         self._post(CheckChanged(name=use.check, state=history.state, reason=history.last_error))

@@ -171,7 +171,7 @@ class Prober:
         if target.host not in plan.checks:
             return []  # The configuration has just changed.
         names = {"HAMGR_NODE": self._node, "HAMGR_GROUP": target.group, "HAMGR_CHECK": target.host}
-        sample = await self._sampler.sample(plan.checks[target.host], names)
+        sample = await self._sampler.sample(plan.checks[target.host], names, target.group)
         return [] if sample.latency_s is None else [ProbeAnswer(error=sample.error)]
 
     def _record(self, duty: Duty, answer: ProbeAnswer, began: float) -> None:

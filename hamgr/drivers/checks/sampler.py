@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
@@ -17,7 +17,7 @@ from hamgr.drivers.checks.settings import (
     QueryProbe,
     ServerQuery,
 )
-from hamgr.model.types import SECOND, NodeName
+from hamgr.model.types import SECOND, GroupName, NodeName
 
 HANDLER = "hamgr.drivers.checks.probes:ProbeHandler"
 GRACE_S = 2.0
@@ -35,6 +35,10 @@ class CheckSampler:
         self._runner = CommandRunner()
         self._worker = Worker(self._runner, "health check", HANDLER, hang_timeout_s=HANG_TIMEOUT_S)
         self._startup_ends: float | None = None
+        self.lacks_database: Callable[[GroupName, str], bool] = lambda group, service: False
+        """Returns whether a database of a service, or with "" of a group, is unavailable."""
+        self._unanswered: dict[tuple[GroupName, str, str], CheckSample] = {}
+        """The checks whose last sample has timed out."""
 
     def prepare(self, checks: Iterable[Check]) -> None:
         """Start the worker now if these checks need it, so that a failover does not wait for it."""
@@ -42,9 +46,26 @@ class CheckSampler:
             self._startup_ends = time.monotonic() + STARTUP_S
             self._worker.start()
 
-    async def sample(self, check: Check, environment: Mapping[str, str]) -> CheckSample:
-        """Run a check once. `environment` applies to a command. Raises no exception."""
-        timeout_s = check.timeout / SECOND
+    async def sample(
+        self, check: Check, environment: Mapping[str, str], group: GroupName = "", service: str = ""
+    ) -> CheckSample:
+        """Run a check once. `environment` applies to a command. Raises no exception.
+
+        A check that has timed out is not repeated while the database of its `group` is unavailable.
+        """
+        key, timeout_s = (group, service, repr(check)), check.timeout / SECOND
+        # Each further request would occupy a process of the application until the database is back.
+        if key in self._unanswered and self.lacks_database(group, service):
+            return self._unanswered[key]
+        self._unanswered.pop(key, None)
+        sample = await self._sample(check, environment, timeout_s)
+        if sample.error and (sample.latency_s or 0) >= timeout_s:
+            self._unanswered[key] = sample
+        return sample
+
+    async def _sample(
+        self, check: Check, environment: Mapping[str, str], timeout_s: float
+    ) -> CheckSample:
         if check.command:
             return await self._run_command(check.command, environment, timeout_s)
         return await self._call(check, probe_of(check, self._node))

@@ -398,6 +398,7 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
             max(0.0, round(deadline - loop.time(), 2)),
             partial(_resolve, finished),
             group=effect.group if call.action in STARTING_ACTIONS else "",
+            repeatable=call.action not in STARTING_ACTIONS,
             reported_timeout_s=call.timeout / SECOND,
         )
         return number, finished

@@ -24,10 +24,11 @@ from hamgr.drivers.checks.manager import CheckManager
 from hamgr.drivers.checks.settings import PrimaryRun
 from hamgr.drivers.context import LocalJobs, answer
 from hamgr.drivers.draining import Draining
-from hamgr.drivers.protocols import Database
+from hamgr.drivers.protocols import Database, Proxy
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import ACTIONS, DriversConfig, ServiceConfig, ServiceKey
 from hamgr.drivers.supervisor.maintenance import MaintenanceMonitors, monitored_services
+from hamgr.drivers.supervisor.outages import DatabaseOutages
 from hamgr.drivers.supervisor.primaries import PrimaryRestarts, working_primary
 from hamgr.drivers.supervisor.quiescing import Quiescing
 from hamgr.drivers.supervisor.slow_starts import prolong
@@ -124,6 +125,9 @@ class DriverManager:
         self.checks = CheckManager(config.cluster, node, post)
         self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)
+        self._outages = DatabaseOutages(self._current_topology, self._summary)
+        self.checks.is_excused = self._outages.excuses
+        self.checks.sampler.lacks_database = self._outages.affects
         self._draining = Draining(node, attributes, self._current_topology)
         self.quiescing = Quiescing(
             node,
@@ -246,6 +250,9 @@ class DriverManager:
                         if type(value) is str
                     }
                     result.setdefault(group, {})[service] = replace(valid, **texts)
+                for (group, service), text in driver.worker_problems().items():
+                    known = result.setdefault(group, {}).get(service, ServiceDetails())
+                    result[group][service] = replace(known, warning=self._secrets.mask(text))
                 for (group, service), config in driver.services.items():
                     if driver.has_old_settings(config):
                         known = result.setdefault(group, {}).get(service, ServiceDetails())
@@ -402,6 +409,7 @@ class DriverManager:
         self._config = config
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
+        self._outages.configure(config)
         self._draining.configure(config.services)
         self.quiescing.configure(config.services)
         local = self._local_services()
@@ -493,6 +501,15 @@ class DriverManager:
     def _current_topology(self) -> ClusterTopology:
         return self._topology()
 
+    def _is_excused(self, event: ServiceAnswered) -> bool:
+        """Return whether a running service may have failed its monitor because of a database."""
+        driver = self._drivers.get(self._driver_of.get((event.group, event.service), ""))
+        return (
+            event.action is ServiceAction.MONITOR
+            and not (event.ok or event.found is ObservedState.STOPPED or isinstance(driver, Proxy))
+            and self._outages.excuses(event.group, event.service)
+        )
+
     def _on_event(self, event: Event) -> None:
         if isinstance(event, ServiceChanged):
             self._steps.notice_change(event)
@@ -511,6 +528,8 @@ class DriverManager:
             event = replace(event, reason=self._secrets.mask(event.reason))
             if self._monitors.take_answer(event):
                 return
+            if self._is_excused(event):
+                event = replace(event, ok=True, found=ObservedState.UNKNOWN)
             if (started_at := self._started_at.pop(event.run, None)) is not None:
                 log.info(
                     "%s: %s of service %s %s after %.3f s",

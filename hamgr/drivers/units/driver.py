@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.cgroup import BOOTED
+from hamgr.adapters.process.worker import Worker, WorkerError, WorkerTimeoutError
 from hamgr.control import text_hash
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.protocols import (
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 
 FORCED_STOP_S = 4.0
 """The end of a stop's timeout that is reserved for a stop without the worker."""
+MONITOR_SHARE = 0.95
+"""The worker's share of a monitor's timeout. The engine still counts its end as a timeout."""
 
 
 class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
@@ -96,6 +99,17 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
         """Return the control group of one unit."""
         name = unit_name((group, service))
         return [path for path in self.control_groups(group) if path.endswith(name)]
+
+    def monitor_without_worker(
+        self, service: ServiceConfig[SettingsT], worker: Worker, error: WorkerError
+    ) -> ActionResult:
+        """Return the result of a monitor for which the worker has given none (rule 12.23)."""
+        is_server_silent = isinstance(error, WorkerTimeoutError) and worker.is_responsive
+        if is_server_silent or worker.keeps_hanging:
+            return ActionResult(False, reason=str(error))
+        if (unit := self.unit(service)) and not processes.members(unit.cgroup):
+            return ActionResult(False, ObservedState.STOPPED, f"no server runs, and {error}")
+        return ActionResult(True)
 
     async def force_stop(
         self, unit: Unit, effect: RunService, cause: str, *, awaits_exit: bool = True

@@ -20,6 +20,11 @@ CONNECTIONS_EXHAUSTED = (
     "raise its connection limit"
 )
 """A value of WARNING."""
+LOGIN_REFUSED = "the server has refused a login"
+LOGIN_FAILS = "the server accepts no new connections"
+"""The beginnings of a WARNING, and of an ERROR for which hamgr restarts the server."""
+BLOCKED = "blocked"
+"""The detail that a primary has while its clients fail or wait, although it runs."""
 PENDING_RESTART = "pending_restart"
 """The detail that lists the parameters whose new values need a restart."""
 TRANSACTIONS = "transactions"

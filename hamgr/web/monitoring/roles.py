@@ -21,6 +21,7 @@ from hamgr.model.types import (
 from hamgr.ports import ServiceDetails
 from hamgr.status.model import (
     ClusterStatus,
+    GroupRow,
     ServiceRole,
     ServiceRow,
 )
@@ -80,7 +81,8 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     # The status may be older than the lease that it reports.
     has_lease = now < agent.timeline.now + snapshot.lease_left
     if view.up and row.clone:
-        return role("clone")
+        fault = _own_fault(agent, row, services)
+        return role("none" if fault else "clone", fault)
     if view.up:
         if view.maintenance or has_lease:
             return role("primary")
@@ -102,6 +104,13 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
 
 def _details(agent: AgentStatus, group: GroupName, service: ServiceRow) -> ServiceDetails:
     return agent.service_details.get(group, {}).get(service.name, ServiceDetails())
+
+
+def _own_fault(agent: AgentStatus, group: GroupRow, services: list[ServiceRow]) -> str:
+    """Return why this instance of a clone fails requests, unless no other one is better."""
+    sound = {*(group.active or ())} - {item.node for item in group.services if item.problem}
+    failing = (item for item in services if _details(agent, group.name, item).fails_requests)
+    return next((f"service {item.name} fails requests" for item in failing if sound), "")
 
 
 def _is_replica(service: ServiceRow, details: ServiceDetails) -> bool:

@@ -26,6 +26,7 @@ from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.database.summary import (
     ERROR,
+    LOGIN_FAILS,
     OPERATION,
     PENDING_RESTART,
     WARNING,
@@ -346,7 +347,7 @@ def test_monitor_does_not_succeed_while_the_postmaster_hangs(machine: Machine) -
             assert pid
             os.kill(pid, signal.SIGSTOP)
             try:
-                await machine.wait(lambda own: "pg_isready" in own.details.get(ERROR, ""))
+                await machine.wait(lambda own: LOGIN_FAILS in own.details.get(ERROR, ""))
                 monitor = asyncio.create_task(machine.act("monitor", 1))
                 assert not (await asyncio.wait([monitor], timeout=1))[0]
             finally:
@@ -363,7 +364,7 @@ def test_monitor_fails_without_a_timeout_if_the_postmaster_stays_hung(machine: M
             assert (pid := main_process(machine.unit.cgroup))
             send_signal([pid], signal.SIGSTOP)
             try:
-                await machine.wait(lambda own: "pg_isready" in own.details.get(ERROR, ""))
+                await machine.wait(lambda own: LOGIN_FAILS in own.details.get(ERROR, ""))
                 result = await machine.act("monitor", 1, timeout_s=4)
                 assert result[:2] == (False, ObservedState.FAILED)
             finally:

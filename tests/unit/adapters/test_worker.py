@@ -77,6 +77,33 @@ def test_a_dead_or_hung_worker_fails_its_calls_and_is_replaced(fault):
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
+def test_frozen_worker_of_a_lost_runner_is_replaced_and_gets_the_request(number, monkeypatch):
+    monkeypatch.setattr("hamgr.adapters.process.client.REPLY_TIMEOUT_S", 1)
+
+    async def main():
+        async with running(hang_timeout_s=1) as (worker, runner):
+            pid = await worker.call(Do("pid"), int, LONG)
+            os.kill(pid, signal.SIGSTOP)
+            runner.process.send_signal(number)
+            assert await worker.call(Do("pid"), int, LONG, repeatable=True) != pid
+            assert not is_alive(pid)
+
+    asyncio.run(main())
+
+
+def test_request_is_repeated_once_and_repeated_crashes_are_reported():
+    async def main():
+        async with running() as (worker, _):
+            for _ in range(2):
+                assert not worker.problem
+                with pytest.raises(WorkerLostError):
+                    await worker.call(Do("exit"), int, LONG, repeatable=True)
+            assert worker.problem and not worker.keeps_hanging
+
+    asyncio.run(main())
+
+
 def test_a_request_is_not_begun_after_its_deadline(tmp_path):
     async def main():
         async with running() as (worker, _):

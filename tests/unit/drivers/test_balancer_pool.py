@@ -44,6 +44,12 @@ def test_stopping_instance_is_drained_and_a_dead_one_is_closed():
     assert desired("instances", [UP["n1"], IDLE["n2"]]) == "active drain close"
 
 
+def test_instance_that_fails_requests_leaves_unless_all_do():
+    assert desired("instances", UP.values(), failing=("n2",)) == "active drain active"
+    assert desired("instances", UP.values(), failing=NODES) == "active active active"
+    assert desired("instances", [UP["n1"], IDLE["n2"]], failing=("n1",)) == "active drain close"
+
+
 @pytest.mark.parametrize("role", ["instances", "primary", "replicas"])
 def test_missing_status_keeps_the_pool(role):
     assert desired(role, [], ["n2"], quorate=False) == "drain active drain"

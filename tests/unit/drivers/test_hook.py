@@ -306,6 +306,15 @@ def test_dead_runner_fails_its_hooks_and_is_replaced() -> None:
     hooked("sleep 5", scenario)
 
 
+@pytest.mark.parametrize("victim", ["$PPID", "$$"])
+def test_killed_runner_or_command_does_not_fail_a_monitor(tmp_path: Path, victim: str) -> None:
+    async def scenario(harness: Driver) -> None:
+        harness.start("monitor", service="db")
+        assert (await harness.answer()).ok
+
+    hooked(f"mkdir {tmp_path}/once || exit 0; sleep 0.2; kill -KILL {victim}; sleep 5", scenario)
+
+
 def test_stalled_agent_does_not_declare_the_runner_hung(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

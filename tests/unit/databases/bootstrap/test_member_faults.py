@@ -144,6 +144,11 @@ def adopted_members_restart_in_turn(seed):
     return group.stopped == ["n2", "n3", "n1"] and group.fewest == 2
 
 
+def members_that_fail_logins_restart_in_turn(seed):
+    group = Group(seed, fails_logins=True).run(45)
+    return group.stopped == ["n2", "n3", "n1"] and group.fewest == 2
+
+
 def only_the_intact_member_is_elected(seed):
     group = Group(seed)
     intact = group.random.choice(NODES)
@@ -185,6 +190,7 @@ def test_restored_members_wait_for_each_others_reports():
         (shared_disk_fault_kills_nothing, "_can_spare"),
         (blocked_primaries_are_not_all_killed, "_can_spare"),
         (adopted_members_restart_in_turn, "_is_next_to_restart"),
+        (members_that_fail_logins_restart_in_turn, "_is_next_to_restart"),
         (only_the_intact_member_is_elected, "_may_have_network"),
         (only_the_intact_member_is_elected, "_is_vote_needed"),
     ],

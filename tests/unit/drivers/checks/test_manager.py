@@ -54,7 +54,7 @@ class ScriptedSampler:
     def prepare(self, checks):
         pass
 
-    async def sample(self, check, environment):
+    async def sample(self, check, environment, *user):
         if not self.script:
             self.exhausted.set()
             await asyncio.Event().wait()
@@ -71,11 +71,12 @@ def started(monkeypatch, script, *, tracked=(), monitors=(), ready=()):
     return checks, sampler, events
 
 
-def test_a_dead_worker_fails_a_tracked_check(monkeypatch):
+def test_a_dead_worker_does_not_change_a_tracked_check(monkeypatch):
     async def main():
         checks, sampler, events = started(monkeypatch, "+???", tracked=("web",))
         await sampler.exhausted.wait()
-        assert [event.state for event in events] == [CheckState.PASSING, CheckState.FAILING]
+        assert [event.state for event in events] == [CheckState.PASSING]
+        assert [status.state for status in checks.statuses()] == [CheckState.UNKNOWN]
         checks.configure(ChecksConfig(), (), ())
         assert (events[-1].state, checks.statuses()) == (CheckState.PENDING, ())
 
@@ -92,6 +93,16 @@ def test_only_real_failures_restart_a_service(monkeypatch, script, failures, sta
         await sampler.exhausted.wait()
         assert [type(event) for event in events] == [ServiceChanged] * failures
         assert [status.state for status in checks.statuses()] == [state]
+
+    asyncio.run(main())
+
+
+def test_failures_during_an_outage_of_the_database_restart_nothing(monkeypatch):
+    async def main():
+        checks, sampler, events = started(monkeypatch, "+-----", monitors=[SERVICE])
+        checks.is_excused = lambda group, service: True
+        await sampler.exhausted.wait()
+        assert events == []
 
     asyncio.run(main())
 
