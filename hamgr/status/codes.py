@@ -438,7 +438,7 @@ DESCRIPTIONS = {
         Trait.OUTAGE | Trait.HARMS_GROUP | Trait.SYMPTOM,
     ),
     ProblemCode.END_TO_END_FAILING: Description(
-        "The `end_to_end_check` of each group passes from another node.",
+        "Each test request (`end_to_end_check`) succeeds from another node.",
         "check the application and everything that it depends on",
         Trait.OUTAGE | Trait.HARMS_GROUP | Trait.CAUSED_BY_OTHER_GROUPS | Trait.SYMPTOM,
     ),

@@ -313,3 +313,12 @@ def test_remedy_links_to_the_manual_and_no_other_file_is_served(http, tmp_path, 
         assert "hamgr recover start" in http.get(urljoin(site.url, link)).text
         for path in ("%2e%2e/README.md", "%2fetc/passwd", "none.md"):
             assert http.get(f"{site.url}manual/{path}").status_code == 404
+
+
+def test_overview_shows_an_application_as_one_thing_before_its_problem(http, tmp_path):
+    with serve(SCENES["app-crashed"], tmp_path) as site:
+        page = http.get(site.url).text
+    parts = dict(re.findall(r'(?s)data-part="(\w+)".*?class="badge (\w+)"', page))
+    assert [*parts][:3] == ["address", "proxy", "servers"] and "data-group" not in page
+    assert {name for name, level in parts.items() if level != "healthy"} == {"servers"}
+    assert page.index("data-part") < page.index("data-problem")
