@@ -12,7 +12,7 @@ from hamgr.control import OutageCause
 from hamgr.model.database import backups
 from hamgr.model.types import InstanceState
 from hamgr.ports import BackendState
-from hamgr.status.causes import Cause, by_cause
+from hamgr.status.causes import RootCause, by_cause
 from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.model import (
     ClusterStatus,
@@ -74,7 +74,7 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     used, causes = 0, by_cause(status.problems)
     is_brief = bool(width) and not verbose
     for index, cause in enumerate(causes):
-        entry = [line(*each) for each in _cause_lines(cause, is_brief=is_brief)]
+        entry = [line(*each) for each in _cause_lines(cause, is_brief=is_brief, verbose=verbose)]
         used += sum(len(each.plain.splitlines()) for each in entry)
         if index and is_brief and used > PROBLEM_LINES_MAX:
             lines.append(line(f"  and {len(causes) - index} more; use --verbose"))
@@ -97,7 +97,7 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     return Text("\n").join([*lines, *map(line, _backup_lines(status))])
 
 
-def _cause_lines(cause: Cause, *, is_brief: bool) -> Iterator[tuple[str, str]]:
+def _cause_lines(cause: RootCause, *, is_brief: bool, verbose: bool) -> Iterator[tuple[str, str]]:
     """Yield the text and the style of each line."""
 
     def described(problem: Problem) -> str:
@@ -111,7 +111,7 @@ def _cause_lines(cause: Cause, *, is_brief: bool) -> Iterator[tuple[str, str]]:
     shown = urgent_first[: CONSEQUENCES_MAX if is_brief else None]
     for each in shown:
         yield f"    also: {described(each)}", ""
-        if cause.shows_remedy(each):
+        if verbose or cause.shows_remedy(each):
             yield f"      remedy: {each.remedy}", ""
     if omitted := len(cause.consequences) - len(shown):
         yield f"    and {plural(omitted, 'more consequence')}; use --verbose", ""

@@ -17,7 +17,7 @@ from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Health, Problem, RequirementState, overall_health
 
 
-class Relation(Enum):
+class Scope(Enum):
     """How the subject of a cause is related to that of its consequence."""
 
     ANY = auto()
@@ -47,34 +47,34 @@ _LOST_PEERS = {Code.NODE_OFFLINE, Code.ZOOKEEPER_SERVER_STOPPED, Code.LEASE_EXPI
 _NOT_RUNNING = {Code.GROUP_NOT_RUNNING, Code.NO_SAFE_CANDIDATE}
 _NEEDS_OTHERS = {Code.GROUP_NOT_RUNNING, Code.NO_BACKEND, Code.SERVICE_CRASHING, *_NO_ANSWER}
 
-RULES: tuple[tuple[set[Code], Relation, set[Code]], ...] = (
-    ({Code.NO_QUORUM}, Relation.ANY, {Code.ISOLATED}),
-    (_LOST_PEERS | _NO_ZOOKEEPER | _NO_SPARE | _FAILURES, Relation.ANY, {Code.NO_QUORUM}),
-    (_NO_ZOOKEEPER, Relation.ANY, {Code.ZOOKEEPER_SERVER_STOPPED, Code.ZOOKEEPER_UNAVAILABLE}),
-    ({Code.GROUP_UNMONITORED, *_NOT_RUNNING}, Relation.HOLDER, {Code.NODE_OFFLINE}),
-    ({Code.SERVICE_PROBLEM}, Relation.FILE_COPY, {Code.NODE_OFFLINE}),
-    (_NO_ADDRESS | _NO_ANSWER, Relation.SAME_GROUP, _NO_ADDRESS),
-    ({Code.SERVICE_PROBLEM, *_NEEDS_OTHERS}, Relation.NEEDED_GROUP, _OUTAGES),
-    ({Code.GROUP_STOPPED}, Relation.NEEDED_GROUP, {Code.GROUP_STOPPED}),
-    ({Code.NOT_REPLICATING}, Relation.SAME_GROUP, _NOT_RUNNING),
-    ({Code.REHEARSAL_FAILED}, Relation.SAME_NODE, {Code.FILE_SYSTEM_FULL}),
-    (_FAULTS, Relation.SAME_SERVICE, _LASTING_FAULTS),
-    ({Code.SERVICE_PROBLEM}, Relation.SAME_SERVICE, {Code.SERVICE_PROBLEM}),
-    ({Code.SERVICE_PROBLEM, Code.NODE_INELIGIBLE}, Relation.SAME_GROUP_AND_NODE, _FAULTS),
-    ({Code.NODE_INELIGIBLE}, Relation.SAME_NODE, {Code.CHECK_FAILING, Code.STATE_DISK_FAILED}),
-    ({Code.GROUP_NOT_RUNNING}, Relation.SAME_GROUP, {Code.NO_SAFE_CANDIDATE}),
-    ({Code.GROUP_NOT_RUNNING, *_NO_SPARE}, Relation.SAME_GROUP, {Code.NODE_INELIGIBLE, *_FAULTS}),
-    (_NOT_RUNNING | _NO_SPARE, Relation.MEMBER, {Code.NODE_OFFLINE}),
-    (_NO_ANSWER, Relation.SAME_GROUP, _OUTAGES - {Code.END_TO_END_FAILING}),
-    ({Code.NOT_RECOVERABLE}, Relation.SAME_GROUP, {Code.ARCHIVE_FAILING}),
+RULES: tuple[tuple[set[Code], Scope, set[Code]], ...] = (
+    ({Code.NO_QUORUM}, Scope.ANY, {Code.ISOLATED}),
+    (_LOST_PEERS | _NO_ZOOKEEPER | _NO_SPARE | _FAILURES, Scope.ANY, {Code.NO_QUORUM}),
+    (_NO_ZOOKEEPER, Scope.ANY, {Code.ZOOKEEPER_SERVER_STOPPED, Code.ZOOKEEPER_UNAVAILABLE}),
+    ({Code.GROUP_UNMONITORED, *_NOT_RUNNING}, Scope.HOLDER, {Code.NODE_OFFLINE}),
+    ({Code.SERVICE_PROBLEM}, Scope.FILE_COPY, {Code.NODE_OFFLINE}),
+    (_NO_ADDRESS | _NO_ANSWER, Scope.SAME_GROUP, _NO_ADDRESS),
+    ({Code.SERVICE_PROBLEM, *_NEEDS_OTHERS}, Scope.NEEDED_GROUP, _OUTAGES),
+    ({Code.GROUP_STOPPED}, Scope.NEEDED_GROUP, {Code.GROUP_STOPPED}),
+    ({Code.NOT_REPLICATING}, Scope.SAME_GROUP, _NOT_RUNNING),
+    ({Code.REHEARSAL_FAILED}, Scope.SAME_NODE, {Code.FILE_SYSTEM_FULL}),
+    (_FAULTS, Scope.SAME_SERVICE, _LASTING_FAULTS),
+    ({Code.SERVICE_PROBLEM}, Scope.SAME_SERVICE, {Code.SERVICE_PROBLEM}),
+    ({Code.SERVICE_PROBLEM, Code.NODE_INELIGIBLE}, Scope.SAME_GROUP_AND_NODE, _FAULTS),
+    ({Code.NODE_INELIGIBLE}, Scope.SAME_NODE, {Code.CHECK_FAILING, Code.STATE_DISK_FAILED}),
+    ({Code.GROUP_NOT_RUNNING}, Scope.SAME_GROUP, {Code.NO_SAFE_CANDIDATE}),
+    ({Code.GROUP_NOT_RUNNING, *_NO_SPARE}, Scope.SAME_GROUP, {Code.NODE_INELIGIBLE, *_FAULTS}),
+    (_NOT_RUNNING | _NO_SPARE, Scope.MEMBER, {Code.NODE_OFFLINE}),
+    (_NO_ANSWER, Scope.SAME_GROUP, _OUTAGES - {Code.END_TO_END_FAILING}),
+    ({Code.NOT_RECOVERABLE}, Scope.SAME_GROUP, {Code.ARCHIVE_FAILING}),
 )
-"""Consequences, a relation, and their causes. The first rule that finds a cause applies.
+"""Consequences, where to look, and their causes. The first rule that finds a cause applies.
 
 A code that no rule names stands alone. A finding that knows its cause sets `cause` itself.
 """
 
 
-class Cause(NamedTuple):
+class RootCause(NamedTuple):
     """A problem that follows from no other, and those that follow from it, the worst first."""
 
     problem: Problem
@@ -93,7 +93,7 @@ class Cause(NamedTuple):
         return is_urgent and consequence.remedy != self.problem.remedy
 
 
-def by_cause(problems: Sequence[Problem]) -> list[Cause]:
+def by_cause(problems: Sequence[Problem]) -> list[RootCause]:
     """Group problems, in their order. One whose cause is not among them stands alone."""
     known = {each.key: each for each in problems}
     found: dict[str, list[Problem]] = {}
@@ -102,7 +102,7 @@ def by_cause(problems: Sequence[Problem]) -> list[Cause]:
             found.setdefault(each.cause, []).append(each)
         else:
             found.setdefault(each.key, [])
-    return [Cause(known[key], tuple(consequences)) for key, consequences in found.items()]
+    return [RootCause(known[key], tuple(consequences)) for key, consequences in found.items()]
 
 
 def with_causes(
@@ -127,12 +127,12 @@ def with_causes(
     for effect in ordered:
         presumed = (
             key
-            for effects, relation, causes in RULES
+            for effects, scope, causes in RULES
             if effect.code in effects
             for key, cause in violated.items()
-            if cause.code in causes and _is_related(relation, cause, effect, inputs)
+            if cause.code in causes and _is_related(scope, cause, effect, inputs)
             if cause.code is not effect.code
-            or relation is Relation.NEEDED_GROUP
+            or scope is Scope.NEEDED_GROUP
             or position[key] < position[effect.key]
         )
         for key in chain(violated.keys() & {effect.cause}, presumed):
@@ -145,27 +145,27 @@ def with_causes(
     )
 
 
-def _is_related(relation: Relation, cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
+def _is_related(scope: Scope, cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
     origin, target = cause.about, effect.about
     spec = inputs.spec.group(target.group) if inputs.spec else None
     is_member = spec is not None and origin.node in spec.nodes
-    match relation:
-        case Relation.ANY:
+    match scope:
+        case Scope.ANY:
             return True
-        case Relation.SAME_GROUP:
+        case Scope.SAME_GROUP:
             return origin.group == target.group
-        case Relation.SAME_NODE:
+        case Scope.SAME_NODE:
             return origin.node == target.node
-        case Relation.SAME_GROUP_AND_NODE:
+        case Scope.SAME_GROUP_AND_NODE:
             return (origin.group, origin.node) == (target.group, target.node)
-        case Relation.SAME_SERVICE:
+        case Scope.SAME_SERVICE:
             return (origin.group, origin.service) == (target.group, target.service)
-        case Relation.NEEDED_GROUP:
+        case Scope.NEEDED_GROUP:
             return cause.is_outage and origin.group in inputs.expected.needs.get(target.group, ())
-        case Relation.HOLDER:
+        case Scope.HOLDER:
             plan = inputs.group_plan(target.group)
             return any(each and each.node == origin.node for each in (plan.holder, *plan.unclean))
-        case Relation.MEMBER:
+        case Scope.MEMBER:
             return is_member
-        case Relation.FILE_COPY:
+        case Scope.FILE_COPY:
             return is_member and (target.group, target.service) in inputs.expected.replicated_files

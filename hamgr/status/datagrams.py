@@ -53,8 +53,6 @@ def report_port_problems(agent: AgentStatus) -> Iterator[Problem]:
 
 def drop_notes(agent: AgentStatus) -> Iterator[str]:
     """Yield a note for each count of dropped datagrams that is not a problem."""
-    if agent.process.started_ago_s < _SETTLED_S:
-        return iter(())  # The peers send to the former process until they learn of this one.
     drops = [*_drops(agent, agent.node, agent.counters.get(RECENT_DROPS, {}))]
     for worker, traffic in _workers(agent):
         drops += _drops(agent, worker, traffic.dropped, traffic.connected)
@@ -81,6 +79,8 @@ def _drops(
         cause, _, peer = key.partition(".")
         datagrams = f"{plural(count, 'datagram')} from {peer or 'unknown addresses'}"
         summary = f"{receiver} dropped {datagrams} in the last minute"
+        if cause == "stale" and agent.process.started_ago_s < _SETTLED_S:
+            continue  # The peers send to the former process until they learn of this one.
         if cause == "source":
             yield False, f"{summary}, including any that overflowed the receive buffer"
         elif cause in _MISMATCH_DROPS:

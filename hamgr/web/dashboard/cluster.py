@@ -11,7 +11,7 @@ from hamgr.model.event_log import EntryKind
 from hamgr.model.probes import Expectations
 from hamgr.model.types import GroupName, InstanceState, NodeName
 from hamgr.ports import DetailValue
-from hamgr.status.causes import Cause, by_cause
+from hamgr.status.causes import RootCause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import listed, plural
 from hamgr.status.model import (
@@ -129,7 +129,7 @@ class DashboardView:
         )
         return min(times, default=None)
 
-    def causes_of(self, problems: Sequence[Problem]) -> list[Cause]:
+    def causes_of(self, problems: Sequence[Problem]) -> list[RootCause]:
         """Return the causes to which some problems belong."""
         keys = {each.cause or each.key for each in problems}
         return [each for each in self.causes if each.problem.key in keys]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
 from hamgr.model.event_log import Entry, EntryKind
-from hamgr.status.causes import Cause, by_cause
+from hamgr.status.causes import RootCause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import MANUAL, format_duration, listed
 from hamgr.status.model import ApplicationRow, ClusterStatus, Health, ProblemCode
@@ -157,7 +157,7 @@ def _shortened(key: str) -> str:
     return f"{key[: KEY_MAX - 9]}~{hashlib.sha256(key.encode()).hexdigest()[:8]}"
 
 
-def _cause_text(cause: Cause) -> str:
+def _cause_text(cause: RootCause) -> str:
     lines = [f"- {p.message if cause.shows_remedy(p) else p.text}" for p in cause.consequences]
     if len(lines) > _LISTED_MAX:
         lines[_LISTED_MAX:] = [f"and {len(lines) - _LISTED_MAX} more; run `hamgr status`"]
