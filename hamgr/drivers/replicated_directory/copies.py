@@ -30,7 +30,7 @@ class Copy(Struct, frozen=True, kw_only=True):
     """The IDs of former copies. Nothing has recorded what they have missed since."""
 
 
-class Report(Struct, frozen=True, kw_only=True):
+class CopyReport(Struct, frozen=True, kw_only=True):
     """What a node publishes in an attribute."""
 
     copy: Copy | None = None
@@ -40,8 +40,8 @@ class Report(Struct, frozen=True, kw_only=True):
     """Its copy has changes that another one lacks."""
 
 
-Reports = Mapping[NodeName, Report]
-"""The reports of the group's other nodes that are online. A missing attribute is `Report()`."""
+Reports = Mapping[NodeName, CopyReport]
+"""The reports of the group's other nodes that are online. A missing attribute is `CopyReport()`."""
 
 
 def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:

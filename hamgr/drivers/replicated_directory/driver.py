@@ -26,10 +26,16 @@ from hamgr.adapters.attributes.store import INFINITY, Lifetime
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.replicated_directory import repair
-from hamgr.drivers.replicated_directory.copies import Report
-from hamgr.drivers.replicated_directory.repair import Outcome, Request
+from hamgr.drivers.replicated_directory.copies import CopyReport
+from hamgr.drivers.replicated_directory.repair import RepairOutcome, RepairRequest
 from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
-from hamgr.drivers.replicated_directory.volume import CLIENT, COPIES, DATA, Volume, client_name
+from hamgr.drivers.replicated_directory.volume import (
+    CLIENT,
+    COPIES,
+    DATA,
+    Volume,
+    client_name,
+)
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
 from hamgr.drivers.shared_mount import MountDriver, MountSettings, is_mounted
 from hamgr.drivers.units import processes
@@ -79,10 +85,10 @@ class _Directory:
 
     service: Service
     is_configured: bool = True
-    request: Request | None = None
+    request: RepairRequest | None = None
     """The input of the latest repair."""
     repeat_at: float = 0.0
-    outcome: Outcome | None = None
+    outcome: RepairOutcome | None = None
     """The result of the latest successful repair."""
     error: str = ""
     has_backlog: bool = False
@@ -204,7 +210,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             return _STEP_S  # The agent is cleaning up, and knows nothing of the other nodes.
         await self._volfiles.open()
         volume, reports = self._volume(service), self._reports(service)
-        request = Request(
+        request = RepairRequest(
             volume=volume,
             reports={node: replace(each, has_backlog=False) for node, each in reports.items()},
             removes=not directory.is_configured and not self._marker(service).exists(),
@@ -225,7 +231,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         hosts = (
             (*directory.connected,) if directory.request == request and not directory.error else ()
         )
-        report = Report(copy=outcome.copy, hosts=hosts, has_backlog=directory.has_backlog)
+        report = CopyReport(copy=outcome.copy, hosts=hosts, has_backlog=directory.has_backlog)
         value = None if request.removes else msgspec.json.encode(report).decode()
         attributes, name = self.context.attributes, _attribute(service)
         if value != attributes.get(volume.node, name, Lifetime.REBOOT):
@@ -233,25 +239,25 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         self._update_warning(directory)
         return _STEP_S if is_due or outcome.warning or not outcome.may_mount else CHECK_S
 
-    def _reports(self, service: Service) -> dict[NodeName, Report]:
+    def _reports(self, service: Service) -> dict[NodeName, CopyReport]:
         """Return the reports of the group's other nodes that are online."""
         reports, online = {}, self.context.topology().online
         for node in service.nodes:
             if node != self.context.node and node in online:
                 value = self.context.attributes.get(node, _attribute(service), Lifetime.REBOOT)
-                reports[node] = Report()
+                reports[node] = CopyReport()
                 with suppress(msgspec.DecodeError):
-                    reports[node] = msgspec.json.decode(value or "{}", type=Report)
+                    reports[node] = msgspec.json.decode(value or "{}", type=CopyReport)
         return reports
 
     def _update_warning(self, directory: _Directory) -> None:
-        service, outcome = directory.service, directory.outcome or Outcome(warning=_UNCHECKED)
+        service, outcome = directory.service, directory.outcome or RepairOutcome(warning=_UNCHECKED)
         missing = _missing_copy(self._volume(service), directory, self._reports(service))
         directory.warning = directory.error or outcome.refusal or outcome.warning or missing
         if details := self.details.get(service.key):
             self.report_details(service.key, replace(details, warning=directory.warning))
 
-    async def _repair(self, directory: _Directory, request: Request) -> None:
+    async def _repair(self, directory: _Directory, request: RepairRequest) -> None:
         volume = request.volume
         file = volume.run_file("json")
         files.write_file(file, msgspec.json.encode(request), durable=False)
@@ -264,16 +270,13 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             timeout_s=_REPAIR_S,
         )
         former, directory.request = directory.request, request
+        is_loaded = former and former.volume == volume and {*directory.connected} == {*volume.hosts}
+        if directory.error or not is_loaded:
+            self._volfiles.reload()
         directory.error = f"{volume.path} cannot be repaired: {result.reason}"
         directory.repeat_at = time.monotonic() + CHECK_S
-        if (
-            former is None
-            or former.volume != volume
-            or directory.connected.keys() != {*volume.hosts}
-        ):
-            self._volfiles.reload()
         if result.ok:
-            directory.outcome = msgspec.json.decode(file.read_bytes(), type=Outcome)
+            directory.outcome = msgspec.json.decode(file.read_bytes(), type=RepairOutcome)
             directory.error = ""
             if not directory.outcome.refusal:
                 directory.repeat_at = time.monotonic() + _REPEAT_S
@@ -340,7 +343,9 @@ def _attribute(service: Service) -> str:
     return f"files:{service.settings.path}"
 
 
-def _missing_copy(volume: Volume, directory: _Directory, reports: dict[NodeName, Report]) -> str:
+def _missing_copy(
+    volume: Volume, directory: _Directory, reports: dict[NodeName, CopyReport]
+) -> str:
     """Return why the directory does not have three current copies, or ""."""
     working = [node for node in (volume.node, *reports) if directory.connected.get(node)]
     if absent := [node for node in volume.hosts if node not in working]:

@@ -1,8 +1,8 @@
 """The program that brings a node's part of a volume into the configured state.
 
 It runs as a transient unit, because the agent may neither mount nor wait for a disk. Each step can
-be repeated, so a power cut between any two is harmless. The argument names a file with a `Request`,
-which the program replaces with the `Outcome`.
+be repeated, so a power cut between any two is harmless. The argument names a file with a
+`RepairRequest`, which the program replaces with the `RepairOutcome`.
 """
 
 import os
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from hamgr import files
 from hamgr.drivers.replicated_directory import copies
 from hamgr.drivers.replicated_directory import volume as volumes
-from hamgr.drivers.replicated_directory.copies import Copy, Report, Reports
+from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.drivers.systemd import dropin
 from hamgr.model.types import NodeName
@@ -31,16 +31,16 @@ _MARKING_CLIENT = -12
 """GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
 
 
-class Request(Struct, frozen=True, kw_only=True):
+class RepairRequest(Struct, frozen=True, kw_only=True):
     """The input of the program."""
 
     volume: Volume
-    reports: dict[NodeName, Report] = {}
+    reports: dict[NodeName, CopyReport] = {}
     removes: bool = False
     """End the volume's processes on this node, and keep its files."""
 
 
-class Outcome(Struct, frozen=True, kw_only=True):
+class RepairOutcome(Struct, frozen=True, kw_only=True):
     """The state in which the program has left the node."""
 
     copy: Copy | None = None
@@ -51,7 +51,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
     """Why the local copy does not work yet."""
 
 
-def repair(volume: Volume, reports: Reports) -> Outcome:
+def repair(volume: Volume, reports: Reports) -> RepairOutcome:
     """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
     account, refusal, warning = pwd.getpwnam(volume.user), _lock_mount_point(volume.path), ""
     own = _load(volume)
@@ -80,7 +80,9 @@ def repair(volume: Volume, reports: Reports) -> Outcome:
     elif volume.node not in volume.hosts:
         _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
     exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
-    return Outcome(copy=own, may_mount=exists and not refusal, refusal=refusal, warning=warning)
+    return RepairOutcome(
+        copy=own, may_mount=exists and not refusal, refusal=refusal, warning=warning
+    )
 
 
 def remove(volume: Volume) -> None:
@@ -224,11 +226,11 @@ def _run(*argv: str) -> str:
 
 def main(file: Path) -> None:
     """Execute the request in a file, and replace it with the outcome. Exit with 1 on failure."""
-    request = msgspec.json.decode(file.read_bytes(), type=Request)
+    request = msgspec.json.decode(file.read_bytes(), type=RepairRequest)
     try:
         if request.removes:
             remove(request.volume)
-        outcome = Outcome() if request.removes else repair(request.volume, request.reports)
+        outcome = RepairOutcome() if request.removes else repair(request.volume, request.reports)
         files.write_file(file, msgspec.json.encode(outcome), durable=False)
     except (OSError, KeyError, msgspec.DecodeError) as error:
         sys.exit(str(error))

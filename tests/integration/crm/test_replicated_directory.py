@@ -14,6 +14,7 @@ from tests.integration.install.cluster import Cluster, install_package, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
 from tests.lab import netns
 from tests.soak.background import repeating
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -231,3 +232,16 @@ def test_added_node_takes_over_the_copy_of_a_removed_one(cluster: Cluster) -> No
         first.run(f"hamgr node remove {old} --yes")
         site.discard(old)
     assert_complete(cluster, uploads)
+
+
+@known_limitation("L180")
+def test_copy_from_a_snapshot_gets_the_later_files(cluster: Cluster) -> None:
+    node, uploads = cluster.site["n3"], Uploads(cluster.site.nodes)
+    disk = DATA if DATA in node.disks else "/"
+    node.disks[disk].take_snapshot()
+    uploads.attempt()
+    [name] = uploads.sums
+    node.restore_snapshot(disk)
+    cluster.site.heal()
+    cluster.wait_healthy()
+    expect(node.file(f"{DATA}/srv-files/brick/{name}").exists(), "the copy has the file")

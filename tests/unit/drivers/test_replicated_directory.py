@@ -1,15 +1,23 @@
 """A new copy joins only when no file can be hidden, in whatever order the nodes act."""
 
+import asyncio
 import random
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
+import msgspec
 import pytest
 
+from hamgr.adapters.process.client import CommandResult
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
-from hamgr.drivers.replicated_directory import repair, volume
-from hamgr.drivers.replicated_directory.copies import Report
+from hamgr.config.specs import service_configs
+from hamgr.drivers.replicated_directory import driver, repair, volume
+from hamgr.drivers.replicated_directory.copies import CopyReport
+from hamgr.model.topology import ClusterTopology
+from tests.support.drivers import driver_context
 
 pytestmark = pytest.mark.quick
 
@@ -61,8 +69,10 @@ class Nodes:
         addresses = dict.fromkeys(self.group, "")
         own = volume.Volume(path="/f", user="", port=0, node=node, addresses=addresses, run_dir="")
         others = (each for each in self.group if each not in node + offline)
-        outcome = repair.repair(own, {each: self.reports.get(each, Report()) for each in others})
-        self.reports[node] = Report(copy=outcome.copy, hosts=own.hosts)
+        outcome = repair.repair(
+            own, {each: self.reports.get(each, CopyReport()) for each in others}
+        )
+        self.reports[node] = CopyReport(copy=outcome.copy, hosts=own.hosts)
         return outcome
 
     def settle(self, offline=""):
@@ -166,3 +176,37 @@ def test_only_one_copy_moves_in_a_change():
     old = configuration("abc").config
     assert not unsupported_changes(old, configuration("dbac").config)
     assert unsupported_changes(old, configuration("adebc").config)
+
+
+def test_refusal_makes_the_node_ineligible_until_it_ends(tmp_path, monkeypatch):
+    outcomes = [repair.RepairOutcome(refusal="wrong ID"), repair.RepairOutcome(may_mount=True)]
+    scores = []
+
+    async def run(self, *argv, timeout_s=0):
+        Path(argv[-1]).write_bytes(msgspec.json.encode(outcomes.pop(0)))  # noqa: ASYNC240
+        return CommandResult(0)
+
+    async def scenario():
+        running = ClusterTopology(nodes=(*"abc",), online=(*"abc",), instances=lambda group: ())
+        context = driver_context(lambda event: scores.append(event.score), state_dir=tmp_path)
+        own = driver.ReplicatedDirectoryDriver(
+            replace(context, node="a", topology=lambda: running, attributes=MagicMock(get=unset))
+        )
+        own.configure(service_configs(configuration("abc").config)[:1])
+        await own.start()
+        async with asyncio.timeout(60):
+            assert await own._refusal(own.services["app", "one"]) == ""
+        await own.close()
+
+    def unset(*_):
+        return None
+
+    monkeypatch.setattr(driver, "CHECK_S", 0.01)
+    monkeypatch.setattr(driver, "_STEP_S", 0.01)
+    monkeypatch.setattr(driver.ReplicatedDirectoryDriver, "_run", run)
+    monkeypatch.setattr(driver.VolfileServer, "open", AsyncMock())
+    monkeypatch.setattr(
+        repair.files, "write_file", lambda file, *_, **__: file.parent.mkdir(exist_ok=True)
+    )
+    asyncio.run(scenario())
+    assert scores[0] < 0 == scores[-1]
