@@ -27,7 +27,7 @@ WRITE_FOR_15_S = f"timeout 15 sh -c 'while {WRITE}; do :; done'"
 
 @contextmanager
 def unit(cluster: Galera, keys: str) -> Iterator[None]:
-    file = "/run/systemd/system/extra.service"
+    file = "/etc/systemd/system/extra.service"
     cluster.nodes[0].write(file, f"[Service]\n{keys}\n")
     cluster.nodes[0].run("systemctl daemon-reload")
     try:
