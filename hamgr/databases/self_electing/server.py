@@ -184,6 +184,9 @@ class SelfElectingServer(ABC):
     def outside_pid(self) -> int:
         """Return `pid` if hamgr did not start the server, or else 0."""
         pid = 0 if members(self.config.cgroup) else self.pid()
+        with suppress(OSError):
+            # A killed server can hold its lock for a moment after it has left the control group.
+            pid = pid if pid and Path(f"/proc/{pid}/cmdline").read_bytes() else 0
         self._outside_pid = 0 if pid in members(self.config.cgroup) else pid
         return self._outside_pid
 

@@ -1,6 +1,7 @@
 """A start or shutdown is ended if it hangs, and only then (rule M26)."""
 
 import asyncio
+import os
 import signal
 import subprocess
 import sys
@@ -130,3 +131,11 @@ def test_only_a_member_without_a_donor_waits_for_the_copy_of_another():
     assert "n2" in member.report.problem
     member.observe(copying)
     assert not member.awaited_copies(0)
+
+
+def test_dying_server_is_not_taken_for_one_that_hamgr_did_not_start(process, tmp_path):
+    server = Mock(pid=lambda: process.pid, config=Mock(cgroup=tmp_path))
+    assert servers.SelfElectingServer.outside_pid(server) == process.pid
+    process.kill()
+    os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+    assert servers.SelfElectingServer.outside_pid(server) == 0
