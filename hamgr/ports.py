@@ -24,6 +24,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.jobs import JobReply, JobRequest, JobStatus
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
+from hamgr.model.restarts import RestartFacts
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     CheckState,
@@ -764,6 +765,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """None for version 0.3."""
     full_file_systems: tuple[str, ...] = ()
     """Those of the run directory, /tmp and /var/log that have no free space."""
+    restarts: RestartFacts | None = None
+    """None if the agent does not run as hamgr.service, or is of version 0.3."""
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):

@@ -44,13 +44,8 @@ def start(name: str, **options: Any) -> None:
     shell_complete=completion.nodes,
     help="Restart a clone group only on NODE.",
 )
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Restart in place although one fault could make ZooKeeper unusable.",
-)
 @operation_options
-def restart(name: str, node: str, force: bool, **options: Any) -> None:
+def restart(name: str, node: str, **options: Any) -> None:
     """Restart GROUP.
 
     A clone group restarts on one node at a time. Each node is drained first, and the groups that
@@ -59,4 +54,4 @@ def restart(name: str, node: str, force: bool, **options: Any) -> None:
 
     Any other group stops and starts on its holder, with the groups that must be colocated with it.
     """
-    run_operation(RestartGroup(name, node, force), **options)
+    run_operation(RestartGroup(name, node), **options)

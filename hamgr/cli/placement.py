@@ -1,6 +1,7 @@
 """`hamgr switchover`, `standby`, `resume`, `clear` and `maintenance`."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from hamgr.cli.options import force_option
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.operator_requests import new_request_id, switchover_warnings
+from hamgr.client.operator_requests import new_request_id, slot_warnings, switchover_warnings
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
 
@@ -34,11 +35,20 @@ def switchover(group: str, target: str, **options: Any) -> None:
     set, it may move back later. A PostgreSQL primary first waits for the target to catch up. If
     that takes too long, the switchover is refused and the primary keeps serving.
     """
+    _warn_of_lost_slots(options, group=group)
     warnings = [f"{group} will be stopped and then started on {target or 'its successor'}."]
     if screen.is_interactive() and not options["yes"]:
         warnings += _switchover_risks(group, target, options["run_dir"])
     request = Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target)
     run_request(request, " ".join(warnings), **options)
+
+
+def _warn_of_lost_slots(options: dict[str, Any], *, group: str = "", node: str = "") -> None:
+    if not (options["yes"] or screen.is_interactive()):
+        return  # The command is refused.
+    with suppress(AgentDown, AgentRefused):
+        for warning in slot_warnings(agent.status(options["run_dir"]), group=group, node=node):
+            screen.echo(f"warning: {warning}", err=True)
 
 
 def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
@@ -67,6 +77,7 @@ def standby(node: str, force: bool, **options: Any) -> None:
     Exit status: 0 done; 1 refused or cancelled; 3 result unknown; 4 NODE is in standby but still
     runs groups, so do not power it off.
     """
+    _warn_of_lost_slots(options, node=node)
     run_request(
         Request(id=new_request_id(), kind=RequestKind.STANDBY, node=node, confirmed=force),
         f"All groups on {node} will be moved to other nodes where possible.",

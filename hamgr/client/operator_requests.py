@@ -14,7 +14,8 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
 from hamgr.config.load import load
 from hamgr.config.schema import Config
-from hamgr.control import ErrorCode, FenceTestResult
+from hamgr.control import AgentStatus, ErrorCode, FenceTestResult
+from hamgr.model.database.departure import slot_risk
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, NodeName, RequestKind, RequestState
 from hamgr.options.issues import ConfigError
@@ -147,6 +148,15 @@ def switchover_warnings(explanation: "Explanation") -> Iterator[str]:
             f"Failback will return it to {preferred} after "
             f"{format_duration(explanation.failback_s)}, unless {preferred} is in standby."
         )
+
+
+def slot_warnings(status: AgentStatus, *, group: str = "", node: NodeName = "") -> Iterator[str]:
+    """Yield the logical slots that the move of a group, or of a node's groups, would discard."""
+    for name in status.spec.moving_with(group) if group else status.databases:
+        for service, summary in status.databases.get(name, {}).items():
+            for each in [node] if node else [member.node for member in summary.members]:
+                if risk := slot_risk(f"{name}/{service}", summary, each):
+                    yield f"{risk}; their clients must then synchronize again"
 
 
 def run_fence_test(

@@ -43,7 +43,7 @@ from hamgr.options.constraints import (
     Range,
 )
 from hamgr.options.issues import Issues, KeyPath, closest_match
-from hamgr.options.schedule import Schedule, TimeZone
+from hamgr.options.schedule import Schedule, TimeZone, Window
 from hamgr.options.values import (
     Address,
     Command,
@@ -167,6 +167,15 @@ class WatchdogSettings(Struct, frozen=True, kw_only=True):
     timeout: TimeSpan = TimeSpan(10 * SECOND)
     """Whole seconds without a keepalive after which the machine is reset. At least twice
     `failure_timeout`. A nonzero `stop_within` must be at least 2.2 timeouts + 1 s."""
+
+
+class UpgradeSettings(Struct, frozen=True, kw_only=True):
+    """The [restart after a package upgrade](../how-to/upgrade.md#upgrade-packages)."""
+
+    restart: Window = Window("always")
+    """When hamgr may restart servers whose programs or certificates were replaced: `"always"`,
+    `"never"`, or a window such as `"02:00-05:00"` or `"Sat,Sun 22:00-04:00 Europe/Berlin"`. The
+    days are those on which the window begins. The default time zone is UTC."""
 
 
 class Node(Struct, frozen=True, kw_only=True):
@@ -324,6 +333,10 @@ class Service(Struct, frozen=True, kw_only=True):
     ready_checks: Annotated[tuple[str, ...], AT_NEXT_ACTION] = ()
     """Names of checks that must pass before the start or promotion is complete, within its timeout.
     Later services and the VIPs wait for that."""
+    version_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """A file that each new version of the application replaces. The path may contain `*`. If it is
+    newer than the service's process, hamgr reports that, and does not restart the group for a
+    [package upgrade](../how-to/upgrade.md#upgrade-packages)."""
     after_vips: Annotated[bool, AT_NEXT_ACTION] = SERVICE_DEFAULTS.after_vips
     """Start the service after the VIPs have been added, and stop it before they are removed. If the
     lease expires, the VIPs are removed first. All later services must also set this key."""
@@ -598,6 +611,7 @@ class Config(Struct, frozen=True, kw_only=True):
     consul: ConsulSettings = field(default_factory=ConsulSettings)
     datadog: DatadogSettings = DatadogSettings()
     log: LogSettings = LogSettings()
+    upgrades: UpgradeSettings = UpgradeSettings()
     node: dict[NodeName, Node] = field(default_factory=dict)
     fencing: FencingSettings = FencingSettings()
     fence: dict[DeviceName, Fence] = field(default_factory=dict)

@@ -236,6 +236,8 @@ class Offer(Struct, frozen=True, kw_only=True):
     """The address on which the service listens. "::" includes all IPv4 addresses."""
     certificates: tuple[str, ...] = ()
     """PEM files that must not expire."""
+    start_files: tuple[str, ...] = ()
+    """The option files and certificates that the server reads only when it starts."""
     is_database: bool = False
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
     has_backups: bool = False

@@ -263,6 +263,17 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
     def _nodes(self) -> dict[NodeName, NodeSpec]:
         return {node.name: node for node in self.nodes}
 
+    def moving_with(self, group: GroupName) -> list[GroupName]:
+        """Return a group, and then those that mandatory colocations make move with it."""
+        names = [group]
+        for name in names:
+            spec = self.group(name)
+            targets = self.colocation_targets(spec) if spec is not None else ()
+            linked = [each.name for each in targets if not each.clone]
+            linked += self.dependents.get(name, ())
+            names += [each for each in linked if each not in names]
+        return names
+
     def colocation_targets(self, group: GroupSpec) -> list[GroupSpec]:
         """Return the groups with which a group has a mandatory colocation."""
         return [

@@ -266,6 +266,7 @@ _LEAVES: dict[Any, Callable[[object], Any]] = {
     values.Interface: values.parse_interface,
     schedule.Schedule: schedule.parse_schedule,
     schedule.TimeZone: schedule.parse_time_zone,
+    schedule.Window: schedule.parse_window,
 }
 _EMPTY: dict[Any, Any] = {
     str: "",

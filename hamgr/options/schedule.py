@@ -1,5 +1,6 @@
-"""The schedule of a job: a cron expression (crontab(5)), or "every" and a duration."""
+"""Time windows, and the schedules of jobs: cron expressions (crontab(5)), or intervals."""
 
+import re
 from datetime import UTC, datetime, tzinfo
 from functools import cache, lru_cache
 from typing import NewType
@@ -11,7 +12,11 @@ from hamgr.options.values import LongTimeSpan
 Schedule = NewType("Schedule", str)
 """The empty string means that the job runs only on request."""
 TimeZone = NewType("TimeZone", str)
+Window = NewType("Window", str)
 
+_DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
+_TIME = r"((?:[01]\d|2[0-3]):[0-5]\d)"
+_WINDOW = re.compile(rf"((?:(?:{'|'.join(_DAYS)})(?:, ?| ))*){_TIME}-{_TIME}(?: (\S+))?", re.I)
 _EVERY = "every "
 _ALIASES = {
     "@hourly": "0 * * * *",
@@ -36,6 +41,29 @@ def parse_time_zone(value: object) -> TimeZone:
     """Parse the name of a time zone. Raises ValueError with a remedy."""
     _zone(str(value))
     return TimeZone(str(value))
+
+
+def parse_window(value: object) -> Window:
+    """Parse "always", "never" or "[DAYS ]HH:MM-HH:MM[ ZONE]". Raises ValueError with a remedy."""
+    is_in_window(str(value), 0)
+    return Window(str(value))
+
+
+def is_in_window(window: str, at: float) -> bool:
+    """Return whether a Unix time lies in a window. Raises ValueError, like `parse_window`."""
+    if window in ("always", "never"):
+        return window == "always"
+    if not (match := _WINDOW.fullmatch(window)) or match[2] == match[3]:
+        raise ValueError(
+            f'"{window}" is not a time window; write "always", "never", "02:00-05:00", or '
+            '"Sat,Sun 22:00-04:00 Europe/Berlin"'
+        )
+    days, begin, end, zone = match.groups()
+    local = datetime.fromtimestamp(at, _zone(zone or "UTC"))
+    now = f"{local:%H:%M}"
+    first_day = _DAYS[local.weekday() - (now < begin)]
+    is_inside = begin <= now < end if begin < end else not end <= now < begin
+    return is_inside and (not days or first_day in days.lower())
 
 
 @lru_cache(maxsize=1024)

@@ -91,6 +91,8 @@ class ProblemCode(StrEnum):
     SERVICE_CRASHING = auto()
     REHEARSAL_FAILED = auto()
     ENVIRONMENT_MISMATCH = auto()
+    PENDING_RESTART = auto()
+    RESTART_FAILED = auto()
     NO_BACKEND = auto()
     CHECK_FAILING = auto()
     APP_SETUP = auto()
@@ -373,6 +375,15 @@ DESCRIPTIONS = {
         "Each database member has the primary's libraries, extensions, collations and version.",
         "repair that node; hamgr repeats the test within a minute",
         Trait.ENDS_WITH_NODE,
+    ),
+    ProblemCode.PENDING_RESTART: Description(
+        "No process runs a program, library or certificate that has been replaced.",
+        "wait for the automatic restart; `hamgr cluster restart` shows what delays it",
+    ),
+    ProblemCode.RESTART_FAILED: Description(
+        "The last rolling restart after an upgrade has not failed or been cancelled.",
+        "remove the cause, and run `hamgr cluster restart`",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.NO_BACKEND: Description(
         "Each running load balancer has a working backend.",

@@ -39,6 +39,7 @@ from hamgr.status.model import (
     unknown,
 )
 from hamgr.status.rejected_records import rejected_record_problems
+from hamgr.status.restarts import restart_notes, restart_problems
 
 
 def find_problems(
@@ -69,6 +70,7 @@ def find_problems(
         yield from _config_problems(agent, snapshot.plan)
         yield from heartbeat_port_problems(agent)
         yield from _key_problems(agent)
+        yield from restart_problems(inputs)
     records = inputs.records
     has_current_records = snapshot is None or snapshot.zookeeper
     if records is not None and has_current_records and not (records.leader and records.leader.node):
@@ -91,6 +93,7 @@ def find_notes(
             yield from group_notes(inputs, group)
             yield from database_notes(group)
         yield from agent_notes(inputs)
+        yield from restart_notes(inputs)
         yield from check_notes(inputs)
         yield from drop_notes(agent)
         for name, each in inputs.agents.items():

@@ -116,18 +116,8 @@ class WhatIf:
 
     def group_leaves(self, group: GroupName, node: NodeName) -> list[PredictedOutcome]:
         """Return what follows if a group and those that must be with it leave a node."""
-        names = self.moving_with(group)
+        names = self._spec.moving_with(group)
         return sorted(self._group_effects(node, names), key=_rank) or [_NO_MOVE]
-
-    def moving_with(self, group: GroupName) -> list[GroupName]:
-        """Return a group, and then those that mandatory colocations make move with it."""
-        names = [group]
-        for name in names:
-            targets = self._spec.colocation_targets(self._specs[name])
-            linked = [each.name for each in targets if not each.clone]
-            linked += self._spec.dependents.get(name, ())
-            names += [each for each in linked if each not in names]
-        return names
 
     def _is_uncertain(self, node: NodeName) -> bool:
         """Return whether the cluster or a group of the node has a problem that the rules ignore.

@@ -48,7 +48,6 @@ class GroupAction(_Limits, frozen=True, kw_only=True):
     action: Literal["stop", "start", "restart"]
     group: Name
     node: Name | None = None
-    force: bool = False
 
 
 class ClusterAction(_Limits, frozen=True, kw_only=True):
@@ -102,9 +101,9 @@ def operation_handlers(
     @post("/group", summary="Stop, start or restart a group", **endpoint)
     async def group(request: HttpRequest, data: JSONBody[GroupAction]) -> Reply:
         if data.action == "restart":
-            return await begin(request, RestartGroup(data.group, data.node or "", data.force), data)
-        if data.node or data.force:
-            raise ValidationException("only a restart can be limited to a node, or forced")
+            return await begin(request, RestartGroup(data.group, data.node or ""), data)
+        if data.node:
+            raise ValidationException("only a restart can be limited to a node")
         kind = StopGroup if data.action == "stop" else StartGroup
         return await begin(request, kind(data.group), data)
 

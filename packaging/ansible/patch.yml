@@ -21,7 +21,8 @@
     - name: Check that the cluster can spare this node
       ansible.builtin.assert:
         that:
-          - hamgr_cluster.health == 'healthy'
+          # The reboots also do the pending restarts.
+          - hamgr_cluster.problems | rejectattr('code', 'eq', 'pending_restart') | list | length == 0
           - hamgr_cluster.voters > 1
           - hamgr_cluster.nodes | selectattr('standby') | list | length == 0
         fail_msg: >-
@@ -40,7 +41,7 @@
       when: not hamgr_self.witness
       changed_when: true
 
-    - name: Keep the version of hamgr, whose upgrade needs maintenance mode
+    - name: Keep the version of hamgr, whose upgrade may need further steps
       ansible.builtin.dpkg_selections:
         name: hamgr
         selection: hold
@@ -80,5 +81,9 @@
       changed_when: true
 
     - name: Wait until the cluster is healthy again
-      ansible.builtin.command: hamgr status --wait {{ hamgr_seconds }}
+      ansible.builtin.command: hamgr status --json --wait {{ hamgr_seconds }}
+      register: hamgr_end
       changed_when: false
+      failed_when: >-
+        (hamgr_end.stdout | from_json).problems | rejectattr('code', 'eq', 'pending_restart')
+        | list | length > 0

@@ -409,7 +409,16 @@ def _other_settings(old: Config, new: Config) -> Iterator[Consequence]:
             yield _effect(
                 "setting", f"fence device {name} uses the new settings for its next action"
             )
-    for table in ("fencing", "watchdog", "web", "probes", "alerts", "consul", "datadog"):
+    for table in (
+        "fencing",
+        "watchdog",
+        "web",
+        "probes",
+        "alerts",
+        "consul",
+        "datadog",
+        "upgrades",
+    ):
         if getattr(old, table) != getattr(new, table):
             yield _effect("setting", f"the new [{table}] settings take effect immediately")
     for table in new.__struct_fields__:

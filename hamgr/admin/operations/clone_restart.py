@@ -41,13 +41,11 @@ class CloneRestart:
         """Restart the nodes in turn. A node that fails meanwhile is awaited, and restarted last."""
         nodes = run.remember("nodes", lambda: " ".join(self._nodes(run.inputs()))).split()
         for node in nodes:
-            run.remember(f"{node}: result", partial(self._attempt, run, node, nodes, node))
+            run.remember(f"{node}: result", partial(self.attempt, run, node, nodes, node))
         for node in self._not_restarted(run):
             label = f"{node} again"
             run.wait(f"{node}: waiting for the node to return", partial(self._absence, node=node))
-            if not run.remember(
-                f"{label}: result", partial(self._attempt, run, node, nodes, label)
-            ):
+            if not run.remember(f"{label}: result", partial(self.attempt, run, node, nodes, label)):
                 raise OperationError(f"{node} has failed twice during the restart")
         return f"restarted {self.group} on {', '.join(nodes)}"
 
@@ -71,11 +69,17 @@ class CloneRestart:
         nodes = [name for name in spec.nodes if name not in standby_nodes(inputs)]
         if not nodes and not self.node:
             raise OperationError("all of its nodes are in standby; run `hamgr resume NODE` first")
-        return [self.node] if self.node else nodes
+        return [self.node] if self.node else sorted(nodes, key=partial(self._works, inputs))
 
-    def _attempt(
+    def serves(self, inputs: StatusInputs, node: NodeName) -> bool:
+        """Return whether a node's instance works, and no balancer still waits for its checks."""
+        states = self._backend_states(inputs, node).values()
+        return self._works(inputs, node) and "starting" not in states
+
+    def attempt(
         self, run: OperationAttempt, node: NodeName, nodes: list[NodeName], label: str
     ) -> str:
+        """Restart one node while the other `nodes` work. Return "" if the node fails meanwhile."""
         try:
             self._restart(run, node, [name for name in nodes if name != node], label)
         except _NodeLostError:

@@ -15,17 +15,17 @@ from hamgr.status.inputs import StatusInputs
 
 
 class RestartDatabase(Procedure, frozen=True):
-    """Restarts the replicas one at a time, and then the primary."""
+    """Restarts the members that do not replicate, the other replicas, and then the primary."""
 
     name = "database restart"
     group: str
     """GROUP or GROUP/SERVICE."""
     node: NodeName = ""
     pending: bool = False
-    """Restart only the members whose parameters need it."""
+    """Restart only the members whose parameters or files have changed."""
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse a rolling restart unless every member works."""
+        """Refuse a rolling restart if a member is down or busy."""
         group, service = self._find(inputs)
         started_group(inputs, group)
         require_no_trial(inputs)
@@ -33,7 +33,7 @@ class RestartDatabase(Procedure, frozen=True):
             raise OperationError("a restart of one node cannot be limited to pending restarts")
         if self.node and self.node not in self._members(inputs):
             raise OperationError(f"{self.node} is not a node of {group}; see `hamgr status`")
-        if not self.node and (obstacle := self._obstacle(inputs)):
+        if not self.node and (obstacle := self.obstacle(inputs, tolerated=State.WAITING)):
             raise OperationError(
                 f"{obstacle}; a rolling restart needs every member, so repair it or restart single "
                 "nodes with --node"
@@ -46,14 +46,14 @@ class RestartDatabase(Procedure, frozen=True):
         A replica cannot lower a limit before its primary has, so it may need a second restart.
         """
         if self.node:
-            self._restart(run, self.node, f"restarting {self.node}")
+            self.restart(run, self.node, f"restarting {self.node}")
             return f"restarted {self.node}"
         restarted: list[NodeName] = []
         for suffix, pending in (("", self.pending), (" again", True)):
             done: list[NodeName] = []
             choose = partial(self._next, run, done, pending)
             while node := run.remember(f"member {len(done)}{suffix}", choose):
-                self._restart(run, node, f"restarting {node}{suffix}")
+                self.restart(run, node, f"restarting {node}{suffix}")
                 done.append(node)
             restarted += done
         return f"restarted {', '.join(restarted) or 'no member'}"
@@ -63,10 +63,11 @@ class RestartDatabase(Procedure, frozen=True):
         return "" if self.node else "no further member is restarted"
 
     def _next(self, run: OperationAttempt, done: list[NodeName], pending: bool) -> NodeName:
-        run.require(self._obstacle)
+        run.require(partial(self.obstacle, tolerated=State.WAITING))
         inputs = run.inputs()
+        ranks = {State.WAITING: -1, State.PRIMARY: 1}
         members = self._members(inputs).values()
-        for member in sorted(members, key=lambda each: each.state is State.PRIMARY):
+        for member in sorted(members, key=lambda each: ranks.get(each.state or State.STOPPED, 0)):
             if member.node not in done and (not pending or self._is_pending(inputs, member)):
                 return member.node
         return ""
@@ -74,9 +75,13 @@ class RestartDatabase(Procedure, frozen=True):
     def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
         (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
         own = agent.service_details.get(group, {}).get(service) if agent else None
+        if agent and agent.restarts and f"{group}/{service}" in agent.restarts.outdated:
+            return True
         return bool(member.parsed.pending_restart or (own and own.has_old_settings))
 
-    def _restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
+    def restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
+        """Run the steps that restart one member in its role. `text` is their unique name."""
+
         def last_order() -> str:
             member = self._members(run.inputs()).get(node)
             return member.details.get(RESTART_ORDERED, "0") if member and member.state else ""
@@ -87,25 +92,26 @@ class RestartDatabase(Procedure, frozen=True):
                 return ""  # The previous leader has ordered it.
             if member is not None and member.state in (State.PRIMARY, State.STREAMING):
                 require_start(run, node, "/".join(self._find(run.inputs())))
-            if not self.node:
-                run.require(self._obstacle)
+            is_broken = member is not None and member.state is State.WAITING
+            if not (self.node or is_broken):
+                run.require(self.obstacle)
             if earlier_order and int(last_order() or 0) > int(earlier_order):
                 return ""  # The restart has ended while the leader changed.
             try:
                 DatabaseClient(run.run_dir, *self._find(run.inputs())).operate("restart", node)
             except (DatabaseError, AgentDown, AgentRefused) as error:
                 raise OperationError(f"{text}: {error}") from None
-            return State.WAITING if member and member.state is State.WAITING else ""
+            return State.WAITING if is_broken and self.node else ""
 
         def wait() -> None:
             time.sleep(SETTLE_S)
-            run.require(partial(self._obstacle, node=node, tolerated=before))
+            run.require(partial(self.obstacle, node=node, tolerated=before))
 
         earlier_order = run.remember(f"{text}: last order", last_order)
         before = run.step(text, order)
         run.remember(f"{text}: wait", wait)
 
-    def _obstacle(self, inputs: StatusInputs, node: NodeName = "", tolerated: str = "") -> str:
+    def obstacle(self, inputs: StatusInputs, node: NodeName = "", tolerated: str = "") -> str:
         """Describe a member that does not work. With `node`, only that member counts."""
         members = self._members(inputs)
         for name, member in members.items():

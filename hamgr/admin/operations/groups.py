@@ -81,8 +81,6 @@ class RestartGroup(Procedure, frozen=True):
     name = "group restart"
     group: GroupName
     node: NodeName = ""
-    force: bool = False
-    """Restart in place although one fault could make ZooKeeper unusable."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse a group that could not start again."""
@@ -97,10 +95,10 @@ class RestartGroup(Procedure, frozen=True):
         _check_stop(inputs, names)
         _check_start(inputs, names)
         _check_can_return(inputs, names)
-        if not self.force and (risk := _zookeeper_risk(inputs, names)):
+        if risk := _zookeeper_risk(inputs, names):
             raise OperationError(
                 f"{self.group} would stay down if ZooKeeper failed during the restart, and {risk}; "
-                "use `hamgr switchover` or `hamgr database restart`, or accept that with --force"
+                "use `hamgr switchover` or `hamgr database restart`, or stop and start the group"
             )
         warning = f"{', '.join(names)} will be stopped and started again."
         if any(group == self.group for group, _ in inputs.expected.databases):

@@ -10,6 +10,7 @@ from hamgr.admin.operations.groups import (
     StopCluster,
     StopGroup,
 )
+from hamgr.admin.operations.pending_restarts import RestartPending
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.restore import RestoreDatabase
 
@@ -20,6 +21,7 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     StopCluster,
     StartCluster,
     RestartDatabase,
+    RestartPending,
     RestoreDatabase,
     DrillCleanup,
     StopApp,

@@ -60,12 +60,12 @@ def has_leader(status: AgentStatus) -> bool:
     return bool(snapshot and snapshot.zookeeper and snapshot.leader and snapshot.leader.node)
 
 
-def begin(run_dir: Path, operation: Operation) -> OperationReport:
+def begin(run_dir: Path, operation: Operation, by: str = "") -> OperationReport:
     """Submit an operation. If the report is pending, only `follow` can tell what became of it."""
     request = Request(
         id=operator_requests.new_request_id(),
         kind=RequestKind.OPERATION,
-        by=operator_requests.current_operator(),
+        by=by or operator_requests.current_operator(),
         operation=operation,
     )
     try:

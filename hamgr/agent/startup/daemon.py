@@ -30,6 +30,7 @@ from hamgr.agent.startup.wiring import (
     missing_in_maintenance,
 )
 from hamgr.agent.status import AgentInfo
+from hamgr.agent.tasks import spawn
 from hamgr.config.diff import groups_exempt_from_cleanup
 from hamgr.config.load import cluster_spec, digest
 from hamgr.config.web import parse_listener
@@ -126,8 +127,12 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
         adapters.rehearsals.start()
+        restarts = spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))
         with closing(adapters.journal), closing(adapters.rehearsals):
-            return await agent.run()
+            try:
+                return await agent.run()
+            finally:
+                restarts.cancel()
 
 
 async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: Leftover) -> None:

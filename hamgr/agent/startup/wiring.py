@@ -47,6 +47,7 @@ from hamgr.agent.startup.apps import AppSetup
 from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
 from hamgr.agent.startup.protections import ProtectionMonitor
+from hamgr.agent.startup.restarts import PendingRestarts
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.config.diff import changed_groups, groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.jobs import job_configs
@@ -65,11 +66,16 @@ from hamgr.drivers.checks.prober import Prober
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import cluster_topology, is_service_up, may_be_in_maintenance
+from hamgr.engine.inspect import (
+    cluster_topology,
+    is_service_up,
+    may_be_in_maintenance,
+    running_operation,
+)
 from hamgr.model.archive import NodePaths
 from hamgr.model.codec import HeartbeatCodec
 from hamgr.model.events import Event, RecordRead
-from hamgr.model.records import ConfigRecord, MemberRecord, Plan, Proposal, member_path
+from hamgr.model.records import ConfigRecord, MemberRecord, Plan, Proposal, Request, member_path
 from hamgr.model.topology import ClusterTopology, single_node_topology
 from hamgr.model.types import SECOND, Duration, GroupName, Instant, NodeName
 from hamgr.options.issues import ConfigIssue
@@ -197,6 +203,9 @@ class Adapters:
         )
         self._configure_rehearsals()
         attributes.listen(self._on_attribute)
+        self.restarts = PendingRestarts(
+            startup.node, startup.run_dir, lambda: self.config, self.drivers
+        )
         self.protections = ProtectionMonitor(
             startup.node,
             lambda: self.config,
@@ -244,6 +253,11 @@ class Adapters:
             engine = current_engine()
             return engine is not None and is_service_up(engine, group, service)
 
+        def operation() -> Request | None:
+            engine = current_engine()
+            return running_operation(engine) if engine is not None else None
+
+        self.restarts.operation = operation
         self.drivers.set_topology_source(topology)
         self.prober.topology = self.jobs.topology = topology
         self.drivers.checks.is_service_up = is_up
@@ -535,6 +549,7 @@ class _Diagnostics:
                 apps=adapters.apps.reports(),
                 rehearsal=adapters.rehearsals.result(),
                 full_file_systems=adapters.rehearsals.full_file_systems,
+                restarts=adapters.restarts.facts,
             ),
             counters={
                 "heartbeats": dict(transport.counters()),

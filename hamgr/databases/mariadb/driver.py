@@ -37,7 +37,8 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
     @classmethod
     def start_settings(cls, settings: MariadbSettings) -> list[object]:
         """Add Galera's options."""
-        return [*super().start_settings(settings), settings.provider_options]
+        timeout = int(settings.suspect_timeout or 0)
+        return [*super().start_settings(settings), settings.provider_options, timeout]
 
     @classmethod
     def rehearse(cls, service: Service, directory: Path) -> Rehearsed:
@@ -57,7 +58,7 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
     @classmethod
     def offer(cls, settings: MariadbSettings) -> Offer:
         """Return the server's port."""
-        return Offer(port=settings.port, is_database=True)
+        return Offer(port=settings.port, start_files=(settings.config_file,), is_database=True)
 
     @classmethod
     def profile(cls, settings: MariadbSettings) -> Profile:

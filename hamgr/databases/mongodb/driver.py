@@ -26,7 +26,12 @@ class MongodbDriver(SelfElectingDriver[MongodbSettings]):
     def offer(cls, settings: MongodbSettings) -> Offer:
         """Return the server's port and the user's certificates."""
         files = (settings.tls.ca_file, settings.tls.pem_file) if settings.tls else ()
-        return Offer(port=settings.port, certificates=files, is_database=True)
+        return Offer(
+            port=settings.port,
+            certificates=files,
+            start_files=(*settings.files.values(),),
+            is_database=True,
+        )
 
     @classmethod
     def profile(cls, settings: MongodbSettings) -> Profile:

@@ -27,7 +27,12 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
     def offer(cls, settings: MysqlSettings) -> Offer:
         """Return the server's port and the user's certificates."""
         files = (settings.tls.ca_file, settings.tls.cert_file) if settings.tls else ()
-        return Offer(port=settings.port, certificates=files, is_database=True)
+        return Offer(
+            port=settings.port,
+            certificates=files,
+            start_files=(*settings.files.values(),),
+            is_database=True,
+        )
 
     @classmethod
     def profile(cls, settings: MysqlSettings) -> Profile:

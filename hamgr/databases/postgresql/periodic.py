@@ -63,7 +63,7 @@ class PeriodicWork:
         self.pending_restart: list[str] = []
         self.config_error = ""
         """An error in the configuration files, or a setting with which a failover loses commits."""
-        self.slot_warning = ""
+        self.slot_warning = self.logical_slots = ""
         self.refusals = Refusals()
         self.certificates: dict[str, str] = {}
         """The expiry time (ISO 8601) of the server's certificate by path; "" if unreadable."""
@@ -93,6 +93,7 @@ class PeriodicWork:
         self.archiver.forget_server()
         self.serves_copies = False
         self.slot_warning, self.login_refusal, self.refusals = "", "", Refusals()
+        self.logical_slots = ""
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
         self.pending_restart, self._password_key, self.transactions = [], b"", 0
@@ -330,6 +331,10 @@ class PeriodicWork:
         rows = errors or rules or await self._unsafe_settings()
         self.config_error = rows[0][0] if rows else ""
         self.slot_warning = next((text for (text,) in await self._leftover_slots()), "")
+        [(self.logical_slots,)] = await query(
+            "SELECT left(coalesce(string_agg(slot_name, ', ' ORDER BY slot_name), ''), 100) "
+            "FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary"
+        )
 
     async def read_certificate(self) -> None:
         """Update `certificates`. Raises ServerError."""

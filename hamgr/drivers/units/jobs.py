@@ -49,7 +49,7 @@ async def start(unit: Unit, argv: Sequence[str], reload_argv: Sequence[str] = ()
     if unit.settings_hash:
         write_copy(unit.hash_file, unit.settings_hash.encode())
     try:
-        async with _connected(unit, "start") as client:
+        async with _connected(unit.name, f"start the {unit.kind}") as client:
             while True:
                 make_room_for_start(permit.parent)  # systemd stores the unit in /run.
                 try:
@@ -69,7 +69,7 @@ async def reload(unit: Unit) -> bool:
 
     Return False if systemd refuses because it is about to stop the unit, as during a shutdown.
     """
-    async with _connected(unit, "reload") as client:
+    async with _connected(unit.name, f"reload the {unit.kind}") as client:
         try:
             await _run(client, "ReloadUnit", unit)
         except CallFailedError as error:
@@ -79,6 +79,12 @@ async def reload(unit: Unit) -> bool:
     return True
 
 
+async def restart(name: str) -> None:
+    """Queue the restart of a running unit, unless it is being stopped. Raises UnitError."""
+    async with _connected(name, f"restart {name}") as client:
+        await client.bus.call("TryRestartUnit", "ss", name, "fail")
+
+
 def journal_command(unit: Unit, since: float) -> list[str]:
     """Return the command that prints a unit's log from the Unix time `since` on."""
     selection = (f"--unit={unit.name}", f"--since=@{since:.6f}")
@@ -86,9 +92,9 @@ def journal_command(unit: Unit, since: float) -> list[str]:
 
 
 @asynccontextmanager
-async def _connected(unit: Unit, verb: str) -> AsyncIterator[SystemdClient]:
+async def _connected(name: str, action: str) -> AsyncIterator[SystemdClient]:
     client: SystemdClient = SystemdClient(
-        "", on_properties=lambda *_: None, on_connect=lambda: client.subscribe_jobs(unit.name)
+        "", on_properties=lambda *_: None, on_connect=lambda: client.subscribe_jobs(name)
     )
     try:
         async with asyncio.timeout(JOB_TIMEOUT_S):
@@ -97,9 +103,7 @@ async def _connected(unit: Unit, verb: str) -> AsyncIterator[SystemdClient]:
             yield client
     except (CallFailedError, ConnectionLostError, TimeoutError) as error:
         cause = str(error) or client.bus.error or f"no answer in {JOB_TIMEOUT_S:g} s"
-        raise UnitError(
-            f"systemd did not {verb} the {unit.kind}: {cause} (see `journalctl -u {unit.name}`)"
-        ) from None
+        raise UnitError(f"systemd did not {action}: {cause} (see `journalctl -u {name}`)") from None
     finally:
         await client.bus.close()
 

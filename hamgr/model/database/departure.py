@@ -3,7 +3,7 @@
 from collections.abc import Collection
 
 from hamgr.model.database.state import State
-from hamgr.model.database.summary import Summary
+from hamgr.model.database.summary import LOGICAL_SLOTS, Summary
 from hamgr.model.types import NodeName, majority
 
 
@@ -54,6 +54,15 @@ def copy_risk(name: str, summary: Summary, leaving: Collection[NodeName]) -> str
         f"the last good copy of {name} may be on {', '.join(sorted(leaving))}; wait until "
         "`hamgr database status` shows another member that is up to date"
     )
+
+
+def slot_risk(name: str, summary: Summary, node: NodeName) -> str:
+    """Return what the database `name` discards if its primary leaves `node`, or ""."""
+    for each in summary.members:
+        if (each.node, each.state) == (node, State.PRIMARY) and LOGICAL_SLOTS in each.details:
+            slots = each.details[LOGICAL_SLOTS]
+            return f"a switchover of {name} discards its logical replication slots ({slots})"
+    return ""
 
 
 def standby_risk(name: str, summary: Summary, node: NodeName, standby: Collection[NodeName]) -> str:

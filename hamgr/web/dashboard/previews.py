@@ -14,7 +14,7 @@ from hamgr.admin.operations.groups import (
 )
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.agent.standby import standby_refusal
-from hamgr.client.operator_requests import switchover_warnings
+from hamgr.client.operator_requests import slot_warnings, switchover_warnings
 from hamgr.engine.inspect import Explanation
 from hamgr.model.types import GroupName, NodeName
 from hamgr.status.formatting import listed
@@ -66,13 +66,14 @@ def switchover(
         f"{name} stops on {listed(group.active or ()) or 'its holder'} and starts on {to}.",
         "Its clients are interrupted, and must connect again.",
     ]
-    result.watched = WhatIf(view.agent, view.status).moving_with(name)
+    result.watched = view.agent.spec.moving_with(name)
     result.effects += (
         f"{each} is colocated with it, and also moves." for each in result.watched[1:]
     )
     candidates = explanation.decision.candidates if explanation.decision else ()
     result.warnings = [
         *switchover_warnings(explanation),
+        *slot_warnings(view.agent, group=name),
         *(f"{to} is excluded: {c.ban.reason}." for c in candidates if c.node == to and c.ban),
         *(each.text for each in view.group_problems(name)),
     ]
@@ -125,6 +126,7 @@ def _standby(view: DashboardView, node: NodeName) -> Preview:
     result = Preview(f"Put {node} in standby", "standby", {"node": node, "on": True})
     assert view.agent is not None
     result.refusal = standby_refusal(view.agent, node)
+    result.warnings += slot_warnings(view.agent, node=node)
     result.watched = [each.name for each in view.status.groups if node in (each.active or ())]
     for level, text in WhatIf(view.agent, view.status).node_enters_standby(node):
         (result.effects if level is Health.HEALTHY else result.warnings).append(text)

@@ -15,6 +15,8 @@ class Clusters(ExitStack):
     """Keeps one cluster at a time, because a second one would take its CPU time."""
 
     _current: Database | None = None
+    is_interrupted = False
+    """Nobody waits for a recovery after Ctrl-C."""
 
     @contextmanager
     def healthy(self, kind: type[D]) -> Iterator[D]:
@@ -30,8 +32,9 @@ class Clusters(ExitStack):
         try:
             cluster.wait_healthy()
             yield cluster
-            cluster.site.heal()
-            cluster.wait_healthy()
+            if not self.is_interrupted:
+                cluster.site.heal()
+                cluster.wait_healthy()
         except BaseException:
             _report(cluster)
             self._remove()

@@ -41,8 +41,14 @@ def mariadb(clusters: Clusters) -> Iterator[Galera]:
     """etc/examples/mariadb.toml under writing clients, none of whose commits may be lost."""
     with clusters.healthy(Galera) as cluster:
         yield cluster
-        cluster.site.heal()
-        cluster.assert_recovered()
+        if not clusters.is_interrupted:
+            cluster.site.heal()
+            cluster.assert_recovered()
+
+
+def pytest_keyboard_interrupt() -> None:
+    """Remove the cluster at once."""
+    Clusters.is_interrupted = True
 
 
 @pytest.hookimpl(trylast=True)

@@ -28,6 +28,7 @@ def test_rolling_upgrade_under_load_stops_no_service(cluster):
     site, holder = cluster.site, cluster.holder()
     site.publish(images.build_package("+upgrade"))
     with cluster.uninterrupted_load():
+        holder.run("hamgr maintenance on --yes")  # Otherwise the agents restart by themselves.
         for node in site.nodes:
             processes, release = main_processes(node), release_in_use(node)
             identify_files = f"find {release} -type f -printf '%p %i\\n' | sort"
@@ -37,13 +38,12 @@ def test_rolling_upgrade_under_load_stops_no_service(cluster):
             # A release that is in use also survives further upgrades.
             node.run("apt-get install -y --reinstall hamgr")
             assert (main_processes(node), node.run(identify_files)) == (processes, files)
-        cluster.wait_healthy()
+        cluster.wait_healthy("maintenance", "pending_restart")
 
-        holder.run("hamgr maintenance on --yes")
         for node in site.nodes:
             node.run("systemctl restart hamgr")
             assert release_in_use(node) == node.run("readlink /usr/lib/hamgr/current").strip()
-            cluster.wait_healthy("maintenance")
+            cluster.wait_healthy("maintenance", "pending_restart")
         holder.run("hamgr maintenance off --yes")
         cluster.wait_healthy()
     assert cluster.holder() == holder

@@ -133,7 +133,7 @@ def test_restart_of_the_primary_fails_no_request(cluster):
 
 def test_restart_of_the_group_fails_no_request(cluster):
     with clients(cluster, NODES):
-        cluster.hamgr("n1", "group", "restart", GROUP, "--force", "--yes")
+        cluster.hamgr("n1", "group", "restart", GROUP, "--yes")
 
 
 @pytest.mark.parametrize("how", ["standby", "shutdown"])

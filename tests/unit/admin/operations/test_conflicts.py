@@ -100,16 +100,13 @@ def test_restart_in_place_needs_a_spare_zookeeper_server(start, servers, serving
     ("last", "disable", "state"),
     [("n3", [], "done"), ("10.9.9.9", [], "refused"), ("n3", ["zookeeper"], "refused")],
 )
-def test_restart_in_place_needs_force_with_external_or_unprobed_servers(
-    start, last, disable, state
-):
+def test_restart_in_place_is_refused_with_external_or_unprobed_servers(start, last, disable, state):
     cluster = start(services="s:unit")
     text = re.sub(r"zookeeper = \[.*?\]", f'zookeeper = ["10.0.0.1", "10.0.0.2", "{last}"]', TEXT)
     expected = probe_plan(parse(f"{text}\n[probes]\ndisable = {disable}").config).expected
     probes = tuple(ProbeStatus(name=each.name, passed_ago_s=0) for each in expected.targets)
     cluster.amend_status = lambda status: replace(status, expected=expected, probes=probes)
     assert cluster.operate(RestartGroup("crm")).state == state
-    done(cluster, RestartGroup("crm", force=True))
 
 
 @pytest.mark.parametrize("temporary", [True, False])

@@ -1,5 +1,5 @@
 ---
-# The role never upgrades hamgr, because that needs maintenance mode.
+# The role never upgrades hamgr, because a new version may need further steps.
 - name: Look for the program
   ansible.builtin.stat:
     path: /usr/bin/hamgr

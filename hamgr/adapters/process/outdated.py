@@ -1,0 +1,179 @@
+"""A program that finds the processes whose files have been replaced.
+
+It runs as a unit, because only CAP_SYS_PTRACE permits reading the memory map of another user's
+process (proc(5)). Its argument is a file with a `Query`, which it replaces with the `SearchResult`.
+"""
+
+import glob
+import os
+import platform
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct, json
+
+from hamgr.model.restarts import Change, Outdated
+
+PACKAGE_STATUS = Path("/var/lib/dpkg/status")
+_CURRENT_RELEASE = Path("/usr/lib/hamgr/current")
+_DELETED = " (deleted)"
+_SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
+_TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|\[)")
+"""Shared memory, and the code that runtimes generate, are in deleted files too."""
+_REFERENCE = re.compile(r"^!include(dir)?\s+(\S+)|^[^#\n]*?(/[^\s\"']+\.(?:pem|crt))\b", re.M)
+_NOBODY = 65534
+_TICK_S = 0.05
+"""Covers the resolution of a process's start time."""
+
+
+class Watched(Struct, frozen=True, kw_only=True):
+    """A service or unit. All paths are patterns for `glob`."""
+
+    cgroups: tuple[str, ...]
+    start_files: tuple[str, ...] = ()
+    """The option files and certificates that it reads only when it starts."""
+    version_file: str = ""
+    is_database: bool = False
+    changed_setting: str = ""
+    """A part of hamgr's configuration that has changed since it started."""
+
+
+class Query(Struct, frozen=True):
+    """What to examine."""
+
+    watched: dict[str, Watched]
+    system: str = ""
+    """The result's `system` when the processes have started, or "" for the present one."""
+
+
+class SearchResult(Struct, frozen=True):
+    """The result of an examination."""
+
+    outdated: dict[str, Outdated]
+    system: str
+    """The major version of the operating system."""
+    has_unconfigured_packages: bool
+
+
+def examine(query: Query) -> SearchResult:
+    """Examine all processes. Raises OSError."""
+    system = platform.freedesktop_os_release().get("VERSION_ID", "").partition(".")[0]
+    outdated = {}
+    for name, watched in query.watched.items():
+        if found := _most_important(watched):
+            if query.system not in ("", system):
+                found = Outdated(found.pid, Change.VERSION, "/etc/os-release", found.since)
+            outdated[name] = found
+    packages = PACKAGE_STATUS.read_bytes() if PACKAGE_STATUS.exists() else b""
+    unconfigured = re.search(rb"\nStatus: \S+ \S+ (half-|unpacked|triggers-)", packages)
+    return SearchResult(outdated, system, bool(unconfigured))
+
+
+def _most_important(watched: Watched) -> Outdated | None:
+    started: dict[int, float] = {}
+    for file in _expand(f"{each}/cgroup.procs" for each in watched.cgroups):
+        for pid in map(int, _read(file).split()):
+            if fields := _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split():
+                started[pid] = int(fields[19]) / os.sysconf("SC_CLK_TCK")
+    if not started:
+        return None
+    pids = sorted(started, key=started.__getitem__)
+    start = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + started[pids[0]] + _TICK_S
+    found = [each for pid in pids for each in _replaced_code(pid, watched.is_database)]
+    files = dict(_start_files(_expand(watched.start_files), set()))
+    files |= dict.fromkeys(_expand([watched.version_file]), Change.VERSION)
+    for file, cause in files.items():
+        if start < (since := _changed_at(file)) <= time.time():
+            found.append((cause, str(file), since))
+    if watched.changed_setting:
+        found.append((Change.SETTINGS, watched.changed_setting, 0))
+    order = (Change.VERSION, Change.REPLACED, Change.SETTINGS)
+    found.sort(key=lambda each: (order.index(each[0]), each[2]))
+    return Outdated(pids[0], *found[0]) if found else None
+
+
+def _replaced_code(pid: int, is_database: bool) -> Iterator[tuple[Change, str, float]]:
+    process = Path(f"/proc/{pid}")
+    maps = (line.split(None, 5) for line in _read(process / "maps").splitlines())
+    names = {each[5] for each in maps if len(each) > 5 and "x" in each[1]}
+    # Java reads its archives instead of mapping them.
+    links = map(_link, _expand([f"{process}/fd/*"]))
+    names.update(each for each in links if each.endswith(f".jar{_DELETED}"))
+    for name in sorted(names):
+        if name.endswith(_DELETED) and not _TEMPORARY.match(name):
+            file = name.removesuffix(_DELETED).removesuffix(".dpkg-new").removesuffix(".dpkg-tmp")
+            # Nothing tells whether a file outside the system's directories is a mere correction.
+            is_minor = bool(_SYSTEM.match(file))
+            if is_minor and is_database and name == _link(process / "exe"):
+                running = _major_version(process / "exe", file)
+                is_minor = bool(running) and running == _major_version(Path(file), file)
+            cause = Change.REPLACED if is_minor else Change.VERSION
+            yield cause, file, _changed_at(Path(file))
+    # The package keeps the files of a release for as long as they are in use.
+    release = re.match(r"(/usr/lib/hamgr/releases/\w+)/", _read(process / "cmdline"))
+    if release and _link(_CURRENT_RELEASE) not in ("", release[1]):
+        yield Change.REPLACED, str(_CURRENT_RELEASE), _changed_at(_CURRENT_RELEASE)
+
+
+def _major_version(program: Path, name: str) -> str:
+    """Return a server's version without its last number, or "" if it is not known."""
+    with suppress(OSError, subprocess.SubprocessError), program.open("rb") as file:
+        output = subprocess.check_output(
+            [name, "--version"],
+            executable=f"/proc/self/fd/{file.fileno()}",
+            pass_fds=[file.fileno()],
+            # The server's user has chosen the program.
+            user=_NOBODY,
+            group=_NOBODY,
+            extra_groups=(),
+            timeout=20,
+        )
+        if version := re.search(rb"\sv?(\d+(?:\.\d+)*)\.\d+", output):
+            return version[1].decode()
+    return ""
+
+
+def _start_files(files: Iterable[Path], seen: set[Path]) -> Iterator[tuple[Path, Change]]:
+    """Yield the files, and the option files and certificates to which they refer."""
+    for file in files:
+        if file not in seen and file.is_file():
+            seen.add(file)
+            text = _read(file)
+            yield file, Change.REPLACED if "-----BEGIN " in text else Change.SETTINGS
+            references = _REFERENCE.findall(text) if file.suffix in (".cnf", ".conf") else ()
+            patterns = (pem or path + "/*.cnf" * bool(is_dir) for is_dir, path, pem in references)
+            yield from _start_files(_expand(patterns), seen)
+
+
+def _changed_at(file: Path) -> float:
+    """Return when a file was installed or removed. dpkg preserves the time of modification."""
+    try:
+        return max(file.lstat().st_ctime, file.stat().st_ctime)
+    except FileNotFoundError:
+        return _changed_at(file.parent)
+
+
+def _expand(patterns: Iterable[str]) -> list[Path]:
+    return [Path(each) for pattern in patterns for each in glob.glob(pattern, recursive=True)]
+
+
+def _read(file: Path) -> str:
+    with suppress(FileNotFoundError, ProcessLookupError):  # The process has ended.
+        return file.read_text(errors="replace")
+    return ""
+
+
+def _link(path: Path) -> str:
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return os.readlink(path).encode(errors="replace").decode()
+    return ""
+
+
+if __name__ == "__main__":
+    exchange = Path(sys.argv[1])
+    exchange.write_bytes(json.encode(examine(json.decode(exchange.read_bytes(), type=Query))))

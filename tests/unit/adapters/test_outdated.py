@@ -1,0 +1,75 @@
+"""The search for processes whose files have been replaced."""
+
+import re
+import shutil
+import subprocess
+import time
+
+import pytest
+
+from hamgr.adapters.process import outdated
+from hamgr.adapters.process.outdated import Query, Watched
+from hamgr.model.restarts import Change
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.fixture
+def examine(tmp_path, monkeypatch):
+    """Examines a process that runs `program`, with an option file that names a certificate."""
+    monkeypatch.setattr(outdated, "_TEMPORARY", re.compile("/dev/"))
+    monkeypatch.setattr(outdated, "_SYSTEM", re.compile(re.escape(str(tmp_path))))
+    (tmp_path / "conf.d").mkdir()
+    (tmp_path / "my.cnf").write_text(f"!includedir {tmp_path}/conf.d/\n")
+    (tmp_path / "conf.d/a.cnf").write_text(f"ssl_cert = {tmp_path}/a.pem\n# {tmp_path}/b.pem\n")
+    for name in ("a.pem", "b.pem", "VERSION"):
+        (tmp_path / name).write_text("-----BEGIN CERTIFICATE-----\n")
+    program = shutil.copy("/bin/sleep", tmp_path / "program")
+    with subprocess.Popen([program, "60"]) as process:
+        (tmp_path / "cgroup.procs").write_text(f"{process.pid}\n4194305\n")
+        time.sleep(0.1)  # The start time has a resolution of 10 ms.
+
+        def cause(system="", **fields):
+            watched = Watched(
+                cgroups=(f"{tmp_path}/**",),
+                start_files=(f"{tmp_path}/my.cnf",),
+                version_file=f"{tmp_path}/VERS*",
+                **fields,
+            )
+            found = outdated.examine(Query({"s": watched}, system)).outdated.get("s")
+            return found and found.cause
+
+        yield cause
+        process.kill()
+
+
+def replace(file):
+    shutil.copy2(file, f"{file}.new")
+    file.with_name(f"{file.name}.new").replace(file)
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("program", Change.REPLACED),
+        ("a.pem", Change.REPLACED),
+        ("b.pem", None),
+        ("conf.d/a.cnf", Change.SETTINGS),
+        ("VERSION", Change.VERSION),
+    ],
+)
+def test_replaced_file_is_found(examine, tmp_path, name, cause):
+    assert examine() is None
+    replace(tmp_path / name)
+    assert examine() is cause
+
+
+def test_only_a_minor_version_counts_as_replaced(examine, tmp_path, monkeypatch):
+    replace(tmp_path / "program")
+    assert examine(system="0") is Change.VERSION
+    for new, cause in (("10.11", Change.REPLACED), ("11.8", Change.VERSION)):
+        versions = {"exe": "10.11", "program": new}
+        monkeypatch.setattr(outdated, "_major_version", lambda path, _, v=versions: v[path.name])
+        assert examine(is_database=True) is cause
+    monkeypatch.setattr(outdated, "_SYSTEM", re.compile("/usr/"))
+    assert examine() is Change.VERSION
