@@ -173,7 +173,11 @@ def _local_proxy(name: str, listen: int, group: str, port: int) -> Table:
 
 
 def _unit(app: Application, name: str) -> Table:
-    return {"name": name, "driver": "systemd", "unit": app.units[name]}
+    table: Table = {"name": name, "driver": "systemd", "unit": app.units[name]}
+    lists = (f"/var/lib/dpkg/info/{package}[.:]*list" for package in app.profile.packages)
+    if name not in app.profile.service and (file := app.profile.version_file or next(lists, "")):
+        table["version_file"] = app.render(file)
+    return table
 
 
 def _services(app: Application) -> Iterator[Table]:

@@ -166,6 +166,9 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """A container image in which Podman runs all commands. Each node must have it."""
     packages: tuple[str, ...] = ()
     """Debian packages that each node must have."""
+    version_file: str = ""
+    """A file that each new version replaces, so that hamgr does not start that version
+    [by itself](../how-to/upgrade.md#upgrade-packages). The default follows the first package."""
     requires: dict[str, str] = field(default_factory=dict)
     """Files that each node must have, each with the command that installs it."""
     replaces: tuple[str, ...] = ()

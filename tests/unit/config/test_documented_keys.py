@@ -194,6 +194,7 @@ VALUES: dict[str, list[str]] = {
         'monitor_checks = ["alive"]',
         'restart_with_primary = "db"',
         "private_ports = [8000]",
+        'version_file = "/opt/app/VERSION"',
         'ready_checks = ["alive"]',
     ],
     "Job": ['environment.MODE = "a"', 'secrets.password = "/etc/password"'],
