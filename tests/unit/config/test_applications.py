@@ -112,6 +112,19 @@ def test_two_applications_need_their_own_ports_and_addresses() -> None:
     assert [each.key for each in parse(stored_text(TABLE + shared)).errors] == ["app.shop.address"]
 
 
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ('packages = ["notes", "redis"]', "/var/lib/dpkg/info/notes.list"),
+        ('packages = ["redis"]\nrequires = { "/opt/notes" = "make" }', "/opt/notes"),
+    ],
+)
+def test_new_version_is_told_from_a_replaced_library(line: str, expected: str) -> None:
+    groups = valid(stored_text(profile=f"{line}\n{COMPLETE}")).group
+    files = [groups[f"crm-{name}"].service[0].version_file for name in ("app", "jobs", "services")]
+    assert files == [expected, expected, ""]
+
+
 def test_watchdog_lengthens_the_time_to_stop() -> None:
     valid(stored_text(f'{TABLE}{NFS}[watchdog]\ndevice = "/dev/watchdog"\n', COMPLETE))
 
