@@ -115,8 +115,8 @@ def test_two_applications_need_their_own_ports_and_addresses() -> None:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ('packages = ["notes", "redis"]', "/var/lib/dpkg/info/notes.list"),
-        ('packages = ["redis"]\nrequires = { "/opt/notes" = "make" }', "/opt/notes"),
+        ('packages = ["notes", "redis"]', "/var/lib/dpkg/info/notes[.:]*list"),
+        ('packages = ["redis"]\nversion_file = "/opt/notes"', "/opt/notes"),
     ],
 )
 def test_new_version_is_told_from_a_replaced_library(line: str, expected: str) -> None:
