@@ -47,7 +47,7 @@ def config() -> None:
 )
 @json_option
 def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
-    """Report all errors and warnings in FILE, which is a configuration or a profile.
+    """Report all errors and warnings in a configuration or profile.
 
     Exit status: 0 valid, possibly with warnings; 1 invalid.
     """
