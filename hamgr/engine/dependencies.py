@@ -206,7 +206,7 @@ def must_stop_nonexclusive(
     plan = view.planned.get(spec.name, UNPLANNED)
     # The replicas must receive all that the primary writes before it stops (rule 34.3).
     if plan.stop is not None and not plan.grants:
-        return not (spec.clone and _has_active_dependent(spec, groups, False, shutting_down))
+        return not (spec.clone and _has_active_dependent(spec, groups, view, False, shutting_down))
     is_draining = shutting_down or view.is_standby()
     if not spec.clone:
         return is_draining
@@ -220,7 +220,7 @@ def must_stop_nonexclusive(
             or _clone_violates_constraint(spec, groups, view, now)
         )
     is_excluded |= dampener.lasting_failure is not None
-    if _has_active_dependent(spec, groups, is_draining, shutting_down):
+    if _has_active_dependent(spec, groups, view, is_draining, shutting_down):
         return False
     return (
         shutting_down
@@ -252,15 +252,19 @@ def _clone_violates_constraint(
 
 
 def _has_active_dependent(
-    spec: GroupSpec, groups: Groups, is_draining: bool, shutting_down: bool
+    spec: GroupSpec, groups: Groups, view: ClusterView, is_draining: bool, shutting_down: bool
 ) -> bool:
     """Return whether an active group on this node has to stop before the clone `spec` does.
 
-    This applies to colocated groups and clones, and while the node is drained also to `start_after`
-    groups. Groups in maintenance outlive the agent, so a shutdown does not wait for them.
+    This applies to colocated groups, and while the node is drained also to `start_after` groups.
+    Groups in maintenance outlive the agent, so a shutdown does not wait for them. The leader moves
+    no clone, so a colocated clone counts only if it has its own reason to stop (rule 34.3).
     """
     for other in groups.values():
         if not _may_run_here(other) or (shutting_down and other.maintenance.is_on):
+            continue
+        has_stop_order = view.planned.get(other.name, UNPLANNED).stop is not None
+        if not (other.local.is_active or is_draining or has_stop_order):
             continue
         if is_draining and other.local.is_active and spec.name in other.local.spec.start_after:
             return True

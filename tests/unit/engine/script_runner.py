@@ -444,7 +444,7 @@ def _spec(
     Most settings are named as in the configuration file and apply to all groups. The others are:
 
     - `group_nodes=n1,n2`: the nodes that may run groups; by default all but the witness.
-    - `clone=lb` makes one group a clone; `mode=clone` makes all groups clones.
+    - `clone=lb,app` makes these groups clones; `mode=clone` makes all groups clones.
     - `services=db:replica,app`: the services of each group, with a kind from `SERVICE_KINDS`.
       `omit=web:db` removes the service db from the group web.
     - `devices=ipmi:n1,pdu:n1.n2:2`: name, nodes and level of each fence device. With
@@ -489,8 +489,10 @@ def _spec(
                 stop_within=duration(stop_within),
                 rings=() if rings == "1" else (0,),
                 fencing_required=fencing == "required",
-                clone=mode == "clone" or group == clone,
-                has_addresses=addresses == "yes" and mode != "clone" and group != clone,
+                clone=mode == "clone" or group in clone.split(","),
+                has_addresses=addresses == "yes"
+                and mode != "clone"
+                and group not in clone.split(","),
                 services=tuple(
                     _service(
                         service,
