@@ -16,6 +16,7 @@ MODELS = Path(__file__).parent
 MEMORY_MB = 2500
 
 SMALL = [
+    "copies",
     "lease",
     "grants BUMPS=1 CHANGES=1 FALLBACKS=1",
     "promotion FORGETFUL=4 VERSIONS=1",
@@ -66,6 +67,13 @@ BUGS = {
     "two_voters_changed": "promotion VOTERS_MIN=1 BALLOTS=2",
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
     "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
+    "joined_unrecorded": "copies",
+    "recorded_by_one": "copies",
+    "recorded_without_mark": "copies",
+    "snapshot_ignored": "copies",
+    "round_skipped": "copies",
+    "round_published_unstored": "copies",
+    "one_round_behind_dropped": "copies",
 }
 SLOW_BUGS = {
     "old_primary_followed",

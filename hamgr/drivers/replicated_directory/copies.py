@@ -5,6 +5,11 @@ empty brick could therefore hide the files. So a new copy starts its brick only 
 copies have *recorded* it, and no mount still writes without it. A copy that has joined records a
 new one by marking all files as missing there. Three new copies record each other without marks,
 which creates the volume.
+
+Nothing has recorded what a copy lacks after its disk has returned to a snapshot. So each pair of
+copies counts *rounds*. A copy begins the next round only when the other has reached its own, and
+stores it before publishing it. A copy that is two rounds behind has therefore lost writes, and can
+never catch up. It is dropped. tests/models/copies.pml checks these rules.
 """
 
 from collections.abc import Mapping
@@ -38,10 +43,13 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     """The nodes to which its mount writes, or will write. Empty if that is unknown."""
     has_backlog: bool = False
     """Its copy has changes that another one lacks."""
+    rounds: dict[str, int] = {}
 
 
 Reports = Mapping[NodeName, CopyReport]
 """The reports of the group's other nodes that are online. A missing attribute is `CopyReport()`."""
+Rounds = Mapping[str, int]
+"""A copy's round with each other copy. The key consists of both IDs, so a new copy begins at 0."""
 
 
 def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:
@@ -49,10 +57,31 @@ def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:
     return {node: each.copy for node, each in reports.items() if node in volume.hosts and each.copy}
 
 
-def with_dropped(own: Copy, volume: Volume, reports: Reports) -> Copy:
-    """Return a host's copy after it has dropped those of the nodes that are no longer hosts."""
+def next_rounds(own: Copy, rounds: Rounds, reports: Reports) -> dict[str, int]:
+    """Return the rounds that a copy may store now. It keeps all, for a former copy may return."""
+    leads = _leads(own, rounds, reports)
+    return {**rounds, **{pair: rounds.get(pair, 0) + 1 for pair in leads if leads[pair] in (0, 1)}}
+
+
+def is_rolled_back(own: Copy, rounds: Rounds, reports: Reports) -> bool:
+    """Return whether another copy proves that this one has lost what it had stored."""
+    return any(lead > 1 for lead in _leads(own, rounds, reports).values())
+
+
+def _leads(own: Copy, rounds: Rounds, reports: Reports) -> dict[str, int]:
+    """Return by how many rounds each copy is ahead. One that has not joined has no better files."""
+    others = {
+        "".join(sorted((own.id, each.copy.id))): each.rounds
+        for each in reports.values()
+        if own.has_joined and each.copy and each.copy.has_joined
+    }
+    return {pair: other.get(pair, 0) - rounds.get(pair, 0) for pair, other in others.items()}
+
+
+def with_dropped(own: Copy, rounds: Rounds, volume: Volume, reports: Reports) -> Copy:
+    """Return a host's copy after it has dropped those of former hosts, or itself if outdated."""
     kept = {node: each for node, each in own.recorded.items() if node in volume.hosts}
-    dropped = {*own.dropped}
+    dropped = {*own.dropped, *([own.id] if is_rolled_back(own, rounds, reports) else ())}
     dropped.update(
         each for other in other_copies(volume, reports).values() for each in other.dropped
     )

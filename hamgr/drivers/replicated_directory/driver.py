@@ -25,7 +25,7 @@ from hamgr import files
 from hamgr.adapters.attributes.store import INFINITY, Lifetime
 from hamgr.adapters.process import cgroup
 from hamgr.drivers.base import DriverContext
-from hamgr.drivers.replicated_directory import repair
+from hamgr.drivers.replicated_directory import copies, repair
 from hamgr.drivers.replicated_directory.copies import CopyReport
 from hamgr.drivers.replicated_directory.repair import RepairOutcome, RepairRequest
 from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
@@ -33,6 +33,7 @@ from hamgr.drivers.replicated_directory.volume import (
     CLIENT,
     COPIES,
     DATA,
+    ROUNDS,
     Volume,
     client_name,
 )
@@ -49,6 +50,8 @@ log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 """The time between two checks of the copies, and the longest acceptable write to the disk."""
+ROUND_S = 10.0
+"""The least time between two rounds. Each is a write to ZooKeeper."""
 _STEP_S = 1.0
 """The time between two steps while the node waits for the others."""
 _REPEAT_S = 30.0
@@ -58,11 +61,15 @@ _UNCHECKED = "the copies have not been checked yet"
 _PATH = Pattern(
     r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
 )
-_DISK_TEST = """
-dd if=/dev/zero of="$0/test" count=1 conv=notrunc,fsync status=none
+_DISK_TEST = f"""
+if test -z "$1"; then
+    dd if=/dev/zero of="$0/test" count=1 conv=notrunc,fsync status=none
+elif printf %s "$1" | dd of="$0/{ROUNDS}.new" conv=fsync status=none; then
+    mv "$0/{ROUNDS}.new" "$0/{ROUNDS}" && sync "$0" && echo stored
+fi
 ls -f "$0/indices/xattrop" | grep -qv -e '^[.]' -e '^xattrop-'
 """
-"""Writes to the disk, and succeeds if the index names a file that another copy lacks."""
+"""Writes the rounds or a test file, and succeeds if the index names what another copy lacks."""
 
 
 class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
@@ -70,7 +77,7 @@ class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
 
     path: Annotated[str, Meta(examples=['"/srv/files"']), _PATH]
     """Where the files appear on each node. It must be missing or empty, and contain no symbolic
-    link. Cannot be changed for an existing service."""
+    link. Only root may be able to change its parents. Cannot be changed for an existing service."""
     port: Annotated[int, UNPRIVILEGED_PORT] = 24010
     """The TCP port of the copies. Each directory needs its own. Cannot be changed for an existing
     service."""
@@ -90,11 +97,15 @@ class _Directory:
     repeat_at: float = 0.0
     outcome: RepairOutcome | None = None
     """The result of the latest successful repair."""
+    rounds: dict[str, int] = field(default_factory=dict)
+    """The rounds that are on the disk."""
     error: str = ""
     has_backlog: bool = False
     is_refused: bool = False
     """The node has a negative score."""
     warning: str = _UNCHECKED
+    is_spare: bool = False
+    """The other copies are current, and their nodes are going to stay."""
     connected: dict[NodeName, bool] = field(default_factory=dict)
     """The copies that the mount knows, and whether it reaches them."""
 
@@ -168,7 +179,18 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 self._spawn(self._maintain(self._directories[path]))
 
     async def close(self) -> None:
-        """End the maintenance. The copies and mounts keep working."""
+        """End the maintenance. The mounts keep working, and so do the copies that are needed.
+
+        Without the agent, a copy counts no rounds, so its return to a snapshot would go unnoticed.
+        """
+        spare = [
+            self._volume(each.service).unit(role)
+            for each in self._directories.values()
+            if each.is_spare and not self._marker(each.service).exists()
+            for role in ("heal", "brick")
+        ]
+        if spare:
+            await self._run("/bin/systemctl", "stop", "--no-block", *spare, timeout_s=_STEP_S)
         self._volfiles.close()
         await super().close()
 
@@ -212,13 +234,15 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         volume, reports = self._volume(service), self._reports(service)
         request = RepairRequest(
             volume=volume,
-            reports={node: replace(each, has_backlog=False) for node, each in reports.items()},
+            reports={
+                node: replace(each, has_backlog=False, rounds={}) for node, each in reports.items()
+            },
             removes=not directory.is_configured and not self._marker(service).exists(),
         )
         is_due = request != directory.request
         is_due |= bool(directory.warning) and time.monotonic() >= directory.repeat_at
         if is_due and service.group not in topology.maintenance:
-            await self._repair(directory, request)
+            await self._repair(directory, request, reports)
         if (outcome := directory.outcome) is None:
             return _STEP_S
         # A score, unlike a failed start, ends by itself when the cause has been corrected.
@@ -231,7 +255,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         hosts = (
             (*directory.connected,) if directory.request == request and not directory.error else ()
         )
-        report = CopyReport(copy=outcome.copy, hosts=hosts, has_backlog=directory.has_backlog)
+        report = CopyReport(
+            copy=outcome.copy,
+            hosts=hosts,
+            has_backlog=directory.has_backlog,
+            rounds=directory.rounds,
+        )
         value = None if request.removes else msgspec.json.encode(report).decode()
         attributes, name = self.context.attributes, _attribute(service)
         if value != attributes.get(volume.node, name, Lifetime.REBOOT):
@@ -254,13 +283,22 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         service, outcome = directory.service, directory.outcome or RepairOutcome(warning=_UNCHECKED)
         missing = _missing_copy(self._volume(service), directory, self._reports(service))
         directory.warning = directory.error or outcome.refusal or outcome.warning or missing
+        topology = self.context.topology()
+        if (instances := topology.instances(service.group)) is not None:
+            is_needed = any(each.leaving for each in instances if each.node != self.context.node)
+            is_needed |= service.group in topology.maintenance
+            directory.is_spare = not (directory.warning or is_needed)
         if details := self.details.get(service.key):
             self.report_details(service.key, replace(details, warning=directory.warning))
 
-    async def _repair(self, directory: _Directory, request: RepairRequest) -> None:
+    async def _repair(
+        self, directory: _Directory, request: RepairRequest, reports: dict[NodeName, CopyReport]
+    ) -> None:
         volume = request.volume
         file = volume.run_file("json")
-        files.write_file(file, msgspec.json.encode(request), durable=False)
+        files.write_file(
+            file, msgspec.json.encode(replace(request, reports=reports)), durable=False
+        )
         result = await self._run(
             # The fixed name excludes a second repair, also after a restart of the agent.
             *("/usr/bin/systemd-run", f"--unit={volume.unit('repair')}"),
@@ -277,6 +315,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         directory.repeat_at = time.monotonic() + CHECK_S
         if result.ok:
             directory.outcome = msgspec.json.decode(file.read_bytes(), type=RepairOutcome)
+            directory.rounds = directory.rounds or directory.outcome.rounds
             directory.error = ""
             if not directory.outcome.refusal:
                 directory.repeat_at = time.monotonic() + _REPEAT_S
@@ -293,15 +332,20 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         return {node: found[file] == "1" for node, file in states.items() if file in found}
 
     async def _watch_disk(self, directory: _Directory) -> None:
-        """Suspend the brick while its disk hangs, and read its backlog.
+        """Suspend the brick while its disk hangs, read its backlog, and count the rounds.
 
         Such a brick still answers pings, so the writes of all nodes would wait for it. A suspended
         one is left out after the ping timeout, and receives the missing files when it continues.
         """
+        round_at = 0.0
         while True:
             volume = self._volume(directory.service)
             if directory.outcome and directory.outcome.copy and volume.node in volume.hosts:
-                command = ("/bin/sh", "-c", _DISK_TEST, str(volume.directory))
+                reports = self._reports(directory.service)
+                rounds = copies.next_rounds(directory.outcome.copy, directory.rounds, reports)
+                is_due = rounds != directory.rounds and time.monotonic() >= round_at
+                text = msgspec.json.encode(rounds).decode() if is_due else ""
+                command = ("/bin/sh", "-c", _DISK_TEST, str(volume.directory), text)
                 test = self._spawn(self._run(*command, timeout_s=math.inf))
                 try:
                     if not (await asyncio.wait([test], timeout=CHECK_S))[0]:
@@ -312,6 +356,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 finally:
                     self._signal_brick(volume, signal.SIGCONT)
                 directory.has_backlog = test.result().code != 1
+                if "stored" in test.result().output.splitlines():
+                    directory.rounds, round_at = rounds, time.monotonic() + ROUND_S
             else:
                 directory.has_backlog = False
             self._update_warning(directory)  # A step can wait for a stalled mount.
@@ -350,6 +396,13 @@ def _missing_copy(
     working = [node for node in (volume.node, *reports) if directory.connected.get(node)]
     if absent := [node for node in volume.hosts if node not in working]:
         return f"{volume.path} lacks its copy on {', '.join(absent)}; see the status of that node"
+    own = directory.outcome and directory.outcome.copy
+    if (
+        own
+        and volume.node in volume.hosts
+        and copies.is_rolled_back(own, directory.rounds, reports)
+    ):
+        return f"the copy of {volume.path} on {volume.node} is from a snapshot; wait for a new one"
     others = [reports[node] for node in volume.hosts if node != volume.node]
     if directory.has_backlog or any(each.has_backlog or not each.copy for each in others):
         return f"a copy of {volume.path} is receiving the files that it has missed; wait for that"

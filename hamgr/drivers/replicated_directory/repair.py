@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from hamgr import files
 from hamgr.drivers.replicated_directory import copies
 from hamgr.drivers.replicated_directory import volume as volumes
-from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports
+from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports, Rounds
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.drivers.systemd import dropin
 from hamgr.model.types import NodeName
@@ -44,6 +44,8 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
     """The state in which the program has left the node."""
 
     copy: Copy | None = None
+    rounds: dict[str, int] = {}
+    """The stored rounds. Only the agent changes them."""
     may_mount: bool = False
     refusal: str = ""
     """Why the node cannot use the directory until the administrator acts."""
@@ -54,11 +56,11 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
 def repair(volume: Volume, reports: Reports) -> RepairOutcome:
     """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
     account, refusal, warning = pwd.getpwnam(volume.user), _lock_mount_point(volume.path), ""
-    own = _load(volume)
+    own, rounds = _load(volume), _load_rounds(volume)
     is_host = volume.node in volume.hosts
     try:
         if is_host:
-            own = _prepare_copy(volume, reports, own, account.pw_uid)
+            own = _prepare_copy(volume, reports, own, rounds, account.pw_uid)
     except OSError as error:  # The node can still use the other copies.
         warning, is_host = f"the copy on {volume.node} does not work: {error}", False
     _install(volume)
@@ -81,7 +83,7 @@ def repair(volume: Volume, reports: Reports) -> RepairOutcome:
         _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
     exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
     return RepairOutcome(
-        copy=own, may_mount=exists and not refusal, refusal=refusal, warning=warning
+        copy=own, rounds=rounds, may_mount=exists and not refusal, refusal=refusal, warning=warning
     )
 
 
@@ -105,6 +107,10 @@ def mount_point_error(path: str) -> str:
         return "" if is_ours else f"{source} is mounted at {path}; use the driver shared-mount"
     if os.path.realpath(path) != path:
         return f"{path} contains a symbolic link; write {os.path.realpath(path)}"
+    for parent in filter(Path.exists, Path(path).parents):
+        # With a symbolic link, such a user could have root mount the user's files anywhere.
+        if parent.stat().st_uid != 0 or parent.stat().st_mode & 0o022:
+            return f"users other than root can change {parent}; choose a path such as /srv/files"
     if os.path.exists(path) and os.listdir(path):
         return f"{path} is not empty; move its files away, and copy them back once it is mounted"
     return ""
@@ -131,17 +137,26 @@ def _load(volume: Volume) -> Copy | None:
     return None
 
 
+def _load_rounds(volume: Volume) -> dict[str, int]:
+    with suppress(FileNotFoundError):
+        text = (volume.directory / volumes.ROUNDS).read_bytes()
+        return msgspec.json.decode(text, type=dict[str, int])
+    return {}
+
+
 def _save(volume: Volume, copy: Copy) -> Copy:
     if copy != _load(volume):
         files.write_file(volume.directory / "brick" / _STATE, msgspec.json.encode(copy))
     return copy
 
 
-def _prepare_copy(volume: Volume, reports: Reports, own: Copy | None, user: int) -> Copy:
+def _prepare_copy(
+    volume: Volume, reports: Reports, own: Copy | None, rounds: Rounds, user: int
+) -> Copy:
     """Return the local copy, after creating it or replacing one that was dropped."""
     brick = volume.directory / "brick"
     if own is not None:
-        own = copies.with_dropped(own, volume, reports)
+        own = copies.with_dropped(own, rounds, volume, reports)
     if own is None or own.id in own.dropped:
         if (dropin.DIRECTORY / volume.unit("brick")).exists():
             _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
@@ -164,7 +179,7 @@ def _prepare_copy(volume: Volume, reports: Reports, own: Copy | None, user: int)
 
 def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
     """Start a joined copy's brick, and record the new copies of the other hosts."""
-    # Only another host can tell whether this copy was dropped while its node was down.
+    # Only another host can tell whether this copy was dropped or restored while its node was down.
     if own.has_joined and copies.other_copies(volume, reports):
         _start_brick(volume)
     for node, identity in copies.unrecorded(own, volume, reports).items():

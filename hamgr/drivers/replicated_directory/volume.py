@@ -20,6 +20,8 @@ DATA = Path("/var/lib/hamgr-files")
 CLIENT, SERVER = "/usr/sbin/glusterfs", "/usr/sbin/glusterfsd"
 SOCKET = "volfiles"
 """The name of the socket of `volfile_server` in the driver's run directory."""
+ROUNDS = "rounds.json"
+"""The name of the file with a copy's rounds (see `copies`), beside its brick."""
 SOURCE = "hamgr-files"
 """The name by which the table of mounts shows a volume."""
 _CONNECTION = {

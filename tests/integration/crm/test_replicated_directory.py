@@ -2,6 +2,7 @@
 
 import hashlib
 import itertools
+import json
 import re
 import signal
 import socket
@@ -14,7 +15,6 @@ from tests.integration.install.cluster import Cluster, install_package, status
 from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
 from tests.lab import netns
 from tests.soak.background import repeating
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -234,14 +234,18 @@ def test_added_node_takes_over_the_copy_of_a_removed_one(cluster: Cluster) -> No
     assert_complete(cluster, uploads)
 
 
-@known_limitation("L180")
 def test_copy_from_a_snapshot_gets_the_later_files(cluster: Cluster) -> None:
     node, uploads = cluster.site["n3"], Uploads(cluster.site.nodes)
     disk = DATA if DATA in node.disks else "/"
+
+    def rounds() -> list[int]:
+        return [*json.loads(node.read(f"{DATA}/srv-files/rounds.json") or "{}").values()]
+
     node.disks[disk].take_snapshot()
+    before = rounds()
     uploads.attempt()
-    [name] = uploads.sums
+    assert uploads.sums
+    wait_for(lambda: sum(rounds()) >= sum(before) + 8, "further rounds", 120)
     node.restore_snapshot(disk)
     cluster.site.heal()
-    cluster.wait_healthy()
-    expect(node.file(f"{DATA}/srv-files/brick/{name}").exists(), "the copy has the file")
+    assert_complete(cluster, uploads)

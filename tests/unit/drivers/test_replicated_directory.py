@@ -2,6 +2,8 @@
 
 import asyncio
 import random
+import shutil
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,10 +16,11 @@ from hamgr.adapters.process.client import CommandResult
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
-from hamgr.drivers.replicated_directory import driver, repair, volume
+from hamgr.drivers.replicated_directory import copies, driver, repair, volume
 from hamgr.drivers.replicated_directory.copies import CopyReport
-from hamgr.model.topology import ClusterTopology
+from hamgr.model.topology import ClusterTopology, Instance
 from tests.support.drivers import driver_context
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.quick
 
@@ -69,10 +72,13 @@ class Nodes:
         addresses = dict.fromkeys(self.group, "")
         own = volume.Volume(path="/f", user="", port=0, node=node, addresses=addresses, run_dir="")
         others = (each for each in self.group if each not in node + offline)
-        outcome = repair.repair(
-            own, {each: self.reports.get(each, CopyReport()) for each in others}
-        )
-        self.reports[node] = CopyReport(copy=outcome.copy, hosts=own.hosts)
+        reports = {each: self.reports.get(each, CopyReport()) for each in others}
+        outcome = repair.repair(own, reports)
+        rounds = outcome.rounds
+        if outcome.copy and node in own.hosts:
+            rounds = copies.next_rounds(outcome.copy, rounds, reports)
+            (own.directory / volume.ROUNDS).write_bytes(msgspec.json.encode(rounds))
+        self.reports[node] = CopyReport(copy=outcome.copy, hosts=own.hosts, rounds=rounds)
         return outcome
 
     def settle(self, offline=""):
@@ -84,6 +90,17 @@ class Nodes:
         (self.directory / node).rename(self.directory / f"erased-{node}")
         del self.reports[node]
         self.started.discard(node)
+
+    def take_snapshot(self, node):
+        shutil.copytree(self.directory / node, self.directory / f"snapshot-{node}")
+
+    def restore(self, node):
+        self.erase(node)
+        (self.directory / f"snapshot-{node}").rename(self.directory / node)
+
+    @property
+    def set_aside(self):
+        return {each.parts[-3] for each in self.directory.glob("?/f/outdated-*")}
 
 
 @pytest.fixture
@@ -100,6 +117,57 @@ def test_new_volume_forms_in_any_order_and_after_power_cuts(nodes, seed):
             nodes.reports.clear()
     nodes.settle()
     assert (nodes.started, nodes.marks) == ({*"abc"}, set())
+    assert not nodes.set_aside
+
+
+def test_copy_from_a_snapshot_never_starts_and_is_replaced(nodes):
+    nodes.settle()
+    nodes.take_snapshot("c")
+    nodes.settle()
+    nodes.restore("c")
+    nodes.step("c", offline="ab")
+    nodes.step("c", offline="a")
+    assert "c" not in nodes.started and nodes.set_aside == {"c"}
+    nodes.settle()
+    assert (nodes.started, nodes.marks, nodes.set_aside) == ({*"abc"}, {"ac", "bc"}, {"c"})
+
+
+def test_snapshot_is_noticed_when_the_only_node_that_knows_returns(nodes):
+    nodes.settle()
+    nodes.take_snapshot("c")
+    nodes.settle(offline="a")
+    nodes.restore("c")
+    for _ in range(3):
+        nodes.settle(offline="b")
+    nodes.settle()
+    assert nodes.set_aside == {"c"}
+
+
+@known_limitation("L180")
+def test_snapshot_of_the_last_seconds_is_noticed(nodes):
+    nodes.settle()
+    nodes.take_snapshot("c")
+    nodes.restore("c")
+    nodes.settle()
+    expect(nodes.set_aside == {"c"}, "the copy is replaced")
+
+
+def test_newest_of_three_snapshots_is_kept(nodes):
+    for node in "bca":
+        nodes.settle()
+        nodes.take_snapshot(node)
+    nodes.settle()
+    for node in "abc":
+        nodes.restore(node)
+    nodes.settle()
+    assert (nodes.started, nodes.set_aside) == ({*"abc"}, {*"bc"})
+
+
+def test_former_copy_does_not_make_the_others_look_restored(nodes):
+    nodes.settle()
+    nodes.group = "abdc"
+    nodes.settle()
+    assert not nodes.set_aside
 
 
 def test_two_empty_nodes_wait_for_the_one_with_the_files(nodes):
@@ -153,11 +221,15 @@ def test_different_user_ids_are_refused_until_they_agree(nodes):
     assert [nodes.step(node).may_mount for node in "abc"] == [True, True, False]
 
 
-def test_directory_with_files_is_not_covered(tmp_path):
-    assert not repair.mount_point_error(str(tmp_path))
-    (tmp_path / "upload").touch()
-    assert repair.mount_point_error(str(tmp_path))
+def test_directory_with_files_is_not_covered():
+    assert not repair.mount_point_error("/usr/missing/files")
+    assert repair.mount_point_error("/usr/bin")
     assert repair.mount_point_error("/proc")
+
+
+def test_mount_point_that_another_user_could_replace_is_refused(tmp_path):
+    tmp_path.chmod(0o777)
+    assert repair.mount_point_error(f"{tmp_path}/data/files")
 
 
 @pytest.mark.parametrize(
@@ -210,3 +282,61 @@ def test_refusal_makes_the_node_ineligible_until_it_ends(tmp_path, monkeypatch):
     )
     asyncio.run(scenario())
     assert scores[0] < 0 == scores[-1]
+
+
+@pytest.mark.parametrize("is_other_leaving", [False, True])
+def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_other_leaving):
+    """The copy also stops with the agent, unless the others need it."""
+    directory, published, commands = tmp_path / "srv-a", [], []
+    (directory / "indices/xattrop").mkdir(parents=True)
+    joined = {node: copies.Copy(id=node, owner=1, has_joined=True) for node in "abc"}
+    outcome = repair.RepairOutcome(copy=joined["a"], rounds={"ab": 7, "ac": 3}, may_mount=True)
+
+    async def run(self, *argv, timeout_s=0):
+        commands.append(argv)
+        if argv[0] == "/bin/sh":
+            done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: ASYNC221
+            return CommandResult(done.returncode, output=done.stdout)
+        if argv[0].endswith("systemd-run"):
+            Path(argv[-1]).write_bytes(msgspec.json.encode(outcome))  # noqa: ASYNC240
+        return CommandResult(0)
+
+    def get(node, *_):
+        report = CopyReport(copy=joined[node], rounds={"ab": 8, "ac": 2})
+        return msgspec.json.encode(report).decode()
+
+    def publish(node, name, value, lifetime):
+        rounds = msgspec.json.decode(value or "{}", type=CopyReport).rounds
+        if rounds not in ({}, outcome.rounds):
+            published.append((rounds, msgspec.json.decode((directory / volume.ROUNDS).read_text())))
+
+    async def scenario():
+        instances = (Instance(node="a", leaving=True), Instance(node="b", leaving=is_other_leaving))
+        running = ClusterTopology(nodes=(*"abc",), online=(*"abc",), instances=lambda _: instances)
+        context = driver_context(MagicMock(), state_dir=tmp_path)
+        attributes = MagicMock(get=get, set=publish)
+        own = driver.ReplicatedDirectoryDriver(
+            replace(context, node="a", topology=lambda: running, attributes=attributes)
+        )
+        own.configure(service_configs(configuration("abc").config)[:1])
+        await own.start()
+        async with asyncio.timeout(60):
+            while not published:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await own.close()
+
+    for name in ("CHECK_S", "_STEP_S"):
+        monkeypatch.setattr(driver, name, 0.01)
+    monkeypatch.setattr(volume, "DATA", tmp_path)
+    kind = driver.ReplicatedDirectoryDriver
+    monkeypatch.setattr(kind, "_run", run)
+    monkeypatch.setattr(kind, "_connections", AsyncMock(return_value=dict.fromkeys("abc", True)))
+    monkeypatch.setattr(kind, "_signal_brick", MagicMock())
+    monkeypatch.setattr(driver.VolfileServer, "open", AsyncMock())
+    monkeypatch.setattr(
+        repair.files, "write_file", lambda file, *_, **__: file.parent.mkdir(exist_ok=True)
+    )
+    asyncio.run(scenario())
+    assert published[0] == ({"ab": 8, "ac": 3},) * 2
+    assert sum(each[0].endswith("systemd-run") for each in commands) == 1
+    assert any("stop" in each for each in commands) != is_other_leaving

@@ -1,0 +1,105 @@
+/* The copies of a replicated directory: hamgr/drivers/replicated_directory/copies.py.
+
+   Three copies have joined. There is one file, which is written once. GlusterFS writes it to at
+   least two running bricks, records there which brick has missed it, and heals from these records.
+   Node 2 loses its disk or returns to a snapshot. Only nodes 1 and 2 count rounds, which suffices
+   to notice the snapshot, and each acts on a report of the other that can be outdated.
+
+   The assertions are that a brick which no other one blames has the file, and that only a restored
+   copy is dropped. A snapshot counts only if node 1 is two rounds ahead of it (L180). */
+
+#ifndef BUG
+#define BUG none
+#endif
+#define ROUNDS 5
+
+/* A deliberate bug removes the condition that names it. */
+#define UNLESS(bug, condition) (BUG == bug || (condition))
+mtype = {
+  none, joined_unrecorded, recorded_by_one, recorded_without_mark, snapshot_ignored,
+  round_skipped, round_published_unstored, one_round_behind_dropped
+};
+
+#define BIT(n) (1 << (n))
+#define HAS(set, n) ((set) >> (n) & 1)
+
+byte running = 7, has_file, blames[3];
+bool is_written, is_damaged, is_restored, is_new, has_joined = true;
+byte recorded;                  /* The nodes that have recorded the new copy of node 2. */
+byte stored[3], published[3], seen[3];  /* `seen` is the other node's round. */
+bool has_snapshot, snapshot_file;
+byte snapshot_round, snapshot_blames;
+
+#define IS_BEHIND(n) (!is_new && seen[n] > stored[n] + (BUG == one_round_behind_dropped -> 0 : 1))
+#define IS_BLAMED(n, by) (HAS(running, by) && HAS(blames[by], n))
+#define IS_SOURCE(n) (HAS(running, n) && !IS_BLAMED(n, 0) && !IS_BLAMED(n, 1) && !IS_BLAMED(n, 2))
+#define HAS_QUORUM (running == 3 || running >= 5)
+
+inline replace_copy() {
+  running = running & 3; has_file = has_file & 3; blames[2] = 0; is_new = true; has_joined = false
+}
+
+inline heal(n, sink) {
+  IS_SOURCE(n) && HAS(running, sink) && HAS(blames[n], sink) ->
+    has_file = has_file & ~BIT(sink) | HAS(has_file, n) << sink;
+    blames[0] = blames[0] & ~(HAS(running, 0) << sink);
+    blames[1] = blames[1] & ~(HAS(running, 1) << sink);
+    blames[2] = blames[2] & ~(HAS(running, 2) << sink)
+}
+
+inline count(n, other) {
+  if
+  :: seen[n] = published[other]
+  :: stored[n] < ROUNDS && !IS_BEHIND(n) && UNLESS(round_skipped, seen[n] >= stored[n]) ->
+       stored[n]++
+  :: published[n] = stored[n] + (BUG == round_published_unstored && stored[n] < ROUNDS)
+  fi
+}
+
+inline record(n) {
+  !has_joined && HAS(running, n) && !HAS(recorded, n) ->
+    blames[n] = blames[n] | (BUG != recorded_without_mark) << 2; recorded = recorded | BIT(n)
+}
+
+active proctype cluster() {
+  do
+  :: atomic { !is_written && HAS_QUORUM ->
+       is_written = true; has_file = running;
+       blames[0] = blames[0] | HAS(running, 0) * (7 - running);
+       blames[1] = blames[1] | HAS(running, 1) * (7 - running);
+       blames[2] = blames[2] | HAS(running, 2) * (7 - running) }
+  /* The other nodes fail only after the damage. */
+  :: atomic { is_damaged && has_joined -> running = running ^ 1 }
+  :: atomic { is_damaged && has_joined -> running = running ^ 2 }
+  :: atomic { running = running & 3 }
+  :: atomic { heal(0, 2) }
+  :: atomic { heal(1, 2) }
+  :: atomic { heal(0, 1) }
+  :: atomic { heal(1, 0) }
+  :: atomic { heal(2, 0) }
+  :: atomic { heal(2, 1) }
+  :: atomic { !is_new -> count(1, 2) }
+  :: atomic { !is_new -> count(2, 1) }
+
+  :: atomic { !is_damaged -> is_damaged = true; replace_copy() }
+  :: atomic { !has_snapshot && !is_damaged ->
+       has_snapshot = true; snapshot_file = HAS(has_file, 2); snapshot_round = stored[2];
+       snapshot_blames = blames[2] }
+  :: atomic { has_snapshot && !is_damaged && published[1] >= snapshot_round + 2 ->
+       is_damaged = true; is_restored = true; running = running & 3;
+       has_file = has_file & 3 | snapshot_file << 2; blames[2] = snapshot_blames;
+       stored[2] = snapshot_round; published[2] = snapshot_round; seen[2] = published[1] }
+
+  :: atomic { IS_BEHIND(1) -> assert(false) }
+  :: atomic { IS_BEHIND(2) && BUG != snapshot_ignored -> assert(is_restored); replace_copy() }
+  :: atomic { record(0) }
+  :: atomic { record(1) }
+  :: atomic { !has_joined && UNLESS(joined_unrecorded,
+       recorded == 3 || BUG == recorded_by_one && recorded) -> has_joined = true }
+  :: atomic { has_joined && UNLESS(snapshot_ignored, !IS_BEHIND(2)) -> running = running | 4 }
+
+  :: atomic { is_written && HAS_QUORUM ->
+       assert((!IS_SOURCE(0) || HAS(has_file, 0)) && (!IS_SOURCE(1) || HAS(has_file, 1)) &&
+              (!IS_SOURCE(2) || HAS(has_file, 2))) }
+  od
+}
