@@ -21,6 +21,8 @@ from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, sec
 from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
 from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.admin.changes.proposal import absence
+from hamgr.admin.operations import tracking
+from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.provision import files
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
@@ -63,6 +65,8 @@ class AppDraft:
     secrets: AppSecrets
     revision: int
     """The revision on which it is based."""
+    adds_backup: bool = False
+    """The database already runs, without archiving its changes."""
 
     @property
     def app(self) -> Application:
@@ -137,7 +141,8 @@ class AppChanges:
             config.stored, key=sealed_key(old, key), app=config.stored.app | {name: state}
         )
         text = with_stored(text, stored)
-        return AppDraft(name, text, _validated(text), secrets, revision)
+        adds_backup = app.has_backup and name in old.applications and not old.app[name].backup
+        return AppDraft(name, text, _validated(text), secrets, revision, adds_backup)
 
     def share_files(self, draft: AppDraft) -> AppDraft:
         """Give the nodes of a known application the operator's new files.
@@ -210,6 +215,8 @@ class AppChanges:
         self.progress("updating the nodes" if app.is_installed else "starting the servers")
         self._apply(draft, text, rollback=app.is_installed)
         self._await(app, GROUP_SUFFIXES)
+        if draft.adds_backup:
+            self._restart_database(app)
         self.progress("verifying the result")
 
         def problems(inputs: StatusInputs) -> str:
@@ -234,6 +241,13 @@ class AppChanges:
         text = with_stored(tomlkit.dumps(tree), config.stored)
         diff = compare(self._client(), Path("the new configuration"), parse(text))
         self._commit(_usable(diff, revision), ApplyOptions(rollback=False, note="hamgr app remove"))
+
+    def _restart_database(self, app: Application) -> None:
+        """Turn archiving on. If that fails, the status asks for the restart."""
+        self.progress("restarting the database on one node at a time, which backups need")
+        operation = RestartDatabase(app.group("db")).as_operation(self.timeout_s)
+        *_, last = tracking.follow(self.run_dir, tracking.begin(self.run_dir, operation))
+        self.progress(f"  {last.state}: {last.reason}")
 
     def _apply(
         self, draft: AppDraft, text: str, *, test: bool = True, rollback: bool = False
