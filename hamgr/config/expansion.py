@@ -175,7 +175,9 @@ def _local_proxy(name: str, listen: int, group: str, port: int) -> Table:
 def _unit(app: Application, name: str) -> Table:
     table: Table = {"name": name, "driver": "systemd", "unit": app.units[name]}
     lists = (f"/var/lib/dpkg/info/{package}[.:]*list" for package in app.profile.packages)
-    if name not in app.profile.service and (file := app.profile.version_file or next(lists, "")):
+    if app.image(name):
+        table["version_file"] = app.image_file(name)
+    elif name not in app.profile.service and (file := app.profile.version_file or next(lists, "")):
         table["version_file"] = app.render(file)
     return table
 

@@ -204,6 +204,7 @@ def _set_up_member(
         if owner := _user(settings.user):
             _create_directory(settings.data_directory, owner)
     own, wanted = NodeFiles(app.name), generated.generated_files(app, secrets)
+    wanted = image_files(app) | wanted
     links = {} if app.image() else generated.links(app)
     problems += (*own.link(links), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
@@ -254,6 +255,19 @@ def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
     if path.stat().st_uid == 0 and not any(path.iterdir()):
         os.chown(path, owner.pw_uid, owner.pw_gid)
         sync_directory(path)
+
+
+def image_files(app: Application) -> dict[str, GeneratedFile]:
+    """Return the files by which a pull under the same tag counts as a new version."""
+    found = {}
+    for name in ("", *(name for name, each in app.processes.items() if each.image)):
+        if image := app.image(name):
+            path = Path(app.image_file(name))
+            text = output("podman", "image", "inspect", "--format={{.Id}}", image).stdout
+            if not text and path.exists():  # A failure of Podman is not a new version.
+                text = path.read_text()
+            found[str(path)] = GeneratedFile(text, 0o644, needs_restart=False)
+    return found
 
 
 def _version(app: Application) -> str:

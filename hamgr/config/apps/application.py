@@ -258,6 +258,10 @@ class Application:
         """All container images."""
         return sorted({self.image(name) for name in ("", *self.processes)} - {""})
 
+    def image_file(self, process: str = "") -> str:
+        """Return the file that has the ID of a process's image, and so changes with it."""
+        return f"{self.launcher(process)}.image"
+
     def launcher(self, process: str = "") -> str:
         """Return the script that runs its arguments with the application's user and environment."""
         has_own = process and self.processes[process].image

@@ -168,7 +168,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """Debian packages that each node must have."""
     version_file: str = ""
     """A file that each new version replaces, so that hamgr does not start that version
-    [by itself](../how-to/upgrade.md#upgrade-packages). The default follows the first package."""
+    [by itself](../how-to/upgrade.md#upgrade-packages). The default follows the first package. In a
+    container, the image takes its place."""
     requires: dict[str, str] = field(default_factory=dict)
     """Files that each node must have, each with the command that installs it."""
     replaces: tuple[str, ...] = ()

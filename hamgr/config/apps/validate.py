@@ -28,7 +28,9 @@ _PART_NAME = re.compile(r"[a-z][a-z0-9_]{0,8}")
 """Together with the application's name, it must fit into the name of a check."""
 _RESERVED_PARTS = (DATABASE, POOLER, FILES, "users")
 _RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|root|hamgr.*")
-_RESERVED_FILES = re.compile(r"run(-.*)?|environment|(ca|certificate)\.pem|.*\.password|secret\..*")
+_RESERVED_FILES = re.compile(
+    r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|secret\..*"
+)
 _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.admin.apps import node
 from hamgr.admin.apps.certificate import with_certificate
 from hamgr.admin.apps.generated import UNITS, GeneratedFile, generated_files
 from hamgr.admin.apps.node import NodeFiles
@@ -86,6 +87,24 @@ def test_container_stays_in_its_unit_and_writes_nothing_outside_its_directory() 
     assert {"--cgroups=disabled", "--replace", "/srv/nfs/uploads:/var/lib/notes/uploads"} < {*words}
     assert f"{DIRECTORY}/etc-notes-site.conf:/etc/notes/site.conf:ro" in words
     assert words[-2:] == ["localhost/notes:1", "serve"]
+
+
+def test_new_image_changes_the_version_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    profile = 'image = "notes:1"\nservice.queue.image = "queue:1"\n' + COMPLETE
+    config = valid(stored_text(profile=profile))
+    ids = {"notes:1": "a", "queue:1": "b"}
+    monkeypatch.setattr(
+        node, "output", lambda *argv: subprocess.CompletedProcess(argv, 0, ids[argv[-1]])
+    )
+
+    def versions() -> list[str]:
+        files = node.image_files(config.applications["crm"])
+        services = (config.group[f"crm-{name}"].service[0] for name in ("app", "jobs", "services"))
+        return [files[each.version_file].text for each in services]
+
+    assert versions() == ["a", "a", "b"]
+    ids["notes:1"] = "c"
+    assert versions() == ["c", "c", "b"]
 
 
 def converge(root: Path, **texts: str) -> list[str]:
