@@ -1,4 +1,4 @@
-"""Loads the plugin that gives each test its place, and defines the Hypothesis profiles.
+"""Loads the plugins for the tests' places and timeouts, and defines the Hypothesis profiles.
 
 By default, every run tries the same examples.
 `pytest --hypothesis-profile=search` tries many more examples, and different ones in each run.
@@ -7,7 +7,7 @@ By default, every run tries the same examples.
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-pytest_plugins = ["tests.ci.places"]
+pytest_plugins = ["tests.ci.places", "tests.ci.timeouts"]
 
 # Hypothesis also draws the constants of all imported modules, and has no setting against that. The
 # examples would then depend on which tests have run earlier in the same process.
