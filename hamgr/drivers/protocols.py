@@ -106,6 +106,8 @@ class ChangeTest(Generic[SettingsT]):
         "the new settings apply from the next action; the service is not restarted"
     )
     """The sentence by which `hamgr config diff` says when changed settings take effect."""
+    rehearsal_modules: ClassVar[tuple[str, ...]] = ()
+    """What a rehearsal imports as root, because `test_user` may be unable to read hamgr's files."""
 
     @classmethod
     def describe_change(cls, old: SettingsT, new: SettingsT) -> Iterable[str]:

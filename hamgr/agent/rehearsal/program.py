@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 from msgspec import Struct, json, to_builtins
@@ -129,6 +130,9 @@ def _service(service: Service, config: Config, directory: Path) -> RehearsalOutc
             files=found.files,
         )
 
+    for module in as_change_test(driver).rehearsal_modules:
+        with suppress(ImportError):  # The test names the missing library.
+            import_module(module)
     user = as_change_test(driver).test_user(service.settings)
     found = config_test.run_as(user, partial(_in_time, test))
     errors = list(config_test.secret_errors(service, None))

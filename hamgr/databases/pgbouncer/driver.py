@@ -59,6 +59,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
     settings_type = PgbouncerSettings
     immutable_keys = ("listen", "user")
     change_notice = "the pooler gets the new settings without a restart; see `hamgr status`"
+    rehearsal_modules = ("psycopg",)
     default_monitor = Monitor(interval=TimeSpan(SECOND), timeout=TimeSpan(20 * SECOND))
 
     @classmethod

@@ -46,6 +46,7 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
         "log_file",
     )
     discovered_keys = DISCOVERED_KEYS
+    rehearsal_modules = ("hamgr.databases.postgresql.rehearsal",)
     handler = "hamgr.databases.postgresql.worker:PostgresqlHandler"
 
     def __init__(self, context: DriverContext) -> None:

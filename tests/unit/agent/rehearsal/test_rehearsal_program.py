@@ -1,16 +1,19 @@
 """The rehearsal's own process, with real files."""
 
 import asyncio
+import sys
 from pathlib import Path
 
 import pytest
 
-from hamgr.agent.rehearsal.program import RehearsalOrder, signature
+from hamgr.agent.reconfigure import config_test
+from hamgr.agent.rehearsal.program import RehearsalOrder, rehearse, signature
 from hamgr.agent.rehearsal.scheduler import _run_program
 from hamgr.drivers.installation import is_missing
 
 pytestmark = pytest.mark.ci
 
+EXAMPLE = "etc/examples/postgresql.toml"
 TEXT = """
 [cluster]
 name = "crm"
@@ -37,6 +40,22 @@ def test_missing_files_are_found(tmp_path: Path) -> None:
     files = {"hamgr": "key", "web/script": "start.sh", "web/secret": "a", "web/job": "job"}
     for subject, name in files.items():
         assert str(tmp_path / name) in outcomes[subject].start_error
+
+
+def test_code_is_imported_before_the_change_of_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The database's user cannot read a checkout below /root."""
+    module, imported = "hamgr.databases.postgresql.rehearsal", []
+
+    def run_as(_user: str, _test: object) -> config_test.Findings:
+        imported.append(module in sys.modules)
+        return config_test.Findings([])
+
+    monkeypatch.delitem(sys.modules, module, raising=False)
+    monkeypatch.setattr(config_test, "run_as", run_as)
+    rehearse(Path(__file__).parents[4].joinpath(EXAMPLE).read_text(), "n1", tmp_path)
+    assert imported == [True]
 
 
 def test_file_below_an_empty_mount_point_is_not_missing(tmp_path: Path) -> None:
