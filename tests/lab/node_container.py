@@ -40,7 +40,8 @@ class NodeSystemd:
         """The bind mounts, from source to target, that give a process access to this systemd."""
         paths = (systemd.UNITS, _JOURNAL)
         on_disk = {self._disk.root / path: "/" / path for path in paths if ("/" / path).is_dir()}
-        return {**self._run_mounts, **on_disk}
+        mounted = {Path(path): Path(at) for path, at in self._spec.container_mounts.items()}
+        return {**self._run_mounts, **on_disk, **mounted}
 
     @property
     def _run_mounts(self) -> Mapping[Path, Path]:

@@ -62,7 +62,7 @@ class LabSpec(Struct, frozen=True, kw_only=True):
     units: dict[str, str] = field(default_factory=dict)
     """The content of unit files to install, by name. {here} is expanded."""
     container_mounts: dict[str, str] = field(default_factory=dict)
-    """Directories of this machine, and the paths at which each node's units can read them."""
+    """Directories of this machine, and the existing mount points at which the nodes have them."""
     secure: bool = False
     """Whether ZooKeeper requires TLS and SASL and uses ACLs."""
     durable: bool = False

@@ -352,6 +352,7 @@ def prepared_cluster(
     interval_ms: int = 200,
     initdb: Sequence[str] = (),
     systemd: bool = True,
+    private_paths: Sequence[str] = (),
     **options: Any,
 ) -> Iterator[Cluster]:
     """Yield a cluster whose agents have not been started.
@@ -366,7 +367,7 @@ def prepared_cluster(
             running_lab(
                 purpose,
                 custom_groups=groups or example(),
-                private_paths=(*PRIVATE_PATHS, "/dev/shm"),
+                private_paths=(*PRIVATE_PATHS, "/dev/shm", *private_paths),
                 agents=False,
                 systemd=systemd,
                 interval=interval_ms * MILLISECOND,

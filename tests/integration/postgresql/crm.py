@@ -9,7 +9,6 @@ with running_crm("crm") as crm:
 """
 
 import itertools
-import shutil
 import socket
 import tempfile
 from collections.abc import Iterator
@@ -33,7 +32,8 @@ from tests.lab.spec import CLIENT, namespace
 SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
 WEB_GROUP, WEB_VIP, WEB_PORT = "web", "10.77.1.101", 80
 UNIT = "tryton.service"
-POOLER_PASSWORD = "/etc/tryton/pooler-password"
+SETTINGS = "/etc/tryton"
+POOLER_PASSWORD = f"{SETTINGS}/pooler-password"
 
 
 def with_lab_addresses(text: str) -> str:
@@ -91,7 +91,7 @@ class Crm:
 
     def settings(self, node: str) -> Path:
         """Return where the test finds a node's /etc/tryton."""
-        return self.lab.nodes[node].directory / "root/etc/tryton"
+        return self.cluster.path(node, SETTINGS)
 
     def web_node(self) -> str:
         """Wait until a node has the users' address, and return it."""
@@ -116,7 +116,11 @@ def running_crm(
     cached = tryton_cache.installation(progress)
     progress("starting three nodes with systemd and ZooKeeper ...")
     with ExitStack() as stack:
-        # The agents of a lab do not see the containers' files.
+        # The agents run outside the containers, and their rehearsals look for the units' files.
+        for mount_point in (PREFIX, Path(SETTINGS)):
+            if not mount_point.exists():
+                mount_point.mkdir()
+                stack.callback(mount_point.rmdir)
         secret = Path(stack.enter_context(tempfile.TemporaryDirectory()), "password")
         secret.touch(0o600)
         secret.write_text(sql_client.PASSWORD)
@@ -127,6 +131,7 @@ def running_crm(
                 (groups or example()).replace(POOLER_PASSWORD, str(secret)),
                 units=shipped | (units or {}),
                 container_mounts={str(cached.environment): str(PREFIX)},
+                private_paths=[SETTINGS],
                 **options,
             )
         )
@@ -167,8 +172,6 @@ def load_dump(cluster: Cluster, node: str, cached: Installation) -> None:
 
 
 def _configure(directory: Path) -> None:
-    shutil.rmtree(directory, ignore_errors=True)  # The overlay shows this machine's own files.
-    directory.mkdir()
     for file in FILES.glob("*.conf*"):
         (directory / file.name).write_text(with_lab_addresses(file.read_text()))
         (directory / file.name).chmod(0o644)
