@@ -12,6 +12,7 @@ BUDGET_S = 300
 
 SECONDS = {
     "agent": 30,
+    "app": 270,
     "backup": 120,
     "balancers": 70,
     "crm": 120,
@@ -59,6 +60,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/adapters/watchdog": ("vm", "agent"),
     "hamgr/adapters/zookeeper": ("zookeeper", "security"),
     "hamgr/admin": ("lab", "operations", "field"),
+    "hamgr/admin/apps": ("app",),
     "hamgr/admin/changes/forecast.py": ("agent", "lab", "operations"),
     "hamgr/admin/doctor": ("install",),
     "hamgr/admin/drill": ("drills",),
@@ -76,6 +78,8 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/cli": ("lab", "install", "operations"),
     "hamgr/client": ("lab", "operations", "field"),
     "hamgr/config": ("agent", "lab", "operations"),
+    "hamgr/config/apps": ("app",),
+    "hamgr/config/expansion.py": ("app",),
     "hamgr/databases": _DATABASES,
     "hamgr/databases/bootstrap": _SELF_ELECTING,
     "hamgr/databases/mariadb": ("mariadb",),
@@ -122,7 +126,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "tests/support": _ALL,
     "tests/support/databases": _DATABASES,
     "vagrant": ("vagrant",),
-    **{f"tests/integration/{suite}": () for suite in ("acceptance", "app", "deadman", "network")},
+    **{f"tests/integration/{suite}": () for suite in ("acceptance", "deadman", "network")},
     **{f"tests/integration/{suite}": (suite,) for suite in SECONDS},
 }
 """The suites that a change below a path can affect, the most affected first.

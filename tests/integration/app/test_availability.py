@@ -12,6 +12,7 @@ from tests.integration.install.nodes import wait_for
 from tests.lab import netns
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
+IN_CI = pytest.mark.affected("Applications")
 
 
 @pytest.fixture(scope="module", params=PRODUCTS)
@@ -54,6 +55,11 @@ def test_outsiders_reach_only_the_login(app: App) -> None:
         assert public == ""
 
 
+@pytest.mark.parametrize(
+    "installed",
+    [pytest.param(name, marks=IN_CI if name == "tryton" else ()) for name in PRODUCTS],
+    indirect=True,
+)
 def test_five_switchovers_of_the_database_fail_no_request(app: App) -> None:
     with app.judged() as staff:
         for _ in range(5):

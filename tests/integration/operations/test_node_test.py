@@ -155,7 +155,7 @@ def test_proxy_whose_port_is_in_use_and_whose_address_is_elsewhere(
 
 def test_redirect_port_must_be_free_unless_the_proxy_has_it(directory: Path) -> None:
     def conflicts(old: str, new: str) -> bool:
-        found, _ = asyncio.run(run_test(directory, "n1", proxy + old, proxy + new))
+        found = asyncio.run(run_test(directory, "n1", proxy + old, proxy + new)).errors
         return any(f"port {port}" in each for each in found)
 
     shutil.chown(directory, "root")
@@ -170,7 +170,8 @@ def test_redirect_port_must_be_free_unless_the_proxy_has_it(directory: Path) -> 
 def test_only_new_problems_count(directory: Path) -> None:
     shutil.chown(directory, "root")
     old = f'{BASE}start = "/opt/missing"\nstop = "/bin/true"\n'
-    [error], _ = asyncio.run(run_test(directory, "n1", old, old.replace("/bin/true", "/opt/typo")))
+    new = old.replace("/bin/true", "/opt/typo")
+    [error] = asyncio.run(run_test(directory, "n1", old, new)).errors
     assert "/opt/typo" in error
     assert not any(directory.iterdir())
 
@@ -185,5 +186,5 @@ def test_jobs(directory: Path) -> None:
         "secret": 'command = "/bin/true"\nsecrets.key = "/etc/typo"',
     }.items():
         new += f'[[group.crm.job]]\nname = "{name}"\n{keys}\n'
-    found, _ = asyncio.run(run_test(directory, "n1", old, new))
+    found = asyncio.run(run_test(directory, "n1", old, new)).errors
     assert len(found) == 3 and all("typo" in each for each in found), found
