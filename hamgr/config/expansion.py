@@ -12,7 +12,7 @@ from hamgr.config.apps import application as names
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
 from hamgr.config.apps.table import INITIALIZING, POSTGRESQL, REMOVED
-from hamgr.config.apps.validate import check_application, check_ports
+from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.schema import Config
 from hamgr.drivers.checks.settings import KINDS
 from hamgr.model.timing import watchdog_reset_time
@@ -24,6 +24,12 @@ from hamgr.options.values import TimeSpan
 Table = dict[str, Any]
 STOP_WITHIN = 4 * SECOND
 """The time that a scheduler or service gets to stop. Its unit is killed after half of it."""
+_MARIADB_DEFAULTS = {
+    # No pooler limits the connections, and each of up to 7 nodes runs 50 requests at once.
+    "max_connections": 500,
+    # Otherwise a login would wait for DNS, although no account has a host name.
+    "skip_name_resolve": True,
+}
 _DATA_GROUPS = ("db", "data", "services")
 """The groups that exist while the data is being initialized."""
 
@@ -50,7 +56,7 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
             issues.error((*path, "profile"), f"{table.profile} cannot be read; correct the name")
         if app.texts and check_application(app, issues):
             valid.append(app)
-    valid = valid if check_ports(valid, issues) else []
+    valid = valid if check_conflicts(valid, issues) else []
     for app in valid:
         groups = _groups(app, _stop_within(config))
         if not (is_preview or app.is_installed):
@@ -121,8 +127,9 @@ def _database(app: Application) -> Table:
     }
     instance = f"app-{app.name}"
     if app.product != POSTGRESQL:
-        service["parameters"]["pid_file"] = f"/run/mysqld/{instance}.pid"
+        own = {"pid_file": f"/run/mysqld/{instance}.pid"}
         return service | {
+            "parameters": _MARIADB_DEFAULTS | service["parameters"] | own,
             "group_port": app.port(names.GALERA_OFFSET),
             "data_directory": f"/var/lib/mysql-{instance}",
             "socket": f"/run/mysqld/{instance}.sock",

@@ -321,6 +321,13 @@ class Application:
             for name, source in self.profile.templates.items()
         }
 
+    @property
+    def foreign_paths(self) -> set[str]:
+        """The files and links that hamgr creates on a node outside `directory`."""
+        links = (each.path for each in self.profile.directory.values() if each.path)
+        files = (path for path in self.profile.templates if path.startswith("/"))
+        return set() if self.image() else {*links, *files}
+
 
 def bracketed(address: str) -> str:
     """Return an IP address in the form that a port can follow."""

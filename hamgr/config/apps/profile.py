@@ -19,6 +19,8 @@ from hamgr.options.values import LongTimeSpan, Scalar, TimeSpan
 SHIPPED = Path(__file__).parent / "profiles"
 MAIN_FILE = "profile.toml"
 MAIN_SERVER = "web"
+SESSIONS = "sessions"
+"""The shared directory in which PHP keeps its sessions, if the profile has it."""
 VARIABLE = re.compile(r"\{\{ *([\w.-]+) *\}\}")
 _URL_PATH = Pattern(r"/[!-~]*", 'a path such as "/health"')
 
@@ -79,7 +81,9 @@ class ProfileServer(ProfileService, frozen=True, kw_only=True):
     """A process on every node. The server `web` gets the requests that no other has a route for."""
 
     document_root: str = ""
-    """Instead of `command`: a directory of PHP files, which hamgr serves with Apache."""
+    """Instead of `command`: a directory of PHP files, which hamgr serves with Apache. It neither
+    runs nor sends PHP files in a shared directory or its `path`. Add `[directory.sessions]` if the
+    application uses PHP's sessions."""
     directives: tuple[str, ...] = ()
     """Further lines for Apache's configuration."""
     routes: tuple[str, ...] = ()

@@ -51,8 +51,8 @@ def check_application(app: Application, issues: Issues) -> bool:
     return len(issues.errors) == known
 
 
-def check_ports(apps: Sequence[Application], issues: Issues) -> bool:
-    """Report the ports that two applications on a node share. Return whether there are none."""
+def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
+    """Report the ports and paths that two applications share. Return whether there are none."""
     known = len(issues.errors)
     for index, app in enumerate(apps):
         for other in (each for each in apps[:index] if each.nodes.keys() & app.nodes.keys()):
@@ -61,6 +61,12 @@ def check_ports(apps: Sequence[Application], issues: Issues) -> bool:
                     ("app", app.name, "first_port"),
                     f"{other.name} also uses port {min(shared)}; choose another first_port, or "
                     "another port in the profile",
+                )
+            if paths := app.foreign_paths & other.foreign_paths:
+                issues.error(
+                    ("app", app.name, "profile"),
+                    f"{other.name} also needs {min(paths)}; give the applications different "
+                    "nodes, or a profile with other paths",
                 )
             is_apart = app.vip and other.vip and app.vip != other.vip
             if not is_apart and (shared := {*app.public_ports} & {*other.public_ports}):

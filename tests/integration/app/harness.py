@@ -132,10 +132,10 @@ class AppCluster(Cluster):
 
 
 @contextmanager
-def formed_cluster(product: Product) -> Iterator[AppCluster]:
+def formed_cluster(product: Product, count: int = 3) -> Iterator[AppCluster]:
     """Yield a cluster whose nodes have the product's software, on HAMGR_SITE if that is set."""
     with ExitStack() as stack:
-        nodes = fresh_nodes(3, product.packages, shared=product.shared())
+        nodes = fresh_nodes(count, product.packages, shared=product.shared())
         site = Site(KEPT_SITE) if KEPT_SITE else stack.enter_context(nodes)
         cluster = AppCluster(site, product, stack)
         cluster.form()

@@ -8,7 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
+from urllib.parse import urlencode, urlsplit
+
+import pytest
 
 from tests.integration.app.users import Browser, Session
 from tests.integration.crm.sites import CrmSite
@@ -36,6 +39,9 @@ class Product(ABC):
 
     def first_login(self, browser: Browser, password: str) -> None:  # noqa: B027
         """Do what the administrator does once before users can work."""
+
+    def assert_closed(self, node: Node, browser: Browser) -> None:  # noqa: B027
+        """Fail if a visitor can reach an installer, or have an uploaded file executed."""
 
     @abstractmethod
     def log_in(self, browser: Browser, password: str) -> Session:
@@ -131,4 +137,89 @@ class Notes(Product):
         return NotesSession(browser, password)
 
 
-PRODUCTS: dict[str, Product] = {"tryton": Tryton(), "notes": Notes()}
+class WordpressSession:
+    """Creates posts and media through the API that WordPress's own editor uses."""
+
+    _AJAX, _PAGE = "/wp-admin/admin-ajax.php?action=", 100
+
+    def __init__(self, browser: Browser, password: str) -> None:
+        self._request = browser.request
+        form = urlencode({"log": "admin", "pwd": password}).encode()
+        self._request("/wp-login.php", form, {"Content-Type": "application/x-www-form-urlencoded"})
+        self._nonce = self._request(f"{self._AJAX}rest-nonce").decode()
+
+    def _call(self, path: str, body: bytes | None = None, **headers: str) -> Any:
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        answer = self._request(
+            f"/?rest_route=/wp/v2/{path}", body, {"X-WP-Nonce": self._nonce, **headers}
+        )
+        try:
+            return json.loads(answer)
+        except ValueError:  # WordPress answers some failures of its database with a redirect.
+            raise OSError(f"{path}: {answer[:200]!r}") from None
+
+    def write(self, reference: str) -> None:
+        post = json.dumps({"title": reference}).encode()
+        self._call("posts&_fields=id", post, Content_Type="application/json")
+
+    def records(self) -> set[str]:
+        query = f"posts&status=draft&context=edit&_fields=title&orderby=id&per_page={self._PAGE}"
+        titles: list[str] = []
+        while posts := self._call(f"{query}&offset={len(titles)}"):
+            titles += (post["title"]["raw"] for post in posts)
+        return set(titles)
+
+    def upload(self, content: bytes) -> str:
+        name = f"attachment; filename={secrets.token_hex(8)}.txt"
+        media = self._call(
+            "media&_fields=source_url", content, Content_Type="text/plain", Content_Disposition=name
+        )
+        return str(urlsplit(media["source_url"]).path)
+
+    def download(self, name: str) -> bytes:
+        return self._request(name)
+
+    def start_job(self) -> Callable[[], bool]:
+        name = secrets.token_hex(8)
+        self._request(f"{self._AJAX}start_task&name={name}")
+        return lambda: self._request(f"{self._AJAX}task_runner&name={name}") == b'"cli"'
+
+
+class Wordpress(Product):
+    """The shipped profile, with a plugin that needs PHP's sessions and the scheduler."""
+
+    profile = "wordpress"
+    packages = (
+        *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
+        *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
+    )
+    CONTENT = "/var/lib/wordpress/wp-content"
+
+    def install_software(self, node: Node) -> None:
+        plugin = Path(__file__).with_name("wordpress") / "plugin.php"
+        node.write(f"{self.CONTENT}/mu-plugins/test.php", plugin.read_text())
+
+    def assert_closed(self, node: Node, browser: Browser) -> None:
+        denied = ["/wp-admin/install.php", "//wp-admin/%69nstall.php/x", "/wp-cron.php"]
+        # The attacker could choose the names, and also upload rules for Apache.
+        rules = "SetHandler application/x-httpd-php\nphp_flag engine on\n"
+        rules += "<Files *>\nRequire all granted\n</Files>\n"
+        code = "<?php echo 6 * 7;"
+        files = {"a.php": code, "b.phar": code, "private/.htaccess": "Deny from all\n"}
+        files |= {"private/c": "", "open/.htaccess": rules, "open/d.php": code, "open/e": code}
+        for name, text in files.items():
+            path = f"{self.CONTENT}/uploads/{name}"
+            script = f"mkdir -p $(dirname {path}); cat >{path}"
+            node.run(f"printf %s '{text}' | sh /etc/hamgr/apps/crm/run sh -c '{script}'")
+        uploads = "/wp-content/uploads"
+        for path in (*denied, *(f"{uploads}/{n}" for n in ("a.php", "b.phar", "private/c"))):
+            with pytest.raises(OSError, match="HTTP status 403"):
+                browser.request(path)
+        for name in ("d.php", "e"):
+            assert browser.request(f"{uploads}/open/{name}") == code.encode()
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        return WordpressSession(browser, password)
+
+
+PRODUCTS: dict[str, Product] = {"tryton": Tryton(), "notes": Notes(), "wordpress": Wordpress()}

@@ -38,6 +38,7 @@ def test_outsiders_reach_only_the_login(app: App) -> None:
     site = app.cluster.site
     with pytest.raises(ERRORS):
         app.product.log_in(app.browser(), "admin").records()
+    app.product.assert_closed(site.nodes[0], app.browser())
     for node in site.nodes:
         listeners = node.run("ss -Hltn 'sport >= :7500 and sport <= :7519'").splitlines()
         assert listeners

@@ -125,6 +125,12 @@ def test_new_version_is_told_from_a_replaced_library(line: str, expected: str) -
     assert files == [expected, expected, ""]
 
 
+def test_two_applications_cannot_generate_the_same_file() -> None:
+    tables, profile = f"{TABLE}{SHOP}first_port = 7520\n", 'templates."/etc/a" = "a\\n"\n' + MINIMAL
+    assert [each.key for each in parse(stored_text(tables, profile)).errors] == ["app.shop.profile"]
+    valid(stored_text(tables, f'image = "localhost/notes:1"\n{profile}'))
+
+
 def test_watchdog_lengthens_the_time_to_stop() -> None:
     valid(stored_text(f'{TABLE}{NFS}[watchdog]\ndevice = "/dev/watchdog"\n', COMPLETE))
 
