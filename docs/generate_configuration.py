@@ -94,6 +94,7 @@ PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Commands", "[commands]", profile.ProfileCommands),
     ("Step", "initialize = [{ ... }]", profile.ProfileStep),
     ("Proxy", "[proxy]", profile.ProfileProxy),
+    ("Adoption", "[adopt]", profile.ProfileAdoption),
 )
 
 TYPE_NAMES: dict[Any, str] = {

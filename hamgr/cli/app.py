@@ -5,13 +5,16 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import click
 
+from hamgr.admin.apps.adopt import AppAdoption, exclusive, starting_point
 from hamgr.admin.apps.certificate import expiry
 from hamgr.admin.apps.install import ALERTS_FILE, AppChanges, AppDraft, backup_key_file
+from hamgr.admin.apps.old_installation import OldFacts
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
 from hamgr.admin.operations.apps import RestartApp, StopApp
@@ -61,7 +64,14 @@ def app_changes(run_dir: Path, timeout_s: float = _STEP_S) -> Iterator[AppChange
     """Yield the access to the cluster, and exit with a message after an error."""
     try:
         yield AppChanges(run_dir, timeout_s, lambda step: screen.echo(f"  {step}"))
-    except (AppError, ChangeRefused, AgentRefused, ProvisionError, screen.Cancelled) as error:
+    except (
+        AppError,
+        ChangeRefused,
+        AgentRefused,
+        ProvisionError,
+        OSError,
+        screen.Cancelled,
+    ) as error:
         screen.fail(error, EXIT_REFUSED)
     except (StateUnknown, AgentDown) as error:
         advice = "" if "repeat" in str(error) else "\nrepeat this command when `hamgr status` works"
@@ -106,30 +116,35 @@ def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
     return {renamed.get(key, key): value for key, value in keys.items()}
 
 
+_table_options = with_options(
+    click.argument("profile", required=False),
+    click.option("--name", default="", help=f"Name of the application. Default: {DEFAULT_NAME}."),
+    click.option("--address", help="The VIP for users, such as 10.0.0.100/24. Default: none."),
+    click.option("--hostname", help="The host name in the users' URL."),
+    _certificate_options,
+    click.option("--database", help="postgresql or mariadb, if the profile supports both."),
+    click.option("--backup", metavar="REPOSITORY", help="Where to back up a PostgreSQL database."),
+    click.option(
+        "--alerts",
+        type=click.File(),
+        help="File with an Apprise URL on each line, or - for standard input.",
+    ),
+    click.option(
+        "--set",
+        "further",
+        multiple=True,
+        metavar="KEY=VALUE",
+        callback=_assignments,
+        help="Set another key of the [app] table, such as settings.workers=4. Repeatable.",
+    ),
+    yes_option,
+    _timeout_option,
+    run_dir_option,
+)
+
+
 @app.command(epilog=EXIT_HELP, short_help="Make an application highly available.")
-@click.argument("profile", required=False)
-@click.option("--name", default="", help=f"Name of the application. Default: {DEFAULT_NAME}.")
-@click.option("--address", help="The VIP for users, such as 10.0.0.100/24. Default: none.")
-@click.option("--hostname", help="The host name in the users' URL.")
-@_certificate_options
-@click.option("--database", help="postgresql or mariadb, if the profile supports both.")
-@click.option("--backup", metavar="REPOSITORY", help="Where to back up a PostgreSQL database.")
-@click.option(
-    "--alerts",
-    type=click.File(),
-    help="File with an Apprise URL on each line, or - for standard input.",
-)
-@click.option(
-    "--set",
-    "further",
-    multiple=True,
-    metavar="KEY=VALUE",
-    callback=_assignments,
-    help="Set another key of the [app] table, such as settings.workers=4. Repeatable.",
-)
-@yes_option
-@_timeout_option
-@run_dir_option
+@_table_options
 def install(
     name: str,
     alerts: Any,
@@ -151,21 +166,10 @@ def install(
     with app_changes(run_dir, timeout) as cluster:
         _, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
-        receivers, known = alerts.read() if alerts else "", config.app.get(name)
-        if screen.is_interactive() and not yes:
-            given = given if known else _asked(given)
-            receivers = receivers or _asked_receiver(config)
-        keys = _table_keys(given) | further
-        if not (known or "profile" in keys):
-            raise click.UsageError(f"give a PROFILE: {', '.join(shipped_profiles())}, or a path")
-        is_other = known and keys.get("profile", known.profile) != known.profile
-        if is_other and config.application(name).is_installed:
-            raise AppError(f"{name} has another profile; give a second application a --name")
-        if "backup.repository" in keys and not (known and known.backup):
-            keys.setdefault("backup.encryption_key_file", backup_key_file(name))
-        if receivers and config.alerts.urls_file not in ("", ALERTS_FILE):
-            raise AppError(f"the receivers are in {config.alerts.urls_file}; omit --alerts")
-        draft = cluster.draft(name, keys, f"{receivers.strip()}\n" if receivers.strip() else "")
+        state = config.stored.app.get(name)
+        if state and state.adoption.node and not state.profile:
+            raise AppError(f"{name} is being adopted; repeat `hamgr app adopt`, or give a --name")
+        draft = cluster.draft(name, *_answers(config, name, given, further, alerts, asks=not yes))
         screen.echo(
             f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
         )
@@ -177,6 +181,114 @@ def install(
             cluster.initialize(draft)
         problems = cluster.open(draft)
     screen.echo("\n".join(_summary(draft, problems)))
+
+
+@app.command(epilog=EXIT_HELP, short_help="Take over a running installation with its data.")
+@_table_options
+@click.option("--unit", "units", multiple=True, help="A further unit of the old installation.")
+@click.option("--config", "files", multiple=True, type=_FILE, help="Its configuration file.")
+@click.option(
+    "--directory",
+    "directories",
+    multiple=True,
+    metavar="NAME=PATH",
+    callback=_assignments,
+    help="Where it has a directory of the profile.",
+)
+@click.option(
+    "--secret",
+    "secret_files",
+    multiple=True,
+    metavar="NAME=FILE",
+    callback=_assignments,
+    help="A file with its value for a secret of the profile.",
+)
+@click.option("--database-name", default="", help="Its database, if the server has several.")
+@click.option("--login", default="", help="Its role or account. Default: the database's owner.")
+@click.option("--group", "groups", multiple=True, help="A hand-written group to replace.")
+def adopt(
+    name: str,
+    alerts: Any,
+    further: dict[str, Any],
+    groups: tuple[str, ...],
+    yes: bool,
+    timeout: float,
+    run_dir: Path,
+    **given: Any,
+) -> None:
+    """Make the installation on this node highly available, with its data, logins and files.
+
+    It keeps serving while hamgr copies it and tries the new servers, and also after an error.
+    Users wait while its database restarts, and at the cutover. Afterwards it cannot start again,
+    but its files are kept. Repeat the command to continue after an interruption.
+
+    If hand-written groups run the application, the command replaces them with an [app] table. Their
+    database group stays.
+
+    --unit and the options after it are needed only if the command says so. Most are repeatable.
+    """
+    facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
+    with app_changes(run_dir, timeout) as changes, exclusive():
+        cluster = AppAdoption(run_dir, timeout, changes.progress)
+        _, config, _ = cluster.applied()
+        name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
+        adoption, defaults = starting_point(config, name, groups, facts)
+        asks = not (yes or adoption.groups)
+        keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
+        if name in config.app and config.application(name).is_installed:
+            draft = cluster.share_files(cluster.draft(name, keys, receivers))
+        else:
+            draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
+            screen.echo("\n".join(_adoption_plan(draft)))
+            draft = cluster.share_files(draft)
+            cluster.check_nodes(draft)
+            if not yes:
+                screen.confirm("")
+            draft = cluster.take_over(draft)
+        problems = cluster.open(draft)
+    screen.echo("\n".join(_summary(draft, problems)))
+
+
+def _adoption_plan(draft: AppDraft) -> Iterator[str]:
+    application, found = draft.app, draft.app.adoption
+    yield f"adopting {application.table.profile} as {draft.name} on {', '.join(application.nodes)}"
+    yield f"  address: {application.url}"
+    yield from (f"  files: {path} is copied" for path in found.directories.values())
+    if found.groups:
+        yield f"  database: {found.database} stays in the group {found.database_group}"
+        yield f"  removed with all their settings and jobs: the groups {', '.join(found.groups)}"
+        return
+    yield f"  database: {found.database}; its whole server is replicated, and closed to other hosts"
+    yield f"  disabled for good: {', '.join(found.units)}, and the database login {found.login}"
+    if units := ", ".join(application.replaced_units):
+        yield f"  disabled on all nodes: {units}"
+
+
+def _answers(
+    config: Config,
+    name: str,
+    given: dict[str, str | None],
+    further: dict[str, Any],
+    alerts: Any,
+    *,
+    asks: bool,
+) -> tuple[dict[str, object], str]:
+    """Return the keys of the [app] table, and the text of the receivers of alerts."""
+    receivers, known = alerts.read() if alerts else "", config.app.get(name)
+    if screen.is_interactive() and asks:
+        given = given if known else _asked(given)
+        receivers = receivers or _asked_receiver(config)
+    keys = _table_keys(given) | further
+    if not (known or "profile" in keys):
+        raise click.UsageError(f"give a PROFILE: {', '.join(shipped_profiles())}, or a path")
+    is_other = known and keys.get("profile", known.profile) != known.profile
+    if is_other and config.application(name).is_installed:
+        raise AppError(f"{name} has another profile; give a second application a --name")
+    if "backup.repository" in keys and not (known and known.backup):
+        keys.setdefault("backup.encryption_key_file", backup_key_file(name))
+    if receivers and config.alerts.urls_file not in ("", ALERTS_FILE):
+        raise AppError(f"the receivers are in {config.alerts.urls_file}; omit --alerts")
+    return keys, f"{receivers.strip()}\n" if receivers.strip() else ""
 
 
 def _asked(given: dict[str, str | None]) -> dict[str, str | None]:
@@ -214,13 +326,17 @@ def _confirm(application: Application, yes: bool) -> None:
 def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
     application, config, secrets = draft.app, draft.config, draft.secrets
     yield f"{draft.name} is installed at {application.url}"
-    yield f"  first login: {application.profile.login}, password {secrets.value(ADMIN_PASSWORD)}"
+    if not application.adoption.node:
+        password = secrets.value(ADMIN_PASSWORD)
+        yield f"  first login: {application.profile.login}, password {password}"
     if application.table.hostname:
         targets = application.vip or ", ".join(str(each[0]) for each in application.nodes.values())
         yield f"  DNS: point {application.hostname} to {targets}"
     if not application.table.certificate:
         yield f"  certificate: issued by hamgr; have browsers trust {application.authority_file}"
-    if not application.has_backup:
+    if group := application.adoption.database_group:
+        yield f"  backups: those of the group {group}, which do not cover {application.files}"
+    elif not application.has_backup:
         yield "  backups: none"
     elif application.profile.directory:
         yield f"  backups: only of the database; back up {application.files} yourself"

@@ -11,7 +11,7 @@ from typing import Any
 from hamgr.config.apps import application as names
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
-from hamgr.config.apps.table import INITIALIZING, POSTGRESQL, REMOVED
+from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, TESTING
 from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.schema import Config
 from hamgr.drivers.checks.settings import KINDS
@@ -31,7 +31,8 @@ _MARIADB_DEFAULTS = {
     "skip_name_resolve": True,
 }
 _DATA_GROUPS = ("db", "data", "services")
-"""The groups that exist while the data is being initialized."""
+_EARLY_GROUPS = {INITIALIZING: _DATA_GROUPS, COPYING: _DATA_GROUPS, TESTING: (*_DATA_GROUPS, "app")}
+"""The groups that exist at each stage before users can connect."""
 
 
 def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
@@ -60,8 +61,12 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
     for app in valid:
         groups = _groups(app, _stop_within(config))
         if not (is_preview or app.is_installed):
-            kept = _DATA_GROUPS if app.state.stage == INITIALIZING else ()
+            kept = _EARLY_GROUPS.get(app.state.stage, ())
             groups = {name: groups[name] for name in map(app.group, kept) if name in groups}
+            if app.is_adopting and app.old_server:
+                _spare_old_server(app, groups)
+        elif not app.is_installed and isinstance(own := tree.get("group"), dict):
+            tree["group"] = {name: own[name] for name in own if name not in app.adoption.groups}
         _add(tree, "group", groups, app, issues)
         _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
     finished = [app.name for app in valid if is_preview or app.is_installed]
@@ -76,6 +81,16 @@ def generated_names(config: Config) -> dict[str, set[str]]:
         "group": {name for app in apps for name in _groups(app, "")},
         "check": {name for app in apps for name, _ in _checks(app)},
     }
+
+
+def _spare_old_server(app: Application, groups: dict[str, Table]) -> None:
+    """Leave the old installation its node's ports, and the primary that it connects to."""
+    database = groups[app.group("db")]
+    database["prefer"] = dict.fromkeys(app.server_nodes, "never")
+    fixed = {each.port for each in app.profile.server.values()}
+    database["service"][0]["private_ports"] = [p for p in app.internal_ports if p not in fixed]
+    for name in groups.keys() & map(app.group, ("services", "app")):
+        groups[name]["nodes"] = [*app.server_nodes]
 
 
 def _has_valid_nodes(config: Config, name: str, issues: Issues) -> bool:
@@ -96,7 +111,7 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
     single = {"colocate_with": data, "stop_within": stop_within}
     users = {"end_to_end_check": app.group("users")}
     tables: dict[str, Table | None] = {
-        "db": {"service": [_database(app)]},
+        "db": None if app.adoption.database_group else {"service": [_database(app)]},
         "data": {"mode": "clone", "start_after": [app.group("db")], "service": [*_data(app)]},
         "services": single | {"service": [*_services(app)]} if profile.service else None,
         "app": {"mode": "clone", "colocate_with": data, "service": [*_servers(app)]},
@@ -108,6 +123,9 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
             else None
         ),
     }
+    if app.adoption.database_group and (clone := tables["data"]):
+        # Other clients may use the hand-written database.
+        clone["service"][0]["private_ports"] = app.internal_ports[1:]
     return {
         app.group(suffix): {"nodes": [*app.nodes], **table}
         for suffix, table in tables.items()
@@ -125,7 +143,9 @@ def _database(app: Application) -> Table:
         "private_ports": app.internal_ports,
         "parameters": dict(app.profile.database.parameters),
     }
-    instance = f"app-{app.name}"
+    instance = app.adoption.cluster or f"app-{app.name}"
+    if app.product != POSTGRESQL and app.old_server:  # The server of Debian's package
+        return service | {"group_port": app.port(names.GALERA_OFFSET)}
     if app.product != POSTGRESQL:
         own = {"pid_file": f"/run/mysqld/{instance}.pid"}
         return service | {
@@ -245,7 +265,7 @@ def _proxy(app: Application) -> Table:
     return {
         "name": MAIN_SERVER,
         "driver": "haproxy",
-        "listen": f"{bracketed(app.vip) or app.wildcard}:{app.table.https_port}",
+        "listen": f"{bracketed(app.only_address) or app.wildcard}:{app.table.https_port}",
         "redirect_port": app.table.http_port,
         "cert_file": app.certificate_file,
         "algorithm": "least-connections",
@@ -318,7 +338,7 @@ def _add(
         if own is None:
             issues.origins[path] = origin
         tables[name] = _merged(table, {} if own is None else own, path, origin, issues)
-    database = (kind, app.group("db"), "service", 0)
+    database = (kind, f"{app.name}-db", "service", 0)
     issues.origins[*database, "backup"] = (*origin, "backup")
     issues.origins[kind, app.group("address"), "vips"] = (*origin, "address")
 

@@ -87,7 +87,7 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
     for service in config.group[group].service:
         yield from service.driver_class.jobs(service_config(config, group, service))
     for app in config.applications.values():
-        if group == app.group("db") and not app.is_installed:
+        if group == app.group("db") and not (app.is_installed or app.is_adopting):
             yield JobConfig(
                 group=group,
                 name=SETUP,

@@ -32,7 +32,7 @@ def _common_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[
     if any(each.is_unfinished for each in reports.values()):
         yield (
             f"the installation of {name} is not finished",
-            f"run `hamgr app install --name {name}`",
+            f"run `hamgr app install --name {name}`, or repeat `hamgr app adopt`",
         )
     if listed := _differences({node: each.user_id for node, each in reports.items()}):
         remedy = "give it the same ID on all nodes with `usermod --uid`"

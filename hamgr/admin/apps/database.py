@@ -71,7 +71,8 @@ class LocalServer:
         user, quoted = self._app.database_user, password.replace("'", "''")
         if self._is_postgresql:
             verb = "ALTER" if self.has_role(user) else "CREATE"
-            self.sql(f"{verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
+            method = "SET password_encryption = 'scram-sha-256';"  # An adopted server may use MD5.
+            self.sql(f"{method} {verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
             return
         # The packet filter admits only the nodes, whose addresses can change.
         account, pattern = f"'{user}'@'%'", self._name.replace("_", r"\_")
@@ -107,7 +108,7 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
     if not is_finished:
         _show("creating the database")
         server.create_database()
-    _await_pooler(app, secrets[DATABASE_PASSWORD])
+    await_pooler(app, secrets[DATABASE_PASSWORD])
     if app.profile.directory and not app.image():
         run_step(app, "true", "", secrets)  # The launcher creates the directories.
     if is_finished:
@@ -119,7 +120,7 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
     _show("initialized the database")
 
 
-def _await_pooler(app: Application, password: str) -> None:
+def await_pooler(app: Application, password: str) -> None:
     """Wait, because a pooler rejects clients for a moment after a login has failed."""
     environment, deadline = os.environ | client_environment(app, password), time.monotonic()
     client = ["mariadb", "--no-defaults", f"--user={app.database_user}", app.database_name]

@@ -3,7 +3,7 @@
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from hamgr.admin.apps.secrets import AppSecrets
@@ -73,6 +73,11 @@ def copied_files(secrets: AppSecrets) -> dict[str, GeneratedFile]:
         )
         for path, text in secrets.copies.items()
     }
+
+
+def replaced_unit_file(unit: str) -> Path:
+    """Return the drop-in that keeps a unit of an adopted installation from starting."""
+    return Path(UNITS, f"{unit}.d", "hamgr-replaced.conf")
 
 
 def links(app: Application) -> dict[str, str]:

@@ -30,7 +30,15 @@ from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
-from hamgr.config.apps.table import INITIALIZING, PORTS, POSTGRESQL, REMOVED, RUNNING, App
+from hamgr.config.apps.table import (
+    INITIALIZING,
+    PORTS,
+    POSTGRESQL,
+    REMOVED,
+    RUNNING,
+    App,
+    StoredApp,
+)
 from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
@@ -104,18 +112,27 @@ class AppChanges:
     # ---- Before anything changes
 
     def draft(
-        self, name: str, keys: Mapping[str, object], alerts: str = "", *, renew: bool = False
+        self,
+        name: str,
+        keys: Mapping[str, object],
+        alerts: str = "",
+        *,
+        renew: bool = False,
+        state: StoredApp | None = None,
+        values: Mapping[str, str] | None = None,
     ) -> AppDraft:
         """Set keys of an application's table, given as "backup.repository", and store its secrets.
 
         `alerts` is the text of the file of receivers. `renew` replaces only the certificate.
+        `state` and the secret `values` are those of an adoption.
         """
         text, old, revision = self.applied()
         if name not in old.applications:
             _require_unused_groups(old, name)
         if name not in old.app:
             keys = {"profile": "", "nodes": _hosts(old), **_free_ports(old), **keys}
-        text = with_stored(_with_keys(text, ("app", name), keys), old.stored)
+        stored = structs.replace(old.stored, app=old.stored.app | ({name: state} if state else {}))
+        text = with_stored(_with_keys(text, ("app", name), keys), stored)
         if not renew:
             text, errors = with_current_profiles(text)
             if name in errors:
@@ -128,6 +145,7 @@ class AppChanges:
             )
         before = unseal(app.state.secrets, key, name) if app.state.secrets else AppSecrets()
         secrets = with_certificate(app, before, renew=renew)
+        secrets = structs.replace(secrets, values={**secrets.values, **(values or {})})
         if not renew:
             secrets = structs.replace(secrets, copies=_copies(app, secrets, alerts))
         versions = prerequisites.postgresql_versions() if app.product == POSTGRESQL else []
@@ -162,7 +180,7 @@ class AppChanges:
         self.progress("copying files to all nodes")
         return replace(draft, revision=self._apply(draft, with_stored(text, stored)).revision)
 
-    def check(self, draft: AppDraft) -> None:
+    def check(self, draft: AppDraft, stage: str = RUNNING) -> None:
         """Have the application's nodes report what they lack for the finished installation."""
 
         def absent(inputs: StatusInputs) -> str:
@@ -173,7 +191,7 @@ class AppChanges:
             raise AppError(f"nothing was changed, because {cause}; bring all nodes online first")
         self.progress("checking the software, ports and addresses of all nodes")
         try:
-            rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
+            rehearse(self._client(), self._compare(draft.at_stage(stage), draft.revision))
         except ChangeRefused as error:
             raise ChangeRefused(_one_per_line(str(error))) from None
 
@@ -234,6 +252,11 @@ class AppChanges:
         """Remove an application's table and overrides. Its data and secrets stay."""
         text, config, revision = self.applied()
         tree: Any = tomlkit.parse(without_stored(text))
+        if (app := config.application(name)).is_adopting and app.old_server:
+            raise AppError(
+                "the old installation needs the database that hamgr now runs; repeat `hamgr app "
+                "adopt`, or give it up as docs/how-to/application.md says"
+            )
         own = generated_names(structs.replace(config, app={name: config.app[name]}))
         for kind, names in (*own.items(), ("app", {name})):
             for each in names & {*tree.get(kind, ())}:

@@ -10,7 +10,7 @@ import os
 import pwd
 import shlex
 import sys
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -97,6 +97,14 @@ class NodeFiles:
             else:
                 yield f"{name} must be a link to {target}; move its files there, and remove it"
 
+    def keep_old(self, names: Iterable[str]) -> None:
+        """Rename what an adopted installation has in the place of generated files and links."""
+        for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
+            path, kept = self._root / name[1:], self._root / f"{name[1:]}.before-hamgr"
+            if os.path.lexists(path) and not os.path.lexists(kept):
+                path.rename(kept)
+                sync_directory(path.parent)
+
     def retain(self, paths: Container[str]) -> None:
         """Delete the other files and links, unless they have been edited or are the operator's."""
         manifest = self.manifest
@@ -169,7 +177,7 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
                 make_directory(Path(ROOT), 0o755)
                 write_file(Path(KEY_FILE), text)
             if node in app.nodes:
-                reports[name] = _set_up_member(config, app, secrets, may_delete)
+                reports[name] = _set_up_member(config, app, node, secrets, may_delete)
             else:
                 _set_up_witness(name, secrets)
         except (OSError, AppError) as error:
@@ -190,7 +198,7 @@ def _set_up_witness(name: str, secrets: AppSecrets) -> None:
 
 
 def _set_up_member(
-    config: Config, app: Application, secrets: AppSecrets, may_delete: bool
+    config: Config, app: Application, node: NodeName, secrets: AppSecrets, may_delete: bool
 ) -> AppReport:
     problems = list(prerequisites.missing_software(app))
     is_complete = not problems
@@ -206,16 +214,18 @@ def _set_up_member(
     own, wanted = NodeFiles(app.name), generated.generated_files(app, secrets)
     wanted = image_files(app) | wanted
     links = {} if app.image() else generated.links(app)
+    is_free = node in app.server_nodes
+    if not is_free:  # The old installation still needs its files and units.
+        links, prefix = {}, f"{app.directory}/"
+        wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
+    elif node == app.old_server:
+        own.keep_old([*links, *wanted.keys() & app.profile.templates])
     problems += (*own.link(links), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
         for marker in app.restart_markers:
             with suppress(FileNotFoundError):  # The directory exists only while the unit runs.
                 write_file(marker, b"", durable=False)
-    for unit in app.replaced_units:
-        is_new = unit not in own.manifest.disabled
-        if is_new and output("systemctl", "cat", unit).returncode == 0:
-            _run("systemctl", "disable", "--now", unit)
-            own.manifest.disabled.append(unit)
+    _replace_units(app, own.manifest.disabled, is_free)
     _finish(own, {*wanted, *links}, may_delete)
     try:
         version = _version(app) if is_complete else ""
@@ -223,6 +233,21 @@ def _set_up_member(
         version, problems = "", [*problems, f"its version is unknown: {error}"]
     user_id = user.pw_uid if app.profile.directory else None
     return AppReport(version=version, user_id=user_id, problems=tuple(problems))
+
+
+def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None:
+    """Disable each unit once. Unless the node `is_free`, an old installation needs its own."""
+    database = prerequisites.MARIADB_UNIT
+    if app.old_server and app.product == MARIADB and database not in disabled:
+        output("systemctl", "disable", database)  # This fails for a masked unit.
+        _run("systemctl", "mask", database)  # The server keeps running.
+        disabled.append(database)
+    for unit in app.replaced_units if is_free else ():
+        if unit not in disabled and output("systemctl", "cat", unit).returncode == 0:
+            _run("systemctl", "disable", "--now", unit)
+            disabled.append(unit)
+        if unit in app.units.values():  # It has the new settings now.
+            generated.replaced_unit_file(unit).unlink(missing_ok=True)
 
 
 def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:

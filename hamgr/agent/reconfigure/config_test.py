@@ -28,11 +28,13 @@ from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, ROOT
+from hamgr.config.apps.table import MARIADB
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse
 from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
+from hamgr.databases.runtime.inspection import PRESENT_UNIT
 from hamgr.databases.runtime.system import change_user
 from hamgr.drivers import registry
 from hamgr.drivers.protocols import as_change_test
@@ -66,25 +68,31 @@ class Findings(NamedTuple):
 def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
     all_errors, notes = list(_network_errors(old, new, node)), list[str]()
-    all_errors += _application_errors(old, new, node)
     pending = _awaiting_files(new)
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
     ports = {port for each in offers for port in (each.port, *each.other_ports)}
+    all_errors += _application_errors(old, new, node, ports)
+    # `_application_errors` has examined who has these ports.
+    ports.update(*(app.public_ports for app in old.applications.values() if app.is_adopting))
+    adopted = {app.group("db") for app in new.applications.values() if app.old_server}
     for index, service in enumerate(service_configs(new)):
         former = before.get(service.key)
         if node not in service.nodes or (former and _tested(former) == _tested(service)):
             continue
-        if former is None and {service.group, service.key} & pending:
+        lacks_files = former is None and {service.group, service.key} & pending
+        if lacks_files and service.group not in adopted:
             continue
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
         driver = as_change_test(registry.resolve(service.driver))
         adopt = partial(driver.test_adoption, service, node, secret_values(service))
+        if service.group in adopted and service.driver == MARIADB:
+            adopt = partial(_despite_unit, adopt)
         test = partial(_test_driver, service, former, directory / str(index), adopt)
         found = run_as(driver.test_user(service.settings), test)
         errors = (
-            *secret_errors(service, former),
+            *(() if lacks_files else secret_errors(service, former)),
             *listener_errors(service, new, ports),
             *found.errors,
         )
@@ -95,18 +103,27 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
     return Findings(all_errors, notes)
 
 
-def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
+def _despite_unit(adopt: Callable[[], Iterable[Diagnosis]]) -> Iterable[Diagnosis]:
+    """The node masks the unit when it is set up for the application."""
+    return [each for each in adopt() if each.key != PRESENT_UNIT]
+
+
+def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int]) -> Iterator[str]:
     for name, app in new.applications.items():
         former = old.applications.get(name)
         former = former if former and node in former.nodes else None
-        if node not in app.nodes or app == former:
+        if node not in app.nodes or (app == former and not app.is_adopting):
             continue
         known = [*prerequisites.missing_software(former)] if former and former.is_installed else []
         yield from (each for each in prerequisites.missing_software(app) if each not in known)
-        own = [*former.internal_ports, *former.public_ports] if former else []
-        yield from prerequisites.occupied_ports(app, own)
-        if not prerequisites.is_set_up(app):
+        own = [*former.internal_ports] if former else []
+        own += former.public_ports if former and not former.is_adopting else ()
+        own += ports if app.adoption.groups else ()
+        yield from prerequisites.occupied_ports(app, own, node)
+        if node != app.old_server and not prerequisites.is_set_up(app):
             yield from prerequisites.occupied_paths(app)
+            if app.old_server and name not in old.stored.app:
+                yield from prerequisites.used_database(app)
 
 
 def _awaiting_files(config: Config) -> set[object]:

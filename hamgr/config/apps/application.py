@@ -9,16 +9,28 @@ from functools import cached_property, lru_cache
 from ipaddress import ip_interface
 from pathlib import Path
 
+from msgspec import structs
+
 from hamgr.config.apps.profile import (
     MAIN_FILE,
     MAIN_SERVER,
     VARIABLE,
     AppProfile,
+    ProfileDirectory,
     ProfileProcess,
     ProfileServer,
     is_inline,
 )
-from hamgr.config.apps.table import MARIADB, POSTGRESQL, RUNNING, App, StoredApp
+from hamgr.config.apps.table import (
+    COPYING,
+    MARIADB,
+    POSTGRESQL,
+    RUNNING,
+    TESTING,
+    App,
+    StoredAdoption,
+    StoredApp,
+)
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
@@ -62,8 +74,36 @@ class Application:
 
     @cached_property
     def profile(self) -> AppProfile:
-        """The parsed profile."""
-        return parse_profile(self.texts[MAIN_FILE])
+        """The parsed profile, without the optional directories that the application lacks."""
+        declared, found = self.declared_directories.items(), self.adoption.directories
+        used = {name: each for name, each in declared if name in found or not each.optional}
+        return structs.replace(parse_profile(self.texts[MAIN_FILE]), directory=used)
+
+    @property
+    def declared_directories(self) -> dict[str, ProfileDirectory]:
+        """All directories in the profile's text."""
+        return parse_profile(self.texts[MAIN_FILE]).directory
+
+    @property
+    def adoption(self) -> StoredAdoption:
+        """The facts about the installation that the application comes from, if any."""
+        return self.state.adoption
+
+    @property
+    def is_adopting(self) -> bool:
+        """Whether `hamgr app adopt` has begun, and the old installation has the users."""
+        return self.state.stage in (COPYING, TESTING)
+
+    @property
+    def old_server(self) -> NodeName:
+        """The node of the single-server installation that the application comes from, or ""."""
+        return "" if self.adoption.groups else self.adoption.node
+
+    @property
+    def server_nodes(self) -> dict[NodeName, tuple[Address, ...]]:
+        """The nodes that run the servers. The old installation needs its ports and files."""
+        busy = self.old_server if self.is_adopting else ""
+        return {name: addresses for name, addresses in self.nodes.items() if name != busy}
 
     @property
     def is_installed(self) -> bool:
@@ -77,7 +117,7 @@ class Application:
 
     def group(self, suffix: str) -> GroupName:
         """Return the name of the group with one of GROUP_SUFFIXES, or of a check."""
-        return f"{self.name}-{suffix}"
+        return (suffix == "db" and self.adoption.database_group) or f"{self.name}-{suffix}"
 
     @property
     def parts(self) -> dict[str, tuple[str, ...]]:
@@ -100,6 +140,11 @@ class Application:
     def vip(self) -> str:
         """The users' IP address, or ""."""
         return str(ip_interface(self.table.address).ip) if self.table.address else ""
+
+    @property
+    def only_address(self) -> str:
+        """The VIP, unless users are also served at the nodes' own addresses."""
+        return "" if self.table.all_addresses else self.vip
 
     @property
     def hostname(self) -> str:
@@ -153,22 +198,23 @@ class Application:
     @property
     def product(self) -> str:
         """The driver of the database."""
-        return self.table.database.product or (*self.profile.database.products, POSTGRESQL)[0]
+        chosen = self.adoption.product or self.table.database.product
+        return chosen or (*self.profile.database.products, POSTGRESQL)[0]
 
     @property
     def database_name(self) -> str:
         """The name of the database."""
-        return self.table.database.name or self.name.replace("-", "_")
+        return self.adoption.database or self.table.database.name or self.name.replace("-", "_")
 
     @property
     def database_user(self) -> str:
         """The role or account that owns the database."""
-        return self.table.database.user or self.name.replace("-", "_")
+        return self.adoption.user or self.table.database.user or self.name.replace("-", "_")
 
     @property
     def database_port(self) -> int:
         """The port of the database's server."""
-        return self.table.database.port or self.port(0)
+        return self.adoption.port or self.table.database.port or self.port(0)
 
     # ---- The machine
 
@@ -299,6 +345,10 @@ class Application:
             "database.name": self.database_name,
             "database.name_base64": urlsafe_b64encode(self.database_name.encode()).decode(),
             "database.user": self.database_user,
+            **{
+                f"uses.{name}": str(name in self.profile.directory).lower()
+                for name in self.declared_directories
+            },
             **{f"port.{name}": value for name, value in (ports | self.local_ports).items()},
             **{
                 f"settings.{name}": str(value).lower() if isinstance(value, bool) else value

@@ -3,15 +3,19 @@
 import glob
 import os
 import pwd
+import re
 import shutil
 import subprocess
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import POSTGRESQL
 
 TIMEOUT_S = 30
+MARIADB_UNIT = "mariadb.service"
+_FIRST_USER_OID = 16384
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -47,6 +51,45 @@ def postgresql_versions() -> list[int]:
     """Return the major versions of the servers in Debian's layout, in ascending order."""
     names = (path.split("/")[-3] for path in glob.glob("/usr/lib/postgresql/*/bin/postgres"))
     return sorted(int(name) for name in names if name.isdigit())
+
+
+class DebianCluster(NamedTuple):
+    """A row of pg_lsclusters(1)."""
+
+    version: str
+    name: str
+    port: str
+    status: str
+    owner: str
+    data: str
+
+
+def postgresql_clusters() -> list[DebianCluster]:
+    """Return the clusters in Debian's layout."""
+    lines = output("pg_lsclusters", "--no-header", user="postgres").stdout.splitlines()
+    return [DebianCluster(*line.split()[:6]) for line in lines]
+
+
+def used_database(app: Application) -> Iterator[str]:
+    """Yield why this node's own server must not become a replica of the adopted one.
+
+    Its data would keep the driver from promoting any server.
+    """
+    if app.product != POSTGRESQL:
+        listed = output("find", "/var/lib/mysql", "-name", "db.opt", user="mysql").stdout.split()
+        names = {path.split("/")[-2] for path in listed} - {"mysql", "sys", "performance_schema"}
+        yield from (f"MariaDB has the database {name}; move or drop it" for name in sorted(names))
+        return
+    version, name, control = str(app.state.database_version), app.adoption.cluster, ""
+    for each in (c for c in postgresql_clusters() if (c.version, c.name) == (version, name)):
+        output("psql", "--cluster", f"{version}/{name}", "-Xc", "CHECKPOINT", user="postgres")
+        program = f"/usr/lib/postgresql/{version}/bin/pg_controldata"
+        control = output(program, each.data, user="postgres").stdout
+    if not (match := re.search(r"NextOID: *(\d+)", control)) or int(match[1]) >= _FIRST_USER_OID:
+        yield (
+            f"PostgreSQL's cluster {name} is missing or has been used; unless you need its data, "
+            f"run `pg_dropcluster --stop {version} {name}; pg_createcluster {version} {name}`"
+        )
 
 
 def missing_software(app: Application) -> Iterator[str]:
@@ -115,7 +158,7 @@ def occupied_paths(app: Application) -> Iterator[str]:
                 yield f"{path} has files, but must become a link to {app.files}; move it away"
 
 
-def occupied_ports(app: Application, own: Collection[int]) -> Iterator[str]:
+def occupied_ports(app: Application, own: Collection[int], node: str = "") -> Iterator[str]:
     """Yield the application's ports on which another program listens, except the `own` ones."""
     wanted = {*app.internal_ports, *app.public_ports} - {*own}
     found = {}
@@ -123,11 +166,17 @@ def occupied_ports(app: Application, own: Collection[int]) -> Iterator[str]:
         fields = line.split()
         host, _, port = fields[3].rpartition(":")
         unit = fields[5].rpartition("/")[2] if fields[5:] else ""
-        is_apart = app.vip and host.strip("[]") not in ("*", "0.0.0.0", "::", app.vip)
+        is_apart = app.only_address and host.strip("[]") not in ("*", "0.0.0.0", "::", app.vip)
         if int(port) in wanted and not (is_apart and int(port) in app.public_ports):
             found[int(port)] = unit if unit.endswith(".service") else ""
+    replaced = [*app.replaced_units, *(app.adoption.units if node == app.old_server else ())]
+    if app.old_server:
+        database = f"postgresql@{app.state.database_version}-{app.adoption.cluster}.service"
+        replaced.append(database if app.product == POSTGRESQL else MARIADB_UNIT)
     for number, unit in sorted(found.items()):
-        if unit not in app.replaced_units:
+        if unit not in replaced:
             key = "https_port or http_port" if number in app.public_ports else "first_port"
             stop = f"run `systemctl disable --now {unit}`" if unit else "stop it"
+            if unit and node and node == app.old_server:
+                stop = f"give `--unit {unit}` if it belongs to the old installation"
             yield f"{unit or 'another program'} uses port {number}; {stop}, or set {key}"

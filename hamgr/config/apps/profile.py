@@ -120,6 +120,25 @@ class ProfileDirectory(Struct, frozen=True, kw_only=True):
     puts a symbolic link there, or mounts the directory there in a container."""
     backup: bool = True
     """Whether the files would be needed after a restore. Sessions and caches are not."""
+    old_paths: tuple[str, ...] = ()
+    """Where `hamgr app adopt` looks for the files of an existing installation, before `path`."""
+    sample: str = ""
+    """SQL query for the relative path of one file, if there is any. `hamgr app adopt` refuses a
+    directory that lacks it."""
+    optional: bool = False
+    """Use the directory only if an adopted installation has it. `{{uses.NAME}}` tells that."""
+
+
+class ProfileAdoption(Struct, frozen=True, kw_only=True):
+    """How `hamgr app adopt` recognizes an installation on a single server."""
+
+    units: tuple[str, ...] = ()
+    """Its units, if they are neither in `replaces` nor a `unit`. They can contain `*`."""
+    files: tuple[str, ...] = ()
+    """Its configuration files. They can contain `*`."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    """For each secret that must keep its value, a regular expression whose only group finds it in
+    those files."""
 
 
 class ProfileStep(Struct, frozen=True, kw_only=True):
@@ -203,6 +222,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """See [Commands](#commands)."""
     proxy: ProfileProxy = ProfileProxy()
     """See [Proxy](#proxy)."""
+    adopt: ProfileAdoption = field(default_factory=ProfileAdoption)
+    """See [Adoption](#adoption)."""
 
 
 def shipped_profiles() -> list[str]:

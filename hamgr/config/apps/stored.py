@@ -10,7 +10,7 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
-from msgspec import structs
+from msgspec import structs, to_builtins
 
 from hamgr.config.apps.profile import read_profile
 from hamgr.config.apps.table import REMOVED, StoredTables
@@ -94,7 +94,10 @@ def _read(text: str) -> tuple[dict[str, str], StoredTables]:
 def _lines(stored: StoredTables) -> Iterator[str]:
     yield from ("[stored]", _NOTE, f"key = {_value(stored.key)}")
     for name, state in sorted(stored.app.items()):
-        yield from _table(f"stored.app.{_value(name)}", structs.asdict(state))
+        values, header = to_builtins(state), f"stored.app.{_value(name)}"
+        adoption = values.pop("adoption")
+        yield from _table(header, values)
+        yield from _table(f"{header}.adoption", adoption) if state.adoption.node else ()
     for name, texts in sorted(stored.profile.items()):
         yield from _table(f"stored.profile.{_value(name)}", texts)
 
@@ -105,7 +108,9 @@ def _table(header: str, values: Mapping[str, object]) -> Iterator[str]:
 
 
 def _value(value: object) -> str:
-    """Format a number or a string. A file stays readable, so that `config diff` shows its lines."""
+    """Format a value. A file stays readable, so that `config diff` shows its lines."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_value(k)} = {_value(value[k])}" for k in sorted(value)) + "}"
     text = str(value)
     is_plain = re.sub(r"[\n\t]", "", text).isprintable() and "'''" not in text and _END not in text
     if text.endswith("\n") and is_plain:

@@ -18,6 +18,8 @@ from hamgr.options.values import Scalar
 POSTGRESQL, MARIADB = "postgresql", "mariadb"
 INITIALIZING, RUNNING, REMOVED = "initializing", "running", "removed"
 """The stages of an installation. In the first, the data is set up and users cannot connect."""
+COPYING, TESTING = "copying", "testing"
+"""The stages in which the installation that is being adopted still serves the users."""
 PORTS = 20
 """The number of ports that belong to one application."""
 SQL_NAME = Pattern(r"[a-z_][a-z0-9_]{0,31}", "a name of lowercase letters, digits and _")
@@ -61,6 +63,9 @@ class App(Struct, frozen=True, kw_only=True):
     address: Annotated[str, Meta(examples=['"10.0.0.100/24"'])] = ""
     """The VIP for users, with its prefix length. Without it, every node serves users at its own
     addresses, as needed for DNS or a cloud's load balancer."""
+    all_addresses: bool = False
+    """Also serve users at the nodes' own addresses. `hamgr app adopt` sets this key, so that the
+    old server's address keeps working."""
     hostname: Annotated[str, Pattern(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", "a host name")] = ""
     """The name in the users' URL. The default is the IP address in `address`."""
     https_port: Annotated[int, PORT] = 443
@@ -86,10 +91,31 @@ class App(Struct, frozen=True, kw_only=True):
     them."""
 
 
+class StoredAdoption(Struct, frozen=True, kw_only=True):
+    """What `hamgr app adopt` has found. It is empty for an application with new data."""
+
+    node: NodeName = ""
+    """The node on which the command runs."""
+    product: str = ""
+    port: int = 0
+    cluster: str = ""
+    """The name of the PostgreSQL cluster in Debian's layout."""
+    database: str = ""
+    login: str = ""
+    user: str = ""
+    """The old installation's role or account, and the one that replaces it."""
+    units: tuple[str, ...] = ()
+    directories: dict[str, str] = field(default_factory=dict)
+    """The old path of each of the profile's directories."""
+    database_group: str = ""
+    groups: tuple[str, ...] = ()
+    """For a conversion: the hand-written group that stays, and those that are replaced."""
+
+
 class StoredApp(Struct, frozen=True, kw_only=True):
     """What `hamgr app install` has decided. It outlives the table, as the data does."""
 
-    stage: Annotated[str, OneOf(INITIALIZING, RUNNING, REMOVED)] = REMOVED
+    stage: Annotated[str, OneOf(INITIALIZING, COPYING, TESTING, RUNNING, REMOVED)] = REMOVED
     profile: str = ""
     """The profile that has initialized the data, or "" until one has."""
     user_id: int = 0
@@ -98,6 +124,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """PostgreSQL's major version, so that installing another one does not hide the data."""
     secrets: str = ""
     """See `admin.apps.secrets`."""
+    adoption: StoredAdoption = field(default_factory=StoredAdoption)
 
 
 class StoredTables(Struct, frozen=True, kw_only=True):

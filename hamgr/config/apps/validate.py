@@ -4,6 +4,7 @@ import re
 import shlex
 import tomllib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -68,7 +69,7 @@ def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
                     f"{other.name} also needs {min(paths)}; give the applications different "
                     "nodes, or a profile with other paths",
                 )
-            is_apart = app.vip and other.vip and app.vip != other.vip
+            is_apart = "" != app.only_address != other.only_address != ""
             if not is_apart and (shared := {*app.public_ports} & {*other.public_ports}):
                 issues.error(
                     ("app", app.name, "address"),
@@ -85,6 +86,14 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "database"), f"the profile does not support it; write {products}")
     if table.backup and app.product != POSTGRESQL:
         issues.error((*path, "backup"), "is possible only with PostgreSQL; remove it")
+    if table.backup and (group := app.adoption.database_group):
+        issues.error((*path, "backup"), f"has no effect; write it in the service of group {group}")
+    found = (app.product, app.database_name, app.database_user, app.database_port)
+    for key, value in zip(("product", "name", "user", "port"), found, strict=True):
+        if getattr(table.database, key) not in ("", None, value):
+            issues.error(
+                (*path, "database"), f"the adopted one has the {key} {value}; remove {key}"
+            )
     if table.certificate_key and not table.certificate:
         issues.error((*path, "certificate_key"), "has no effect without certificate; add that key")
     for name in {app.database_name, app.database_user}:
@@ -144,6 +153,12 @@ def _check_parts(app: Application, issues: Issues) -> None:
 
 
 def _check_combinations(profile: AppProfile, issues: Issues) -> None:
+    for name, pattern in profile.adopt.secrets.items():
+        with suppress(re.error):
+            if name in profile.secrets and re.compile(pattern).groups == 1:
+                continue
+        remedy = "name one of `secrets`, and write a regular expression with one group"
+        issues.error(("adopt", "secrets", name), f"is not valid; {remedy}")
     for name, server in profile.server.items():
         if server.unit and not server.port and (server.routes or name == MAIN_SERVER):
             issues.error(("server", name), "has an existing unit; add its port")

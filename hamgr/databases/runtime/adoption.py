@@ -11,7 +11,13 @@ from typing import Protocol
 
 from hamgr.adapters.net.port_owner import tcp_listeners
 from hamgr.adapters.process import progress
-from hamgr.databases.runtime.inspection import Inspection, NodeAssessment, Obstacle, assess
+from hamgr.databases.runtime.inspection import (
+    PRESENT_UNIT,
+    Inspection,
+    NodeAssessment,
+    Obstacle,
+    assess,
+)
 from hamgr.databases.runtime.system import ServerError, last_lines
 
 PROGRAM_TIMEOUT_S = 30
@@ -80,11 +86,11 @@ def unit_obstacles(unit: str, properties: Mapping[str, str], pid: int) -> Iterat
     """Yield the ways in which the server's present unit could start it beside hamgr."""
     if properties["UnitFileState"] == "enabled":
         message = f"systemd starts {unit} at boot, outside the control of hamgr"
-        yield Obstacle("driver", message, f"run `systemctl disable {unit}`")
+        yield Obstacle(PRESENT_UNIT, message, f"run `systemctl disable {unit}`")
     if (main := int(properties["MainPID"])) not in (0, pid):
         message = f"process {main} of {unit} manages the server, and could start it again"
         yield Obstacle("driver", message, "end that program as docs/reference/adoption.md says")
     elif main and properties["Restart"] != "no":
         message = f"{unit} would start the server again after a crash, without hamgr's options"
         remedy = f"run `systemctl mask {unit}`, which leaves the server running, or set Restart=no"
-        yield Obstacle("driver", message, remedy)
+        yield Obstacle(PRESENT_UNIT, message, remedy)

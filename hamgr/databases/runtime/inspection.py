@@ -9,6 +9,8 @@ _SECRET = re.compile(
 )
 """Settings whose values may contain a password."""
 _VALUE_MAX = 120
+PRESENT_UNIT = "unit"
+"""The `Obstacle.key` of those that end when the server's present unit is disabled and masked."""
 
 
 class Obstacle(NamedTuple):

@@ -44,6 +44,12 @@
     - name: Apply the configuration
       ansible.builtin.import_tasks: apply.yml
       when: inventory_hostname == hamgr_first
+
+    - name: Install the applications
+      ansible.builtin.import_tasks: apps.yml
+      when:
+        - inventory_hostname == hamgr_first
+        - not ansible_check_mode
   always:
     - name: Remove the bundle and the working files
       ansible.builtin.file:

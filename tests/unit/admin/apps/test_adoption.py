@@ -1,0 +1,112 @@
+"""The revisions through which `hamgr app adopt` goes."""
+
+from pathlib import Path
+
+import pytest
+import tomlkit
+from msgspec.structs import replace
+
+from hamgr.admin.apps.node import NodeFiles
+from hamgr.admin.apps.old_groups import find_groups, without_groups
+from hamgr.admin.apps.secrets import AppError
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import COPYING, RUNNING, TESTING, StoredAdoption
+from hamgr.config.diff import guarded_removals, moved_services, unsupported_changes
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.model.spec import FORBIDDEN
+from tests.unit.config.applications import COMPLETE, PATH, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+EXAMPLES = Path(__file__).parents[3] / "integration/app"
+SINGLE = StoredAdoption(
+    node="n2",
+    product="postgresql",
+    port=5432,
+    cluster="main",
+    database="Old-DB",
+    login="old",
+    user="app_crm",
+    units=("old.service",),
+    directories={"uploads": "/var/lib/notes/uploads"},
+)
+
+
+def adopted(text: str, adoption: StoredAdoption, stage: str, profile: str = COMPLETE) -> str:
+    stored = valid(stored_text(profile=profile)).stored
+    state = replace(stored.app["crm"], stage=stage, adoption=adoption)
+    return with_stored(text, replace(stored, app={"crm": state}))
+
+
+def single(stage: str, product: str = "postgresql", table: str = TABLE) -> str:
+    return adopted(stored_text(table), replace(SINGLE, product=product), stage)
+
+
+def assert_applicable(old: Config, new: Config) -> None:
+    assert (*unsupported_changes(old, new), *moved_services(old, new)) == ()
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_old_server_keeps_the_primary_and_the_users_until_the_cutover(product: str) -> None:
+    copying, testing, running = (valid(single(s, product)) for s in (COPYING, TESTING, RUNNING))
+    assert testing.application("crm").adoption == replace(SINGLE, product=product)
+    assert {*testing.group} - {*copying.group} == {"crm-app"}
+    assert {*running.group} - {*testing.group} == {"crm-jobs", "crm-proxy", "crm-address"}
+    assert testing.group["crm-db"].prefer == {"n1": FORBIDDEN, "n3": FORBIDDEN}
+    assert testing.group["crm-app"].nodes == ("n1", "n3")
+    assert not running.group["crm-db"].prefer and "n2" in running.group["crm-app"].nodes
+    assert len({str(c.group["crm-db"].service[0].settings) for c in (copying, running)}) == 1
+    assert_applicable(testing, running)
+
+
+def test_table_cannot_name_another_database() -> None:
+    assert parse(single(RUNNING, table=f'{TABLE}database.name = "other"\n')).errors
+
+
+def test_optional_directory_exists_only_if_it_was_adopted() -> None:
+    profile = COMPLETE.replace("service.queue", "directory.uploads.optional = true\nservice.queue")
+    for adoption, expected in ((SINGLE, "true"), (StoredAdoption(), "false")):
+        app = valid(adopted(stored_text(), adoption, RUNNING, profile)).application("crm")
+        assert app.render("{{uses.uploads}}") == str(app.has_replicated_files).lower() == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "groups", "mounts"),
+    [
+        ("tryton", {"tryton", "scheduler", "lb", "web"}, []),
+        ("creme", {"creme", "jobs", "lb", "web"}, ["files"]),
+    ],
+)
+def test_conversion_keeps_the_database_and_the_address(
+    name: str, groups: set[str], mounts: list[str]
+) -> None:
+    before = valid(text := (EXAMPLES / f"{name}-0.3.toml").read_text())
+    adoption, keys = find_groups(before, (), "n1")
+    assert {*adoption.groups} == groups
+    text += tomlkit.dumps({"app": {"crm": {"profile": PATH, **keys}}})
+    testing = valid(text := adopted(text, adoption, TESTING))
+    assert all(testing.group[each] == group for each, group in before.group.items())
+    closed = valid(text := without_groups(text, testing, adoption.groups, keep_mounts=True))
+    assert [s.name for g in groups & {*closed.group} for s in closed.group[g].service] == mounts
+    text = without_groups(text, closed, adoption.groups, keep_mounts=False)
+    after = valid(adopted(text, adoption, RUNNING))
+    for old, new in ((before, testing), (testing, closed), (closed, testing), (closed, after)):
+        assert_applicable(old, new)
+    assert after.group["crm"] == before.group["crm"] and groups.isdisjoint(after.group)
+    assert after.group["crm-address"].vips == before.group["web"].vips
+    assert {*guarded_removals(before, after)} <= {"the VIP 10.0.0.102"}
+    assert before.check.keys().isdisjoint(after.check)
+
+
+def test_database_group_is_never_replaced() -> None:
+    config = valid((EXAMPLES / "tryton-0.3.toml").read_text())
+    with pytest.raises(AppError):
+        find_groups(config, ("crm", "tryton", "lb", "web"), "n1")
+
+
+def test_old_file_is_kept_once(tmp_path: Path) -> None:
+    for text in ("old", "generated"):
+        (tmp_path / "site.conf").write_text(text)
+        NodeFiles("crm", tmp_path).keep_old(["/site.conf", "/missing"])
+    assert (tmp_path / "site.conf.before-hamgr").read_text() == "old"
