@@ -233,6 +233,7 @@ def adopt(
         _, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         adoption, defaults = starting_point(config, name, groups, facts)
+        cluster.undo_cutover(name)
         asks = not (yes or adoption.groups)
         keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
         if name in config.app and config.application(name).is_installed:

@@ -52,6 +52,16 @@ QUICK_PASS_S = 3.0
 class AppAdoption(AppChanges):
     """Takes over an installation on this node. The methods also raise OSError."""
 
+    def undo_cutover(self, name: str) -> None:
+        """Let the old installation serve again, if a power cut has interrupted its cutover."""
+        _, config, _ = self.applied()
+        app = config.applications.get(name)
+        if app and app.is_adopting and old.stop_files(app):
+            self.progress("starting the old installation again")
+            self._await(app, ("db",))
+            if self._confirm_adopting(name):
+                old.resume(app, old.database_server(app, config))
+
     def examine(
         self,
         name: str,
@@ -150,20 +160,21 @@ class AppAdoption(AppChanges):
             old.verify_directories(app, server)
             return self._apply(closed, closed.at_stage(RUNNING), test=not app.old_server)
         except Exception:
-            self._return_to_old(draft, server)
+            revision = self._confirm_adopting(app.name)
+            if revision and app.old_server:
+                old.resume(app, server)
+            elif revision > draft.revision:
+                self._apply(replace(draft, revision=draft.revision + 1), draft.text, test=False)
             raise
 
-    def _return_to_old(self, draft: AppDraft, server: LocalServer) -> None:
+    def _confirm_adopting(self, name: str) -> int:
+        """Return the applied revision, or 0 if the new installation may have had users."""
         client = self._client()
         applied = client.read_from_agent()
-        if not applied.parsed.config or applied.parsed.config.application(draft.name).is_installed:
-            return
+        if not applied.parsed.config or applied.parsed.config.application(name).is_installed:
+            return 0
         # This fails if a write with an unknown result has succeeded, and else prevents that.
-        client.amend(applied.record, proposal=None)
-        if draft.app.old_server:
-            old.resume(draft.app, server)
-        elif applied.record.revision > draft.revision:
-            self._apply(replace(draft, revision=draft.revision + 1), draft.text, test=False)
+        return client.amend(applied.record, proposal=None).revision
 
 
 def starting_point(

@@ -208,9 +208,14 @@ def stop(app: Application, server: LocalServer) -> None:
     _set_lock(app, server, is_locked=True)
 
 
+def stop_files(app: Application) -> list[Path]:
+    """Return the files that `stop` writes first, and `resume` removes last."""
+    return [*filter(Path.exists, map(replaced_unit_file, app.adoption.units))]
+
+
 def resume(app: Application, server: LocalServer) -> None:
     """Undo `stop`, and start the units that a restart of the database has ended."""
-    if files := [*filter(Path.exists, map(replaced_unit_file, app.adoption.units))]:
+    if files := stop_files(app):
         _set_lock(app, server, is_locked=False)
         for file in files:
             file.unlink()

@@ -26,7 +26,9 @@ from tests.integration.postgresql import tryton, tryton_cache
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 HOST, PEM, WAIT_S = "crm.example.com", "/etc/site.pem", 30
-ADOPT = f"hamgr app adopt tryton --yes --address 10.0.0.100/24 --hostname {HOST} --certificate {PEM}"
+ADOPT = (
+    f"hamgr app adopt tryton --yes --address 10.0.0.100/24 --hostname {HOST} --certificate {PEM}"
+)
 PSQL = "runuser -u postgres -- env -C / psql -XAtc"
 SETTINGS = """\
 [web]
@@ -43,7 +45,8 @@ UNIT = """\
 [Service]
 ExecStart=/opt/tryton/bin/{command}
 ExecStopPost=/bin/sh -c 'test ! -e /run/stop-slowly || sleep 8'
-Environment=TRYTOND_CONFIG=/etc/tryton/trytond.conf TRYTOND_DATABASE_NAMES=crm PYTHONPATH=/etc/tryton
+Environment=TRYTOND_CONFIG=/etc/tryton/trytond.conf
+Environment=TRYTOND_DATABASE_NAMES=crm PYTHONPATH=/etc/tryton
 User=www-data
 StateDirectory=tryton
 AmbientCapabilities=CAP_NET_BIND_SERVICE
@@ -161,6 +164,8 @@ def test_single_server_is_adopted_despite_an_error_and_a_power_cut(
             assert not cut.done(), cut.result()
             n1.power_off()
         cluster.site.heal()
+        cluster.wait_online()
+        assert guard.exists()
 
         with ThreadPoolExecutor() as pool:
             repeated = pool.submit(n1.run, command, INSTALL_S)
@@ -226,11 +231,14 @@ def test_groups_of_version_0_3_are_converted(cluster: AppCluster) -> None:
     if "[group.web]" not in n2.read("/etc/hamgr/hamgr.toml"):
         hand_written(cluster)
     cluster.wait_healthy()
-    identity = f"{PSQL} 'SELECT system_identifier, pg_postmaster_start_time() FROM pg_control_system()'"
+    identity = (
+        f"{PSQL} 'SELECT system_identifier, pg_postmaster_start_time() FROM pg_control_system()'"
+    )
     before = cluster.site.each(lambda node: node.run(identity))
     with users.working([log_in(cluster, "10.0.0.101") for _ in range(2)]) as staff:
         began = time.monotonic()
-        print(n2.run("hamgr app adopt tryton --name sales --yes --set settings.workers=1", INSTALL_S))  # noqa: T201
+        command = "hamgr app adopt tryton --name sales --yes --set settings.workers=1"
+        print(n2.run(command, INSTALL_S))  # noqa: T201
         seconds = waited_s(staff, began)
     staff.assert_nothing_lost()
     assert cluster.site.each(lambda node: node.run(identity)) == before
