@@ -145,7 +145,10 @@ def _database(app: Application) -> Table:
     }
     instance = app.adoption.cluster or f"app-{app.name}"
     if app.product != POSTGRESQL and app.old_server:  # The server of Debian's package
-        return service | {"group_port": app.port(names.GALERA_OFFSET)}
+        # Its accounts may need host names.
+        parameters = {"max_connections": _MARIADB_DEFAULTS["max_connections"]}
+        parameters |= service["parameters"]
+        return service | {"parameters": parameters, "group_port": app.port(names.GALERA_OFFSET)}
     if app.product != POSTGRESQL:
         own = {"pid_file": f"/run/mysqld/{instance}.pid"}
         return service | {

@@ -152,9 +152,11 @@ def old_secrets(app: Application, config: Config, given: OldFacts) -> dict[str, 
     """Return the secret variables that the old installation's files and the options determine."""
     paths = given.files or sorted(p for each in app.profile.adopt.files for p in glob.glob(each))
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
-    values = {}
+    query, values = "" if app.is_adopting else app.profile.adopt.query, {}
+    rows = _query(app, database_server(app, config), query)
     for name, pattern in app.profile.adopt.secrets.items():
-        if len(found := {*re.findall(pattern, text, re.MULTILINE)}) == 1:
+        search = re.compile(pattern, re.MULTILINE).findall
+        if len(found := {*(search(text) or search(rows))}) == 1:
             values[f"secret.{name}"] = found.pop()
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
@@ -169,15 +171,18 @@ def old_secrets(app: Application, config: Config, given: OldFacts) -> dict[str, 
 
 def verify_directories(app: Application, server: LocalServer) -> None:
     """Require that the old directories have the files that the database names."""
-    use = "" if app.product == POSTGRESQL else f"USE `{app.database_name}`; "
     for name, each in app.declared_directories.items():
-        query, path = app.render(each.sample), app.adoption.directories.get(name)
-        file = query and server.sql(f"{use}{query};", app.database_name)
+        file, path = _query(app, server, each.sample), app.adoption.directories.get(name)
         if file and not (path and os.path.exists(f"{path}/{file}")):
             raise AppError(
                 f"the database names the file {file}, which is not in {path or 'a known place'}; "
                 f"give its directory with --directory {name}=PATH"
             )
+
+
+def _query(app: Application, server: LocalServer, query: str) -> str:
+    use = "" if app.product == POSTGRESQL else f"USE `{app.database_name}`; "
+    return query and server.sql(f"{use}{app.render(query)};", app.database_name)
 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:

@@ -139,6 +139,8 @@ class ProfileAdoption(Struct, frozen=True, kw_only=True):
     secrets: dict[str, str] = field(default_factory=dict)
     """For each secret that must keep its value, a regular expression whose only group finds it in
     those files."""
+    query: str = ""
+    """SQL query whose result is searched for the secrets that the files lack."""
 
 
 class ProfileStep(Struct, frozen=True, kw_only=True):
