@@ -1,7 +1,7 @@
 """The job that creates an application's database and role, and has the application fill it.
 
 It runs as root on the primary's node, and exists only while users cannot connect. A database counts
-as unfinished while the role MARKER exists, and only such a database is ever dropped.
+as unfinished while its marker role exists, and only such a database is ever dropped.
 """
 
 import os
@@ -19,7 +19,6 @@ from hamgr.admin.provision import files
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import POSTGRESQL
 
-MARKER = "hamgr_initializing"
 POOLER_WAIT_S = 120
 
 
@@ -31,6 +30,8 @@ class LocalServer:
         self._app, self._settings = app, settings
         self._is_postgresql = app.product == POSTGRESQL
         self._name = app.database_name
+        self.marker = f"hamgr_initializing_{self._name}"
+        """A role for each database, because the next attempt may name one that has data."""
 
     def sql(self, script: str, database: str = "postgres") -> str:
         """Run statements, and return their rows. Neither a command line nor a log gets them."""
@@ -85,8 +86,8 @@ class LocalServer:
     def create_database(self) -> None:
         """Create the database anew, as unfinished."""
         needs, name = self._app.profile.database, self._name
-        if not self.has_role(MARKER):
-            self.sql(f"CREATE ROLE {MARKER};")
+        if not self.has_role(self.marker):
+            self.sql(f"CREATE ROLE {self.marker};")
         if not self._is_postgresql:
             collation = f" COLLATE '{needs.collation}'" if needs.collation else ""
             encoding = needs.encoding or "utf8mb4"
@@ -104,7 +105,7 @@ class LocalServer:
 def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> None:
     """Do what is missing for the first login. Existing data is kept. Raises AppError."""
     server.set_owner(secrets[DATABASE_PASSWORD])
-    is_finished = server.has_database() and not server.has_role(MARKER)
+    is_finished = server.has_database() and not server.has_role(server.marker)
     if not is_finished:
         _show("creating the database")
         server.create_database()
@@ -116,7 +117,7 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
         return
     for step in app.profile.commands.initialize:
         run_step(app, step.run, step.stdin, secrets)
-    server.sql(f"DROP ROLE {MARKER};")
+    server.sql(f"DROP ROLE {server.marker};")
     _show("initialized the database")
 
 
