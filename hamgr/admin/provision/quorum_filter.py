@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from hamgr.adapters.net.nftables import delete_table, filter_chain, replace_tabl
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.files import ProvisionError
+from hamgr.config.apps.application import NEXT_REVISION
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.options.values import Address, is_ip_address
@@ -139,13 +141,19 @@ def _source_addresses(peers: Iterable[Address]) -> Iterator[Address]:
 def main(state_dir: Path) -> None:
     """Replace the filter in one transaction. On failure, keep the old one and exit with 1."""
     try:
-        documents = (files.read_text(Path(files.CONFIG)), load_configuration(state_dir).document)
+        # The agent deletes this file after it has saved the revision, so the order matters.
+        coming = ""
+        with suppress(FileNotFoundError):
+            coming = NEXT_REVISION.read_text()
+        saved = load_configuration(state_dir)
+        documents = (files.read_text(Path(files.CONFIG)), saved.document)
         user = host.unit_user_id(zookeeper.UNIT)
         if Path(files.ZOO_CFG).exists() and host.is_in_use(zookeeper.UNIT):
             rules = script(files.read_text(Path(files.ZOO_CFG)), documents, user)
         else:
             rules = script_without_server(documents, user)
-        rules += private_ports_script(documents)
+        # A port must be closed before its service starts, and until it has stopped.
+        rules += private_ports_script((*documents, coming, *saved.former))
         if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
             return
         subprocess.run(["nft", "--file", "-"], input=rules, text=True, check=True)

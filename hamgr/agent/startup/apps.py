@@ -18,6 +18,7 @@ from hamgr.ports import AppReport
 log = logging.getLogger(__name__)
 
 SET_UP_S = 60.0
+_FILTER_UNIT = "hamgr-zookeeper-filter.service"
 _NO_REPORT = AppReport(problems=(f"it has not been set up; see `journalctl -u {UNIT}`",))
 
 
@@ -30,12 +31,13 @@ class AppSetup:
         self.commit(apps)
 
     async def prepare(self, document: str) -> None:
-        """Run the unit for the next revision. A failure only shows in the status."""
+        """Run the unit and close the ports for the next revision. Failures show in the status."""
         write_file(NEXT_REVISION, document.encode(), durable=False)
         # A run that is in progress may have read the former revision, so `start` would not do.
-        result = await run_program(["/bin/systemctl", "restart", UNIT], timeout_s=SET_UP_S)
+        command = ["/bin/systemctl", "restart", UNIT, _FILTER_UNIT]
+        result = await run_program(command, timeout_s=SET_UP_S)
         if not result.ok:
-            log.warning("%s has failed: %s", UNIT, result.reason)
+            log.warning("cannot set up the applications: %s", result.reason)
 
     def commit(self, apps: Iterable[Application]) -> None:
         """Follow the revision that is now in use."""

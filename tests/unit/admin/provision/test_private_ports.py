@@ -1,8 +1,16 @@
 """The packet filter follows the key `private_ports`. The suite crm tests it with packets."""
 
+import asyncio
+from pathlib import Path
+from unittest.mock import MagicMock
+
 import pytest
 
+from hamgr.adapters.process.client import CommandResult
+from hamgr.adapters.store import StoredConfiguration
+from hamgr.admin.provision import quorum_filter
 from hamgr.admin.provision.quorum_filter import private_ports_script
+from hamgr.agent.startup import apps
 from hamgr.config.load import parse
 
 pytestmark = pytest.mark.quick
@@ -29,3 +37,24 @@ def test_only_configured_ports_are_closed() -> None:
 
 def test_port_must_be_valid() -> None:
     assert parse(CONFIGURATION.format([70000])).errors
+
+
+def test_port_is_closed_before_its_service_starts_and_until_it_has_stopped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def systemctl(argv: list[str], timeout_s: float) -> CommandResult:
+        if any("filter" in each for each in argv):
+            quorum_filter.main(tmp_path)
+        return CommandResult(0)
+
+    former, current, coming = (CONFIGURATION.format([port]) for port in (8001, 8002, 8003))
+    saved, nft = StoredConfiguration(2, current, (former,)), MagicMock()
+    for module in (apps, quorum_filter):
+        monkeypatch.setattr(module, "NEXT_REVISION", tmp_path / "next.toml", raising=False)
+    monkeypatch.setattr(apps, "run_program", systemctl)
+    monkeypatch.setattr(quorum_filter, "load_configuration", lambda _: saved)
+    monkeypatch.setattr(quorum_filter, "host", MagicMock(is_in_use=lambda _: False))
+    monkeypatch.setattr(quorum_filter.files, "read_text", lambda _: "")
+    monkeypatch.setattr(quorum_filter.subprocess, "run", nft)
+    asyncio.run(apps.AppSetup("n1", ()).prepare(coming))
+    assert "{ 8001, 8002, 8003 } counter drop" in nft.call_args.kwargs["input"]
