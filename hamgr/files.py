@@ -79,7 +79,7 @@ def _resize_reserve(directory: Path, change: int) -> bool:
 def _write_file(path: Path, content: bytes, mode: int, replace: bool, durable: bool) -> None:
     # The name is hidden, so that no `include *` in a server's configuration matches it.
     temporary = f".{path.name}.{os.urandom(6).hex()}"
-    with _directory_of(path) as directory:
+    with directory_of(path) as directory:
         descriptor = os.open(
             temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory
         )
@@ -115,7 +115,7 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
     if path.is_dir():
         return
     make_directory(path.parent, 0o755)
-    with _directory_of(path) as parent:
+    with directory_of(path) as parent:
         with suppress(FileExistsError):  # Another worker may create it at the same time.
             os.mkdir(path.name, mode, dir_fd=parent)
         with _opened(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, parent) as created:
@@ -158,7 +158,7 @@ def _opened(name: str, flags: int, directory: int | None = None) -> Iterator[int
 
 
 @contextmanager
-def _directory_of(path: Path) -> Iterator[int]:
+def directory_of(path: Path) -> Iterator[int]:
     """Yield a descriptor of the parent directory, and name `path` in every error.
 
     Root follows only its own symbolic links, so that no other user can redirect a write.

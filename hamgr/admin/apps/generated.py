@@ -119,10 +119,13 @@ def _launcher(app: Application, process: str, variables: Mapping[str, str]) -> I
         yield f"mountpoint -q {app.files} || {{ echo '{error}' >&2; exit 1; }}"
         paths = " ".join(f"{app.files}/{name}" for name in app.profile.directory)
         yield f"{as_user} mkdir -p {paths}"
-    yield from ("set -a", f". {app.directory}/environment", "set +a", f"cd {app.home}")
+    yield f"cd {app.home}"
     if not (image := app.image(process)):
-        yield f'exec {as_user} "$@"'
+        # With a variable such as LD_LIBRARY_PATH, setpriv could run the user's code as root.
+        script = shlex.quote('set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-')
+        yield f'exec {as_user} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
+    yield from ("set -a", f". {app.directory}/environment", "set +a")
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
     volumes += [f"{app.files}:{app.files}"] if app.profile.directory else []
     volumes += (f"{source}:{path}" for path, source in links(app).items())

@@ -27,7 +27,7 @@ from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.table import MARIADB
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
-from hamgr.files import make_directory, sync_directory, sync_tree, write_file
+from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.ports import AppReport
@@ -85,13 +85,14 @@ class NodeFiles:
         for name, target in wanted.items():
             path = self._root / name[1:]
             if path.is_symlink() and os.readlink(path) == self.manifest.links.get(name) != target:
-                path.unlink()
-            with suppress(OSError):
-                path.rmdir()
-            if not os.path.lexists(path):
-                make_directory(path.parent, 0o755)
-                path.symlink_to(target)
-                sync_directory(path.parent)
+                _delete(path)
+            make_directory(path.parent, 0o755)
+            with directory_of(path) as parent:
+                with suppress(OSError):
+                    os.rmdir(path.name, dir_fd=parent)
+                if not os.path.lexists(path):
+                    os.symlink(target, path.name, dir_fd=parent)
+                    sync_directory(path.parent)
             if path.is_symlink() and os.readlink(path) == target:
                 self.manifest.links[name] = target
             else:
@@ -111,11 +112,11 @@ class NodeFiles:
         for name in [each for each in manifest.hashes if each not in paths]:
             path = self._root / name[1:]
             if manifest.hashes.pop(name) == _file_hash(path) and name not in manifest.copies:
-                path.unlink()
+                _delete(path)
         for name in [each for each in manifest.links if each not in paths]:
             path, target = self._root / name[1:], manifest.links.pop(name)
             if path.is_symlink() and os.readlink(path) == target:
-                path.unlink()
+                _delete(path)
 
     @property
     def is_saved(self) -> bool:
@@ -154,9 +155,15 @@ def _file_hash(path: Path) -> str:
         return ""
 
 
+def _delete(path: Path) -> None:
+    with directory_of(path) as parent:
+        os.unlink(path.name, dir_fd=parent)
+
+
 def _set_access(path: Path, group: int, mode: int) -> None:
     # The file may be in a directory in which the application could replace it with a link.
-    descriptor = os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK)
+    with directory_of(path) as parent:
+        descriptor = os.open(path.name, os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
     try:
         status = os.fstat(descriptor)
         if (status.st_gid, status.st_mode & 0o777) != (group, mode) and status.st_nlink == 1:

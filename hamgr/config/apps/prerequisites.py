@@ -17,6 +17,8 @@ TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
 _FIRST_USER_OID = 16384
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_SHARED_GROUPS = (100, 65534)
+"""Debian's users and nogroup, which `adduser` assigns by default."""
 
 
 def output(*argv: str, user: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -110,7 +112,11 @@ def missing_software(app: Application) -> Iterator[str]:
         if output("systemctl", "cat", unit).returncode == 1:
             yield f"{unit} is missing or masked; install the package that has it"
     try:
-        pwd.getpwnam(app.profile.user or "root")
+        if pwd.getpwnam(app.profile.user or "root").pw_gid in _SHARED_GROUPS:
+            yield (
+                f"user {app.user} shares its group with others, who could read its passwords; run "
+                f"`groupadd --system --force {app.user} && usermod --gid {app.user} {app.user}`"
+            )
     except KeyError:
         yield f"user {app.user} does not exist; install the package that creates it"
 

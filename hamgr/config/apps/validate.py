@@ -22,6 +22,7 @@ from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
 from hamgr.options.line_numbers import key_lines, syntax_issue
+from hamgr.options.secrets import is_secret
 from hamgr.options.values import parse_interface
 
 _APP_NAME = re.compile(r"[a-z][a-z0-9-]{0,15}")
@@ -49,6 +50,7 @@ def check_application(app: Application, issues: Issues) -> bool:
         issues.error((*path, "address"), str(error))
     if len(issues.errors) == known and _check_profile(app, issues):
         _check_table(app, path, issues)
+        _check_settings(app, path, issues)
     return len(issues.errors) == known
 
 
@@ -102,12 +104,22 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
                 (*path, "database"),
                 f'the name "{name}" is reserved; write database = {{ name = "app", user = "app" }}',
             )
-    for name, value in table.settings.items():
+
+
+def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:
+    profile = app.profile
+    for name, value in app.table.settings.items():
         if name not in profile.settings:
             valid = ", ".join(profile.settings) or "none"
             issues.error((*path, "settings", name), f"is unknown; the profile's settings: {valid}")
         elif not str(value).isprintable():
             issues.error((*path, "settings", name), "contains a line break; write it on one line")
+        elif isinstance(value, str) and is_secret(name, value):
+            issues.error(
+                (*path, "settings", name),
+                "looks like a secret, which all readers of the configuration would see; have the "
+                "application read it from a file on each node",
+            )
 
 
 def _check_profile(app: Application, outer: Issues) -> bool:

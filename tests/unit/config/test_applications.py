@@ -177,6 +177,13 @@ def test_mistake_in_the_table_has_its_line(line: str) -> None:
     assert (error.file, error.line) == ("", line_of(text, line))
 
 
+def test_secret_is_refused_as_a_setting() -> None:
+    profile = 'settings = { smtp_password = "", reset_password = false }\n' + MINIMAL
+    valid(stored_text(TABLE + "settings.reset_password = true\n", profile))
+    [error] = parse(stored_text(TABLE + 'settings.smtp_password = "hunter"\n', profile)).errors
+    assert "hunter" not in str(error)
+
+
 def test_revision_keeps_its_profile_until_the_file_is_read_with_profiles(tmp_path: Path) -> None:
     profile, file = tmp_path / "notes.toml", tmp_path / "hamgr.toml"
     file.write_text(text := stored_text().replace(PATH, str(profile)))

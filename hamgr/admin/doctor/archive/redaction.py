@@ -27,7 +27,7 @@ _TOKEN = re.compile(r"[^\s\"'/:@?&=,;]{8,}")
 """A part of a URL, an option or a command that is long enough to be masked by itself."""
 _PLAIN_TOKEN = re.compile(r"[a-z_.-]+|[\d.]+")
 _FREE_TEXT = re.compile(r"environment|.*directives|.*command|body")
-_FOREIGN_TABLES = ("parameters", "options", "attributes")
+_FOREIGN_TABLES = ("parameters", "options", "attributes", "settings")
 _URL_PATH = re.compile(r"(\w://[^/\s]*/)(\S+)")
 """Webhooks and the cron URLs of web applications have their keys in the path."""
 _PATTERNS = (
@@ -66,6 +66,7 @@ class Redaction:
             tree = tomllib.loads(text)
         except (ValueError, RecursionError):
             return "# The file is not valid TOML, so its secrets could not be removed.\n"
+        tree.pop("stored", None)  # It has the encrypted secrets, and the texts of the profiles.
         return tomlkit.dumps(self._redacted(tree, "", ""))
 
     def text(self, text: str) -> str:

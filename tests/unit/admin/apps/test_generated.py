@@ -13,6 +13,7 @@ from hamgr.admin.apps.generated import UNITS, GeneratedFile, generated_files
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
 from hamgr.config.apps.application import Application
+from hamgr.config.apps.prerequisites import missing_software
 from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -134,6 +135,49 @@ def test_link_replaces_only_an_empty_directory(tmp_path: Path) -> None:
     problems = list(NodeFiles("crm", tmp_path).link({"/empty": "/srv/a", "/used": "/srv/b"}))
     assert len(problems) == 1 and (tmp_path / "used/file").exists()
     assert os.readlink(tmp_path / "empty") == "/srv/a"
+
+
+def test_root_follows_no_link_of_the_application(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In /etc/cron.daily, a link to a shared directory would let the user run anything as root."""
+    (victim := tmp_path / "cron.daily").mkdir()
+    (storage := tmp_path / "storage").symlink_to(victim)
+    os.lchown(storage, os.getuid() or 1, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    own, file = NodeFiles("crm", tmp_path), victim / "config"
+    file.write_text("known")
+    file.chmod(0o600)
+    with pytest.raises(OSError, match="link"):
+        list(own.link({"/storage/uploads": "/srv/a"}))
+    with pytest.raises(OSError, match="link"):
+        list(own.write({"/storage/config": GeneratedFile("known", 0o640)}, os.getegid()))
+    assert [*victim.iterdir()] == [file] and file.stat().st_mode & 0o777 == 0o600
+
+
+def test_environment_applies_only_after_root_is_dropped(tmp_path: Path) -> None:
+    app = application(MINIMAL + '[environment]\nLIBRARIES = "it\'s $HOME"\n')
+    files, setpriv = generated_files(app, SECRETS), tmp_path / "setpriv"
+    (tmp_path / "environment").write_text(files[f"{DIRECTORY}/environment"].text)
+    setpriv.write_text('echo "root: $LIBRARIES"; shift 6; exec "$@"')
+    text = files[app.launcher()].text.replace("/usr/bin/setpriv", f"sh {setpriv}")
+    for old, new in ((DIRECTORY, tmp_path), (app.home, "/"), (app.user, "root")):
+        text = text.replace(old, str(new))
+    (tmp_path / "run").write_text(text)
+    command = f"echo input | sh {tmp_path}/run sh -c 'cat; printenv LIBRARIES; ! test -e /dev/fd/3'"
+    assert shell(command).splitlines() == ["root: ", "input", "it's $HOME"]
+
+
+def test_user_whose_group_others_have_is_refused() -> None:
+    problems = [
+        [
+            each
+            for each in missing_software(application(f'user = "{user}"\n{MINIMAL}'))
+            if user in each
+        ]
+        for user in ("daemon", "nobody")
+    ]
+    assert [*map(len, problems)] == [0, 1]
 
 
 def test_secrets_survive_a_rotation_of_the_cluster_key(tmp_path: Path) -> None:

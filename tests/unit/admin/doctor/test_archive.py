@@ -33,6 +33,8 @@ pytestmark = pytest.mark.quick
         'parameters.url = "amqp://me:a@hunter@host"',
         'pg_hba = ["host all all all radius radiussecrets=hunter"]',
         'parameters.options = "user=me,pass=hunter"',
+        'stored.profile.own."config.php" = "define(SMTP, hunter);"',
+        'stored.app.crm.secrets = "hunter"',
     ],
 )
 def test_a_configuration_loses_its_secrets(line):
