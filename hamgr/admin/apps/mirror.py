@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.admin.apps.secrets import AppError
+from hamgr.files import directory_of
 
 _RECENT_NS = 2 * 10**9
 """A file that has changed so recently can change again without getting another time."""
@@ -30,11 +31,11 @@ class Mirror:
     """Makes `target` equal to `source`, which it never changes.
 
     The application controls the contents of both. Root therefore writes as `owner`, and reads only
-    the files that it has reached without following a link.
+    the files that it has reached without following another user's link.
     """
 
     def __init__(self, source: Path, target: Path, owner: pwd.struct_passwd) -> None:
-        self._source, self._target, self._owner = source.resolve(), target, owner
+        self._source, self._target, self._owner = source, target, owner
         self._copied: dict[str, _Entry] = {}
 
     def update(self, *, is_final: bool = False) -> None:
@@ -85,8 +86,8 @@ class Mirror:
 
     def _link_text(self, link: Path) -> str:
         path = os.path.realpath(link)
-        if Path(path).is_relative_to(self._source):
-            return os.path.relpath(path, link.parent)
+        if Path(path).is_relative_to(self._source.resolve()):
+            return os.path.relpath(path, link.parent.resolve())
         if path.startswith(("/usr/", "/etc/")):  # Each node has these from its packages.
             return path
         raise AppError(f"{link} leads to {path}, which only this node has; move the files here")
@@ -117,10 +118,11 @@ def _scan(root: Path) -> Iterator[tuple[str, os.stat_result]]:
         if not (isinstance(error, FileNotFoundError) and root.exists()):
             raise error
 
-    for parent, directories, others, descriptor in os.fwalk(root, onerror=fail):
-        prefix = f"{parent}/"[len(str(root)) + 1 :]
-        for name in (*directories, *others):
-            with suppress(FileNotFoundError):
-                status = os.lstat(name, dir_fd=descriptor)
-                if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
-                    yield prefix + name, status
+    with directory_of(root / "*") as top:
+        for parent, directories, others, descriptor in os.fwalk(dir_fd=top, onerror=fail):
+            prefix = f"{parent}/".removeprefix("./")
+            for name in (*directories, *others):
+                with suppress(FileNotFoundError):
+                    status = os.lstat(name, dir_fd=descriptor)
+                    if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+                        yield prefix + name, status

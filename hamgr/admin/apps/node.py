@@ -103,7 +103,8 @@ class NodeFiles:
         for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
             path, kept = self._root / name[1:], self._root / f"{name[1:]}.before-hamgr"
             if os.path.lexists(path) and not os.path.lexists(kept):
-                path.rename(kept)
+                with directory_of(path) as parent:
+                    os.rename(path.name, kept.name, src_dir_fd=parent, dst_dir_fd=parent)
                 sync_directory(path.parent)
 
     def retain(self, paths: Container[str]) -> None:

@@ -23,7 +23,7 @@ from hamgr.config.apps.table import POSTGRESQL, StoredApp
 from hamgr.config.schema import Config
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
-from hamgr.files import make_directory, sync_directory, write_file
+from hamgr.files import directory_of, make_directory, sync_directory, write_file
 from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
@@ -141,9 +141,12 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         path = next(filter(os.path.isdir, map(app.render, paths)), "")
         if each.path and os.path.ismount(each.path):
             raise AppError(f"{each.path} must become a link; mount it elsewhere, and link it")
+        if path:  # With a link of its own, the application could get a copy of /etc/hamgr.
+            with directory_of(Path(path, "*")):
+                path = os.path.realpath(path)
         # The old mount of a converted application can be down for now.
         if path := path or app.adoption.directories.get(name, ""):
-            yield name, os.path.realpath(path)
+            yield name, path
         elif name in known or not each.optional:
             raise AppError(f"the old directory {name} was not found; give --directory {name}=PATH")
 

@@ -4,11 +4,14 @@ import os
 import pwd
 import shutil
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
+from hamgr.admin.apps import old_installation
 from hamgr.admin.apps.mirror import Mirror
 from hamgr.admin.apps.secrets import AppError
+from hamgr.config.apps.profile import ProfileDirectory
 
 pytestmark = pytest.mark.quick
 
@@ -76,3 +79,18 @@ def test_lost_source_deletes_nothing(old: Path, is_missing: bool) -> None:
     with pytest.raises((AppError, OSError)):
         copy.update(is_final=True)
     assert contents(old.with_name("new")) == before
+
+
+def test_link_of_the_application_gets_it_no_files_of_root(
+    old: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (link := old.with_name("uploads")).symlink_to(old)
+    os.lchown(link, os.getuid() or 1, -1)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(os, "seteuid", lambda _: None)
+    with pytest.raises(OSError, match="link"):
+        mirror(link).update()
+    assert not any(old.with_name("new").iterdir())
+    app = MagicMock(declared_directories={"uploads": ProfileDirectory()}, render=str)
+    with pytest.raises(OSError, match="link"):
+        list(old_installation._directories(app, {"uploads": str(link)}))
