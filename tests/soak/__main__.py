@@ -6,8 +6,12 @@ The database runs on three installed nodes under the shipped units. A fault is o
 --kinds lists, or a pair of them. Clients write through the VIP and to each node's own address.
 "Verification" in docs/reference/replication.md defines the counts of the last line.
 
-The exit status is 1 if a count is not 0, except "decisions" and those that the run announces as
-reported only.
+The exit status is 1 if a count from "lost" on is not 0, except "decisions" and those that the run
+announces as reported only.
+
+To examine a failure, add `--site NAME`. The run then stops and keeps the nodes, and the same
+command with `--first NUMBER` continues. `python -m tests.integration.install --site NAME down`
+removes them.
 """
 
 import argparse
@@ -51,13 +55,16 @@ def log(line: str) -> None:
     sys.stdout.flush()
 
 
-def run_fault(run: Run, number: int, fault: Fault, logs: Path) -> None:
+def run_fault(run: Run, number: int, fault: Fault, logs: Path, until_healthy: bool = False) -> None:
     """Inject a fault, wait for the recovery, and print the result. Raises Miss or LabError."""
     began, before = time.monotonic_ns(), run.findings()
     prefix, result = f"{number:4}  {time.strftime('%H:%M:%S')}", "not recovered"
     try:
         run.inject(fault)
         took_s = (time.monotonic_ns() - began) / SECOND
+        if until_healthy:
+            result = "not healthy"
+            run.require_healthy()
         result = f"outage {run.outage_s(began):5.1f} s  recovered after {took_s:5.1f} s"
     finally:
         new = run.findings() - before
@@ -84,7 +91,9 @@ def run_cluster(
         while faults:
             number, fault = faults.popleft()
             totals["faults"] += 1
-            run_fault(run, number, fault, arguments.logs)
+            # A pair may begin before the status is `healthy` again.
+            until_healthy = not faults or len(faults[0][1].steps) == 1
+            run_fault(run, number, fault, arguments.logs, until_healthy)
         run.check_all_members()
         for line in run.check_monitoring():
             log(f"downtime of {line}")
@@ -92,10 +101,11 @@ def run_cluster(
             check_restores(run, run.database, totals, arguments)
     except Miss as error:
         log(f"giving this cluster up: {error}; see {arguments.logs / f'fault-{number}'}")
-        if not run.events:
+        if arguments.site or not run.events:
             raise
     finally:
         totals.update(run.findings(), acknowledged=len(run.commits()), decisions=run.decisions)
+        totals["after healthy"] += run.after_healthy
         run.save_logs(arguments.logs / f"fault-{number}")
 
 
@@ -134,6 +144,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--each", action="store_true", help="inject each kind once and alone, in the given order")
     add("--quiet", type=float, metavar="MINUTES", help="inject no faults, and count the alerts")
     add("--first", type=int, default=1, help="skip the earlier faults")
+    add("--site", default="", help="keep the nodes under this name, and reuse them if they exist")
     add("--within", type=float, default=120, help="seconds allowed for a recovery")
     add("--timing", default=Options().timing, help="as for `hamgr init`")
     add("--disable-fsync", action="store_true", help="make PostgreSQL lose commits")
@@ -180,12 +191,12 @@ def main() -> int:
         with suppress(KeyboardInterrupt):
             while not is_complete:
                 log(f"starting a {arguments.database} cluster on Debian {images.RELEASE}")
-                with running(kind, options) as database:
+                with running(kind, options, arguments.site) as database:
                     run_cluster(Run(database, arguments.within), faults, totals, arguments)
                 is_complete = not faults
     finally:
         log(f"the logs are in {arguments.logs}" + "; the run is incomplete" * (not is_complete))
-        counts = ("faults", "acknowledged", *FINDINGS, "decisions")
+        counts = ("faults", "after healthy", "acknowledged", *FINDINGS, "decisions")
         restores = ("restores", "wrong restores") if arguments.restores else ()
         log("  ".join(f"{name} {totals[name]}" for name in (*counts, *restores)))
     failures = [name for name in (*FINDINGS, "wrong restores") if name not in allowed]

@@ -62,6 +62,8 @@ class Database(Cluster, ABC):
     errors: ClassVar[tuple[type[Exception], ...]]
     """The errors of the client library, and OSError."""
     packages: ClassVar[tuple[str, ...]] = ()
+    server_packages: ClassVar[tuple[str, ...]] = ("libzookeeper-java",)
+    """Matches the server's Debian packages. The default is for a server that has none."""
     further_machines: ClassVar[int] = 0
     """The number of machines on the site that are not nodes of the cluster."""
     groups: ClassVar[tuple[str, ...]] = (GROUP,)
@@ -76,7 +78,7 @@ class Database(Cluster, ABC):
         """The arguments of `Site.block` for all current network faults."""
         self.notices: list[Any] = []
         """What the webhook of `Options.alerts` has received."""
-        self._numbers = itertools.count(1)
+        self._numbers = itertools.count(len(list(site.directory.glob("writer-*"))) + 1)
 
     @classmethod
     def shared(cls) -> list[Path]:
@@ -131,13 +133,11 @@ class Database(Cluster, ABC):
         alerts = f'\n[alerts]\nurls_file = "{_URLS}"\n' if self.options.alerts else ""
         if alerts:
             # A sender whose first alerts fail would keep the cluster degraded for minutes.
-            with netns.entered(self.site.switch):
-                inbox = self.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
-            self.notices = inbox.received
+            self.start_webhook()
             url = f"json://{CLIENT_ADDRESS}:{WEBHOOK_PORT}/"
             self.site.each(lambda node: node.run(f"echo {url} | install -Dm600 /dev/stdin {_URLS}"))
         self.site.each(Node.flush)  # Whatever hamgr writes from now on, it must flush itself.
-        self.create(NODES + self.configuration() + alerts, self.options.timing)
+        self.create(NODES + alerts + self.configuration(), self.options.timing)
 
         def has_schema() -> bool:
             with suppress(LabError):
@@ -146,6 +146,12 @@ class Database(Cluster, ABC):
             return False
 
         wait_for(has_schema, "the writers' table")
+
+    def start_webhook(self) -> None:
+        """Receive the alerts of `Options.alerts`."""
+        with netns.entered(self.site.switch):
+            inbox = self.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT)))
+        self.notices = inbox.received
 
     def add_machine(self, number: int) -> Node:
         """Boot a machine that has the packages, and belongs to no cluster."""
@@ -233,16 +239,27 @@ def example(name: str, parameters: Mapping[str, object] | None = None) -> str:
 
 
 @contextmanager
-def running(kind: type[D], options: Options | None = None) -> Iterator[D]:
-    """Yield a cluster that is ready for `Database.write`. Its replicas may still be joining."""
+def running(kind: type[D], options: Options | None = None, kept: str = "") -> Iterator[D]:
+    """Yield a cluster that is ready for `Database.write`. Its replicas may still be joining.
+
+    The site with the name `kept` is not removed afterwards, and is used again if it exists.
+    """
     volumes = {STATE_VOLUME: _STATE_MB, kind.data_volume: _DATA_MB, **kind.more_volumes}
     count = 3 + kind.further_machines
-    with fresh_nodes(count, kind.packages, volumes, kind.shared()) as site, ExitStack() as stack:
-        for node in site.nodes:
-            node.file(STATE_VOLUME).chmod(0o700)
-        database = kind(site, options or Options(), stack)
+    layout, is_new = (count, kind.packages, volumes, kind.shared()), not (kept and Site(kept).nodes)
+    with ExitStack() as stack:
+        if kept:
+            site = Site.create(kept, *layout) if is_new else Site(kept)
+        else:
+            site = stack.enter_context(fresh_nodes(*layout))
+        database = kind(site, options or Options(), stack.enter_context(ExitStack()))
         try:
-            database.install()
+            if is_new:
+                site.each(lambda node: node.file(STATE_VOLUME).chmod(0o700))
+                database.install()
+            else:
+                database.start_webhook()
+                site.heal()
             yield database
         except Exception as error:
             error.add_note(database.journals())

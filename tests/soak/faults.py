@@ -18,6 +18,7 @@ from tests.lab.spec import LabError
 from tests.soak.background import repeating
 from tests.soak.crm_faults import APPLICATION, PROXY, signalled, unreachable_vip
 from tests.soak.database import STATE_VOLUME, Database
+from tests.soak.host_faults import full_file_system, replaced_packages
 
 Undo = Callable[[], object]
 Inject = Callable[[Database, Node], Undo]
@@ -231,6 +232,10 @@ class Kind(NamedTuple):
     """How long the fault must last to have its effect."""
     damages_data: bool = False
     """Whether the target loses flushed data, so that a copy is justified."""
+    is_latent: bool = False
+    """Whether it harms only a later start or promotion, so that it usually begins a pair."""
+    is_upgrade: bool = False
+    """Whether it needs a working node, and is followed by a rolling restart."""
 
 
 _DISK_FAULTS: dict[str, Callable[[Disk], None]] = {
@@ -252,8 +257,22 @@ CRM_KINDS = {
     )
 }
 """These need the whole CRM example. The database must continue to commit during each."""
+HOST_KINDS = {
+    "replaced-packages": Kind(replaced_packages, onset_s=10, is_latent=True, is_upgrade=True),
+    **{
+        f"full-{path}": Kind(partial(full_file_system, path), (), onset_s=10, is_latent=True)
+        for path in ("/run", "/tmp", "/var/log")
+    },
+    "removed-shared-memory": Kind(removed_shared_memory, onset_s=20),
+    "killed-worker": Kind(partial(signalled_workers, signal.SIGKILL), onset_s=3),
+    "frozen-worker": Kind(partial(signalled_workers, signal.SIGSTOP), onset_s=15),
+    "oom-killer": Kind(oom_killer, onset_s=3),
+    "cpu-quota": Kind(cpu_quota, onset_s=30),
+}
+"""A run begins with these, so that a short one has them all."""
 KINDS = {
     **CRM_KINDS,
+    **HOST_KINDS,
     "power-cut": Kind(power_cut),
     "isolation": Kind(isolation),
     "partition": Kind(partition),
@@ -263,12 +282,7 @@ KINDS = {
     "interruption-3s": Kind(partial(interruption, 3), targets=()),
     "frozen-node": Kind(frozen_node),
     "frozen-agent": Kind(frozen_agent, onset_s=3),
-    "cpu-quota": Kind(cpu_quota, onset_s=30),
     "killed-server": Kind(killed_server),
-    "removed-shared-memory": Kind(removed_shared_memory, onset_s=20),
-    "killed-worker": Kind(partial(signalled_workers, signal.SIGKILL), onset_s=3),
-    "frozen-worker": Kind(partial(signalled_workers, signal.SIGSTOP), onset_s=15),
-    "oom-killer": Kind(oom_killer, onset_s=3),
     "zookeeper-down": Kind(zookeeper_down, targets=(), onset_s=3),
     "cold-start": Kind(cold_start, targets=(), is_tolerated=False),
     **{
@@ -280,7 +294,7 @@ KINDS = {
     "power-cut-with-lag": Kind(power_cut_with_lag, targets=(Target.PRIMARY,)),
     "restored-volume": Kind(restored_volume, damages_data=True),
 }
-PAIR_SHARE = 0.4
+PAIR_SHARE, LATENT_PAIR_SHARE = 0.4, 0.8
 LONG_S = 7.0
 """A duration after which a failed replica has left the sync set."""
 
@@ -315,7 +329,7 @@ def single(name: str) -> Fault:
 
 
 def sequence(seed: int, kinds: Sequence[str]) -> Iterator[Fault]:
-    """Yield faults without end. Each round has every kind once as its first step."""
+    """Yield faults without end. Each round has every kind once, alone or with another one."""
     rng = random.Random(seed)
 
     def step(kind: str) -> Step:
@@ -324,12 +338,15 @@ def sequence(seed: int, kinds: Sequence[str]) -> Iterator[Fault]:
         pause_s = LONG_S if rng.random() < 0.08 else rng.uniform(0, 2)
         return Step(kind, target, round(pause_s, 2))
 
+    order = sorted(rng.sample(kinds, len(kinds)), key=lambda kind: kind not in HOST_KINDS)
     while True:
-        for kind in rng.sample(kinds, len(kinds)):
-            is_pair = rng.random() < PAIR_SHARE
+        for kind in order:
+            is_pair = rng.random() < (LATENT_PAIR_SHARE if KINDS[kind].is_latent else PAIR_SHARE)
+            names = (kind, rng.choice(kinds)) if is_pair else (kind,)
             yield Fault(
-                steps=(step(kind), step(rng.choice(kinds))) if is_pair else (step(kind),),
+                steps=tuple(map(step, sorted(names, key=lambda name: not KINDS[name].is_upgrade))),
                 awaits_writes=not is_pair and KINDS[kind].is_tolerated and rng.random() < 0.7,
                 undo_in_order=rng.random() < 0.5,
                 undo_pause_s=round(rng.uniform(0, 1.5), 2),
             )
+        order = rng.sample(kinds, len(kinds))

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from hamgr.config.web import WebSettings
 from hamgr.model.types import SECOND, Instant
+from hamgr.status.codes import ProblemCode, Trait
 from hamgr.status.model import Health
 from tests.integration.install.nodes import Node
 from tests.lab import netns
@@ -49,6 +50,19 @@ def api_health(node: Node) -> str:
     """Return the health according to a node's API, or "" if it gives none."""
     body = request(node, "/api/v1/status")
     return str(json.loads(body)["status"]["health"]) if body else ""
+
+
+def api_problems(node: Node) -> dict[ProblemCode, str]:
+    """Return the problems that can concern a failover, according to a node's API."""
+    if not (body := request(node, "/api/v1/status")):
+        return {ProblemCode.WEB_UNAVAILABLE: f"the API on {node} does not answer"}
+    found = {ProblemCode(p["code"]): p["text"] for p in json.loads(body)["status"]["problems"]}
+    harmless = Trait.REMINDER | Trait.UNRELATED_TO_FAILOVER
+    return {
+        code: text
+        for code, text in found.items()
+        if code is ProblemCode.RESTART_FAILED or not code.has(harmless)
+    }
 
 
 def cli_health(node: Node) -> str:

@@ -25,6 +25,7 @@ class Mariadb(Database):
 
     driver, errors, server_pattern = "mariadb", mariadb.Client.errors, r"^\S*/mariadbd\b"
     data_volume = "/var/lib/mysql"
+    server_packages = ("mariadb-server-core", "galera-4")
     packages: ClassVar[tuple[str, ...]] = (
         "mariadb-server",
         "mariadb-backup",

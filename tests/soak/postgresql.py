@@ -23,6 +23,7 @@ class Postgresql(Database):
 
     driver, data_volume = "postgresql", "/var/lib/postgresql"
     server_pattern = r"^\S*/bin/postgres "
+    server_packages = ("postgresql-[0-9][0-9]",)
     errors = (psycopg.Error, OSError)
     packages: ClassVar[tuple[str, ...]] = (
         "postgresql",

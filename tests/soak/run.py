@@ -11,7 +11,9 @@ from typing import Any
 
 from hamgr.databases.promotion.model import CommitMode
 from hamgr.model.types import SECOND, Instant
+from hamgr.status.codes import ProblemCode
 from hamgr.web.monitoring import store
+from tests.integration.host.packages import replaced_files
 from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql.writer import Commit, by_former_primaries
@@ -28,6 +30,7 @@ FINDINGS = (
     "two primaries",
     "manual repairs",
     "false healthy",
+    "not survived",
     "needless copies",
     "missed alerts",
     "false alerts",
@@ -36,6 +39,8 @@ FINDINGS = (
 RECHECKED = 10 * SECOND
 """The check after a fault includes the commits of this time before it. The last check has all."""
 _FIRST_START_S = 300.0
+_RESTART_FACTOR = 3
+"""A rolling restart may take this multiple of the time for a recovery."""
 _POLL_S = 0.4
 
 
@@ -54,6 +59,10 @@ class Run:
         """The cause of each manual repair."""
         self.needless_copies: list[str] = []
         """For each fault and node with a needless copy, the first log line about it."""
+        self.after_healthy = 0
+        """The number of single faults that have followed the status `healthy`."""
+        self.not_survived: list[str] = []
+        """Those of them that have caused a manual repair, a loss or a second primary."""
         self.decisions = 0
         """How often hamgr correctly asked for `accept-loss`, after two members were restored."""
         self.statements: list[health.Statement] = []
@@ -78,6 +87,8 @@ class Run:
         self._copies: set[str] = set()
         self._damaged: set[Node] = set()
         self._destroyed: set[Commit] = set()
+        self._was_healthy = False
+        """The status was `healthy` before the last step of the current fault."""
 
     def start(self) -> None:
         """Wait for the new cluster, and start to judge its statements. Raises Miss."""
@@ -86,6 +97,7 @@ class Run:
         # Without these two checks, a changed message or format would make a count 0 for good.
         if not self._copies:
             raise Miss("the logs do not show the copies that created the replicas")
+        self.require_healthy()
         self._wait(self._missing_healthy, time.monotonic() + self._within_s)
         self.database.cleanup.enter_context(repeating(self._collect_statements, 1))
         self._started = time.monotonic_ns()
@@ -153,7 +165,7 @@ class Run:
         """
         if not all(writer.is_running for writer in self._writers):
             raise LabError("a writer has exited, so the checks are incomplete; see its output")
-        began = time.monotonic_ns()
+        began, harm = time.monotonic_ns(), len(self.lost) + len(self.by_former_primaries)
         miss = self._disturb(fault)
         self._injections += 1
         if any(step.kind == "cold-start" for step in fault.steps):
@@ -162,6 +174,8 @@ class Run:
             if len(self._damaged) > 1:
                 self._decide_if_asked(began)
             self.recover()
+            if any(KINDS[step.kind].is_upgrade for step in fault.steps):
+                self._wait_restarted()
             self.check(began - RECHECKED)
         except Miss as error:
             miss = str(error)
@@ -170,6 +184,32 @@ class Run:
         finally:
             self.misses += [miss] if miss else []
             self._check_copys()
+            self.after_healthy += self._was_healthy
+            if self._was_healthy and (
+                miss or len(self.lost) + len(self.by_former_primaries) > harm
+            ):
+                self.not_survived.append(" + ".join(self.events))
+
+    def require_healthy(self) -> None:
+        """Wait until no node reports a problem that can concern a failover. Raises Miss.
+
+        The only help that hamgr gets is `hamgr clear`, for which it asks after repeated crashes.
+        """
+
+        def problem() -> str:
+            for node in self.database.nodes:
+                problems = health.api_problems(node)
+                if ProblemCode.SERVICE_CRASHING in problems:
+                    node.attempt(f"hamgr clear {GROUP} --yes")
+                if problems:
+                    return f"{node} still says: {'; '.join(problems.values())}"
+            return ""
+
+        try:
+            self._wait(problem, time.monotonic() + self._within_s)
+        except Miss as error:
+            self.misses.append(str(error))
+            raise
 
     def recover(self, within_s: float = 0) -> None:
         """Wait until writes have resumed and all members replicate. Raises Miss."""
@@ -230,6 +270,7 @@ class Run:
             sorted(self.by_former_primaries),
             self.misses,
             list(self.false_healthy().values()),
+            self.not_survived,
             self.needless_copies,
             self._missed_alerts,
             self._false_alerts,
@@ -246,22 +287,42 @@ class Run:
     def _disturb(self, fault: Fault) -> str:
         """Inject a fault and undo it. Return how the cluster failed to tolerate it, or ""."""
         self.events, self._damaged, undos, miss = [], set(), [], ""
+        observer, is_noticed = self.database.nodes[0], True
         for step in fault.steps:
+            # A fault that leaves the status `healthy` makes the next one a single fault.
+            self._was_healthy = is_noticed and not health.api_problems(observer)
             kind, node = KINDS[step.kind], self.target(step)
+            must_write = fault.awaits_writes or bool(
+                undos and self._was_healthy and kind.is_tolerated
+            )
             self.events.append(f"{step} {node}" if kind.targets else str(step))
             self._damaged |= {node} if kind.damages_data else set()
             undos.append(kind.inject(self.database, node))
             time.sleep(kind.onset_s)
-            if fault.awaits_writes:
+            if must_write:
                 try:
                     self._wait_writing(time.monotonic() + self._within_s)
                 except Miss:
                     miss = "no writes until the fault was undone"
             time.sleep(step.pause_s)
+            observer = self.database.others(node)[0]
+            is_noticed = (kind.onset_s + step.pause_s) * SECOND >= health.OUTAGE
         for number, undo in enumerate(undos if fault.undo_in_order else reversed(undos)):
             time.sleep(fault.undo_pause_s * number)
             undo()
         return miss
+
+    def _wait_restarted(self) -> None:
+        """Wait for the rolling restart that follows an upgrade. Raises Miss."""
+        deadline = time.monotonic() + _RESTART_FACTOR * self._within_s
+        for node in self.database.nodes:
+            while files := replaced_files(node):
+                if time.monotonic() > deadline:
+                    raise Miss(f"a replaced file is still in use: {min(files)}")
+                time.sleep(2)
+        # Another fault would make the restart fail, after which it waits for an operator.
+        self.database.nodes[0].attempt("hamgr operation wait", _RESTART_FACTOR * self._within_s)
+        self.recover()
 
     def _decide_if_asked(self, began: Instant) -> None:
         """Act as the operator when both copies of a commit may have been restored. Raises Miss."""

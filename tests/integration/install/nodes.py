@@ -14,6 +14,7 @@ import fcntl
 import os
 import re
 import secrets
+import shlex
 import shutil
 import subprocess
 import time
@@ -51,7 +52,7 @@ _ENVIRONMENT = (
 )
 _ROOT_DISK_MB = 4096
 _CPU_PERIOD_US = 100_000
-_FUSE = "/dev/fuse"
+_FUSE, _LOG = "/dev/fuse", "/var/log"
 _MASKED_UNITS = ("console-getty.service", "timers.target")
 _POWER_SUPPLY = """
 switch=$1 namespace=$2 port=$3 index=$4 mac=$5 address=$6; shift 6
@@ -127,6 +128,7 @@ class Node:
         """Create the root disk as an overlay on `image`, and the `volumes` of `Site.create`."""
         self.root.mkdir(parents=True)
         (self._directory / "image").symlink_to(image)
+        run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", str(self._directory / "log"))
         run("cp", "-aT", str(image / "var/log"), str(self._directory / "log"))
         for path, size_mb in {"/": _ROOT_DISK_MB, **volumes}.items():
             disk = Disk(self._directory / "disks" / quote(path, safe=""))
@@ -183,6 +185,18 @@ class Node:
     def run_directory(self) -> Path:
         """The node's /run, which exists while the node is on."""
         return Path(f"/proc/{self._init()}/root/run")
+
+    def memory_file_system(self, path: str) -> Path:
+        """Locate /run, /tmp or /var/log. The first two exist only while the node is on."""
+        return self._directory / "log" if path == _LOG else Path(f"/proc/{self._init()}/root{path}")
+
+    def resize(self, path: str, size: str = "20%") -> None:
+        """Give a `memory_file_system` a size in the syntax of tmpfs(5). Raises LabError."""
+        remount = ("mount", "-o", f"remount,size={size}")
+        if path == _LOG:
+            run(*remount, str(self.memory_file_system(path)))
+        else:
+            self.run(f"test $(stat -fc %T {path}) = tmpfs; {shlex.join(remount)} {path}")
 
     def processes(self, pattern: str) -> list[int]:
         """Return the host's IDs of the processes whose command line matches a pattern."""
@@ -390,6 +404,7 @@ class Node:
                 disk.remove()  # A process that waits for a hung disk cannot be killed.
             self._switch_off(loses_data=False)
             self._unmount()
+            unmount(self._directory / "log")
 
     def _mount(self) -> None:
         sources = {path: disk.path for path, disk in self.disks.items()}
@@ -398,7 +413,7 @@ class Node:
             (layers / name).mkdir(exist_ok=True)
         options = f"lowerdir={self._directory}/image,upperdir={layers}/upper,workdir={layers}/work"
         run("mount", "-t", "overlay", "-o", options, "overlay", str(self.root))
-        for path, source in {"/var/log": self._directory / "log", **sources}.items():
+        for path, source in {_LOG: self._directory / "log", **sources}.items():
             run("mount", "--bind", "--mkdir", str(source), str(self.file(path)))
 
     def _unmount(self) -> None:
@@ -556,6 +571,7 @@ class Site:
         self.partition()
         self.each(Node.repair_disks)
         self.each(Node.thaw)
+        self.each(Node.end_cpu_limit)
         self.each(Node.power_on)
         self.each(Node.wait_booted)
         self.each(Node.plug)

@@ -6,7 +6,7 @@ import pytest
 
 from hamgr.model.types import SECOND
 from tests.integration.postgresql.writer import Commit, by_former_primaries
-from tests.soak.faults import KINDS, sequence
+from tests.soak.faults import HOST_KINDS, KINDS, sequence
 from tests.soak.health import Statement, false_healthy
 from tests.soak.known_failures import KNOWN_FAILURES
 
@@ -14,11 +14,16 @@ pytestmark = pytest.mark.quick
 
 
 def test_sequence_is_repeatable_and_has_every_kind_alone_and_in_pairs() -> None:
-    faults, again = (list(itertools.islice(sequence(1, list(KINDS)), 600)) for _ in range(2))
+    faults, again = (list(itertools.islice(sequence(1, list(KINDS)), 2000)) for _ in range(2))
     assert faults == again
     for size in (1, 2):
         sized = [fault for fault in faults if len(fault.steps) == size]
         assert {step.kind for fault in sized for step in fault.steps} == set(KINDS)
+
+
+def test_run_begins_with_the_faults_of_a_host() -> None:
+    faults = itertools.islice(sequence(2, list(KINDS)), len(HOST_KINDS))
+    assert {step.kind for fault in faults for step in fault.steps} >= set(HOST_KINDS)
 
 
 def test_only_a_commit_sent_after_a_later_primary_acknowledged_counts_as_a_second_primary() -> None:
