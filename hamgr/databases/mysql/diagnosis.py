@@ -12,6 +12,7 @@ _BLOCKER = f"""
 SELECT id, info FROM {{processes}}
 WHERE time >= {schema_change.WAIT_S}
   AND info RLIKE '^[[:space:]]*(ALTER|CREATE|DROP|OPTIMIZE|TRUNCATE)'
+  AND info NOT RLIKE '^[[:space:]]*[[:alpha:]]+([[:space:]]+OR[[:space:]]+REPLACE)?[[:space:]]+TEMP'
   AND ({{blocks_all}} OR EXISTS (
     SELECT 1 FROM {{processes}}
     WHERE state = 'Waiting for table metadata lock' AND time >= {schema_change.WAIT_S}

@@ -38,6 +38,8 @@ class Configure(Struct, frozen=True, kw_only=True, tag=True):
     """The values of the service's `secrets`."""
     should_run: bool = False
     """The agent has started or monitored the self-electing service, and not stopped it since."""
+    is_starting: bool = False
+    """The last `Status.is_starting`, for a worker that replaces a lost one."""
     timing: Timing = Timing()
 
     def endpoint(self, node: NodeName, port: int) -> str:
@@ -117,6 +119,8 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
     """Changes whenever the work advances for which a start or promotion waits."""
     stop_progress: int = 0
     """Changes whenever a shutdown advances that no other node waits for."""
+    is_starting: bool = False
+    """The self-electing server has been started, and has not answered yet (rule M26)."""
     has_role: bool = True
     """An action has told this process which role its server should have."""
     is_settled: bool = False

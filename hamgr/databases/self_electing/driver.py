@@ -104,6 +104,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         super().__init__(context)
         self._running: set[ServiceKey] = set()
         """The services that should run. A worker that replaces a lost one must learn that."""
+        self._is_starting: dict[ServiceKey, bool] = {}
 
     async def execute(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Pass an action to the worker."""
@@ -119,12 +120,14 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
 
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         configure = super()._configuration(service, may_pause=may_pause)
-        return replace(configure, should_run=service.key in self._running)
+        is_starting = self._is_starting.get(service.key, False)
+        return replace(configure, should_run=service.key in self._running, is_starting=is_starting)
 
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:
             return
         before, self._statuses[key] = self._statuses.get(key), status
+        self._is_starting[key] = status.is_starting
         for member in status.summary.members:
             if member.node == self.context.node:
                 self.report_details(key, member_details(member, status))

@@ -70,7 +70,7 @@ class SelfElectingServer(ABC):
         self._outside_pid = 0
         self._exit_error: str | None = ""
         """The result of `exit_error`, or None while the server is expected to run."""
-        self.is_starting = False
+        self.is_starting = configure.is_starting
         """The server has been started, and has not answered yet."""
         self.start_progress = ProgressMeter(lambda: members(self.config.cgroup))
         self.stop_progress = 0

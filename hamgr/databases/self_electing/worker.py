@@ -455,6 +455,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             primary_term=member.report.server.term if score > 0 else 0,
             observed=self._observed_state(),
             stop_progress=self._server.stop_progress if self._server else 0,
+            is_starting=self._server is not None and self._server.is_starting,
             last_flush=self._evidence.last_flush,
             crash_times=self._evidence.crash_times(),
         )

@@ -506,7 +506,9 @@ class DriverManager:
         driver = self._drivers.get(self._driver_of.get((event.group, event.service), ""))
         return (
             event.action is ServiceAction.MONITOR
-            and not (event.ok or event.found is ObservedState.STOPPED or isinstance(driver, Proxy))
+            and not (event.ok or isinstance(driver, Proxy))
+            # No outage explains a wrong role, and a replica that is promoted is a second primary.
+            and event.found in (ObservedState.UNKNOWN, ObservedState.FAILED)
             and self._outages.excuses(event.group, event.service)
         )
 

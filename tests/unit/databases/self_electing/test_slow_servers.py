@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.adapters.process import progress
 from hamgr.databases.bootstrap.membership import (
@@ -54,7 +55,8 @@ def server(process, tmp_path, monkeypatch):
     monkeypatch.setattr(servers, "STOP_S", 0.2)
     monkeypatch.setattr(servers, "START_S", 0.2)
     (tmp_path / "cgroup.procs").write_text(str(process.pid))
-    server = MysqlServer(Mock(cgroup=str(tmp_path), settings={}, timing=Timing()), AsyncMock())
+    configure = Mock(cgroup=str(tmp_path), settings={}, timing=Timing(), is_starting=False)
+    server = MysqlServer(configure, AsyncMock())
     server.pid = lambda: process.pid if process.poll() is None else 0
     return server
 
@@ -90,6 +92,25 @@ def test_start_is_killed_only_if_it_hangs(server, has_progress, monkeypatch):
     if has_progress:
         write_to_disk(monkeypatch)
     assert bool(asyncio.run(scenario())) is not has_progress
+
+
+@pytest.mark.parametrize("is_starting", [True, False])
+def test_new_worker_kills_only_a_start_that_its_predecessor_has_reported(
+    server, is_starting, tmp_path
+):
+    async def configuration():
+        driver = MariadbDriver(driver_context(lambda event: None))
+        service = ServiceConfig(group="g", name="db", driver="", settings=MariadbSettings())
+        driver.configure([service])
+        status = Mock(is_starting=is_starting, summary=Mock(members=()), score=-1, primary_term=0)
+        driver._on_status(service.key, status)
+        driver._on_lost(service.key, "the worker was killed")
+        return driver._configuration(service, may_pause=False)
+
+    configure = replace(asyncio.run(configuration()), cgroup=str(tmp_path), settings={})
+    successor = MysqlServer(configure, AsyncMock())
+    successor.start_progress = Mock(stalled_s=lambda: 1e9)
+    assert bool(successor.kill_if_start_hangs()) is is_starting
 
 
 def test_server_that_hamgr_has_not_started_is_never_killed(server, process):

@@ -1,20 +1,27 @@
 """An application is spared while its database is known to be unavailable (rule 12.24)."""
 
 import asyncio
+import re
 import socket
+import sqlite3
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from hamgr.config.load import parse
 from hamgr.config.specs import drivers_config
+from hamgr.databases.mysql.diagnosis import schema_change_details
 from hamgr.databases.runtime.schema_change import describe
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import Check
 from hamgr.drivers.supervisor import outages
+from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import BLOCKED, MemberSummary, Summary
 from hamgr.model.topology import ClusterTopology, Instance
+from hamgr.model.types import ObservedState, ServiceAction
 from hamgr.options.values import TimeSpan
 
 pytestmark = pytest.mark.quick
@@ -67,6 +74,15 @@ def test_application_gets_time_to_recover(monkeypatch, recovery_s, is_excused):
     assert cluster.outages.excuses("tryton", "server") is is_excused
 
 
+@pytest.mark.parametrize("found", ObservedState)
+def test_outage_excuses_a_failure_but_no_wrong_role(found):
+    manager = Mock(_drivers={}, _driver_of={}, _outages=Cluster(is_up=False).outages)
+    answer = Mock(group="shop", service="server", action=ServiceAction.MONITOR, ok=False)
+    answer.found = found
+    is_failure = found in (ObservedState.FAILED, ObservedState.UNKNOWN)
+    assert DriverManager._is_excused(manager, answer) is is_failure
+
+
 def test_unanswered_request_is_not_repeated_during_an_outage():
     async def main(listener):
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/"
@@ -91,3 +107,26 @@ def test_schema_change_is_named_without_its_values():
     assert "ALTER TABLE `crm`.t in" in describe(7, " ALTER\nTABLE `crm`.t ADD c int")
     for statement in ("CREATE USER bob IDENTIFIED BY 'secret'", "SELECT 'secret'"):
         assert "secret" not in describe(7, statement)
+
+
+@pytest.mark.parametrize(
+    ("statement", "blocks"),
+    [
+        ("ALTER TABLE temp ADD c int", True),
+        ("CREATE TABLE temporary_names (c int)", True),
+        ("create temporary table report SELECT * FROM t", False),
+        ("CREATE OR REPLACE TEMPORARY TABLE report SELECT * FROM t", False),
+    ],
+)
+def test_slow_report_in_a_temporary_table_is_no_schema_change(statement, blocks):
+    def matches(pattern, text):
+        pattern = pattern.replace("[[:space:]]", r"\s").replace("[[:alpha:]]", "[a-z]")
+        return bool(re.search(pattern, text, re.I))
+
+    def query(text):
+        return database.execute(text.replace("RLIKE", "REGEXP")).fetchall()
+
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.create_function("regexp", 2, matches)
+        database.execute("CREATE TABLE list AS SELECT 1 id, ? info, 9 time, '' state", [statement])
+        assert (BLOCKED in schema_change_details(query, "list", blocks_all=True)) is blocks
