@@ -243,11 +243,11 @@ def _schedulers(app: Application) -> Table:
             table["status_checks"].append(app.group(f"{name}-ran"))
         if scheduler.schedule:
             # The launcher drops root, so it is the only file that must belong to root.
-            shell, launcher, *arguments = app.argv(scheduler.command, name)
+            argv = app.argv(scheduler.command, name)
             job = {
                 "name": name,
                 "user": "root",
-                "command": [shell, "-c", f'exec {shell} "$0" {shlex.join(arguments)}', launcher],
+                "command": [argv[0], "-c", f"exec {shlex.join(argv)}"],
                 "schedule": str(scheduler.schedule),
                 "timeout": str(scheduler.timeout),
                 "catch_up": True,

@@ -65,10 +65,12 @@ def _check_safety(name: str, job: Job, path: KeyPath, issues: Issues) -> None:
             f"is missing, so {name} would run as root; write the owner of its files, such as "
             '"www-data", or "root"',
         )
-    if words := escapes.container_escape(" ".join(job.command)):
+    command = " ".join(job.command)
+    if words := escapes.container_escape(command) or escapes.other_manager(command):
+        remedy = "set `user` instead" if words in ("su", "runuser") else escapes.REMEDY
         issues.refuse(
             (*path, "command"),
-            f"hamgr cannot end `{words}`, so {name} could run on two nodes; {escapes.REMEDY}",
+            f"hamgr cannot end `{words}`, so {name} could run on two nodes; {remedy}",
         )
 
 

@@ -15,6 +15,7 @@ _OTHER_MANAGER = re.compile(
     rf"|(?:systemctl|machinectl|virsh|lxc|incus)(?={_OPTIONS} +(?:re)?start\b))(?![^\s;])"
 )
 """su and `runuser --login` open a session, which logind moves to a scope of its own."""
+_COMMAND_START = re.compile(r"(?:^|[;&|]|\b(?:exec|then|else|do)\s)\s*(?:/\S*/)?")
 _STAYS = re.compile(r"--cgroups[= ](disabled|split)\b")
 
 RESOURCE_AGENTS = ("docker", "docker-compose", "lxc", "podman", "VirtualDomain", "Xen")
@@ -35,3 +36,12 @@ def container_escape(commands: str) -> str:
 def other_manager(commands: str) -> str:
     """Return the program by which a command leaves its start to another manager, or ""."""
     return match[1] if (match := _OTHER_MANAGER.search(commands)) else ""
+
+
+def other_manager_in_script(script: str) -> str:
+    """Like `other_manager`, but only at the start of a command, because a script has messages."""
+    for line in script.replace("\\\n", " ").splitlines():
+        for start in () if line.lstrip().startswith("#") else _COMMAND_START.finditer(line):
+            if match := _OTHER_MANAGER.match(line, start.end()):
+                return match[1]
+    return ""

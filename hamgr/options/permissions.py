@@ -10,6 +10,11 @@ import stat
 from collections.abc import Iterator, Sequence
 
 _INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby|env")
+_SHELL_WORD = re.compile(r"[^\s;&|()<>'\"`=]+")
+_OTHER_USER = re.compile(
+    r"(?<![\w.-])(su|runuser|setpriv|sudo(?= .*-u)|/etc/hamgr/apps/[^/ ]+/run\S*) "
+)
+"""The programs that run their arguments as another user. The last is an application's launcher."""
 _SYMLINKS_MAX = 40
 """The kernel's limit (path_resolution(7))."""
 # The owner of hamgr's own code can already run anything as root. Trusting that user permits
@@ -64,10 +69,16 @@ def unsafe_command(argv: Sequence[str]) -> str:
 def unsafe_arguments(argv: Sequence[str]) -> str:
     """Like `unsafe_command`, but for every existing file among the arguments, as any may be code.
 
-    A relative path is taken from the root directory, in which commands run.
+    That includes the words of a shell's command line, up to a change of the user. A relative path
+    is taken from the root directory, in which commands run, and from each directory that is named.
     """
-    words = {word for argument in argv[1:] for word in (argument, argument.partition("=")[2])}
-    files = sorted(filter(os.path.isfile, (os.path.join("/", word) for word in words)))
+    text = " ".join(argv)
+    text = text[: change.end()] if (change := _OTHER_USER.search(text)) else text
+    whole = (word for each in argv[1:] for word in (each, each.partition("=")[2]) if word in text)
+    words = {*whole, *_SHELL_WORD.findall(text)[1:]}
+    directories = {"/", *(word for word in words if word.startswith("/") and os.path.isdir(word))}
+    paths = {os.path.join(directory, word) for directory in directories for word in words}
+    files = sorted(filter(os.path.isfile, paths))
     return unsafe_command(argv) or next(filter(None, map(unsafe_path, files)), "")
 
 

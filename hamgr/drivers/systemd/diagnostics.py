@@ -71,11 +71,13 @@ def query_unit(unit: str) -> UnitFacts:
 def escape_error(unit: str, commands: Mapping[str, str]) -> str:
     """Return why a unit's processes leave its control group, or "".
 
-    `commands` has the text of COMMAND_PROPERTIES, and may have further commands.
+    `commands` has the text of COMMAND_PROPERTIES, and may have that of scripts by their paths.
     """
     words = "PAMName=" if commands.get("PAMName") else ""
     words = words or escapes.container_escape("\n".join(commands.values()))
     words = words or escapes.other_manager(commands.get("ExecStart", ""))
+    scripts = (text for name, text in commands.items() if name not in COMMAND_PROPERTIES)
+    words = words or escapes.other_manager_in_script("\n".join(scripts))
     return words and (
         f"{unit} uses `{words}`, whose processes leave the unit, so it could run on two nodes"
     )

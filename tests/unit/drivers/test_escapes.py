@@ -71,6 +71,30 @@ def test_other_ways_out_of_a_unit(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("line", "escapes"),
+    [
+        ('su - odoo -c "/opt/odoo/odoo-bin"', True),
+        ("  start) cd /opt && exec /bin/su app -c app;;", True),
+        ("systemd-run \\\n app", True),
+        ("exec runuser -u app app", False),
+        ("# su app", False),
+        ('echo "run su or systemctl start app"', False),
+    ],
+)
+def test_script_of_a_unit(line, escapes, monkeypatch, tmp_path):
+    (tmp_path / "run").write_text(f"#!/bin/sh\n{line}\n")
+    assert bool(errors(monkeypatch, ExecStart=f"{{ path={tmp_path}/run ; }}")) is escapes
+
+
+@pytest.mark.parametrize("command", ESCAPING + STAYING)
+def test_command_of_a_job(command):
+    job = f'job = [{{ name = "a", user = "root", command = "{command}" }}]'
+    parsed = parse(f'{GOOD}\n[group.g]\nnodes = ["n1"]\n{job}\n')
+    assert parsed.config is not None, parsed.errors
+    assert bool(parsed.as_proposal().errors) is (command in ESCAPING)
+
+
+@pytest.mark.parametrize(
     "keys",
     [
         'start = "/usr/bin/docker start a", stop = "/usr/bin/docker stop a"',

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.config.apps.application import ROOT
 from hamgr.config.load import read
 from hamgr.options.permissions import unsafe_arguments, unsafe_command, unsafe_path
 from tests.unit.config.files import changed
@@ -62,10 +63,21 @@ def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path
 
 
 def test_every_file_among_the_arguments_of_a_job_counts(script: Path) -> None:
-    forms = ([str(script)], ["-f", str(script)[1:]], [f"--file={script}"])
+    forms = (
+        [str(script)],
+        ["-f", str(script)[1:]],
+        [f"--file={script}"],
+        ["-c", f"php {script}>/dev/null"],
+        ["-c", f"cd {script.parent} && php {script.name}"],
+        ["-c", f"php {script}; su www-data -c true"],
+    )
     assert not any(unsafe_arguments(["/usr/bin/php", *each]) for each in forms)
     script.chmod(0o666)
     assert all(unsafe_arguments(["/usr/bin/php", *each]) for each in forms)
+    assert not unsafe_arguments(["/sbin/runuser", "-u", "www-data", "php", str(script)])
+    assert not unsafe_arguments(["/bin/sh", "-c", f"sudo -u www-data php {script}"])
+    launched = f"exec /bin/sh {ROOT}/crm/run php {script}"
+    assert not unsafe_arguments(["/bin/sh", "-c", launched])
     assert not unsafe_arguments(["/bin/tar", "/dev/null", "/tmp", "", "\0"])
 
 
