@@ -54,6 +54,12 @@ def reserve_space(directory: Path, size: int) -> None:
                 os.posix_fallocate(reserve, 0, size)
 
 
+def exclude_from_reserve(directory: Path) -> None:
+    """Keep periodic work in a directory from using up the reserve that a failover needs."""
+    with suppress(OSError):
+        (directory / RESERVE).touch(0o600)
+
+
 def make_room_for_start(directory: Path) -> None:
     """Release a part of the nearest reserve if other programs could not write their files."""
     with suppress(OSError, StopIteration):

@@ -41,6 +41,8 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """What the current step waits for, or the description of the result."""
     failure: str = ""
     """Why the operation is being undone."""
+    ended_at: int = 0
+    """The Unix time of the result, rounded up; 0 if it is not known."""
 
 
 class Operation(Struct, frozen=True, kw_only=True):

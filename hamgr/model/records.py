@@ -397,7 +397,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
         if checkpoint.state.is_open:
             return replace(self, operation=replace(self.operation, checkpoint=checkpoint))
         # Every status of an agent contains the answered requests, so they must be small.
-        brief = Checkpoint(state=checkpoint.state, log=checkpoint.log[-LOG_LINES_KEPT:])
+        log = checkpoint.log[-LOG_LINES_KEPT:]
+        brief = Checkpoint(state=checkpoint.state, log=log, ended_at=checkpoint.ended_at)
         is_done = checkpoint.state is OperationState.DONE
         return replace(
             self,

@@ -98,8 +98,11 @@ def last_failure(inputs: StatusInputs) -> str:
         OperationState.CANCELLED,
     ):
         return ""
+    assert last.operation is not None
+    # A file that changes during the attempt, as by the restart itself, must not cause another.
+    ended_at = max(last.submitted_at, last.operation.checkpoint.ended_at)
     remaining = (each.found for each in pending_restarts(inputs))
-    is_undone = any(f.cause is Change.REPLACED and f.since <= last.submitted_at for f in remaining)
+    is_undone = any(f.cause is Change.REPLACED and f.since <= ended_at for f in remaining)
     return last.reason if is_undone else ""
 
 

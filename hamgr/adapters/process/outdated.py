@@ -23,7 +23,7 @@ PACKAGE_STATUS = Path("/var/lib/dpkg/status")
 _CURRENT_RELEASE = Path("/usr/lib/hamgr/current")
 _DELETED = " (deleted)"
 _SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
-_TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|\[)")
+_TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|anon_hugepage|\[)")
 """Shared memory, and the code that runtimes generate, are in deleted files too."""
 _REFERENCE = re.compile(r"^!include(dir)?\s+(\S+)|^[^#\n]*?(/[^\s\"']+\.(?:pem|crt))\b", re.M)
 _NOBODY = 65534
@@ -84,7 +84,8 @@ def _most_important(watched: Watched) -> Outdated | None:
         return None
     pids = sorted(started, key=started.__getitem__)
     start = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + started[pids[0]] + _TICK_S
-    found = [each for pid in pids for each in _replaced_code(pid, watched.is_database)]
+    seen: set[str] = set()
+    found = [each for pid in pids for each in _replaced_code(pid, watched.is_database, seen)]
     files = dict(_start_files(_expand(watched.start_files), set()))
     files |= dict.fromkeys(_expand([watched.version_file]), Change.VERSION)
     for file, cause in files.items():
@@ -97,16 +98,20 @@ def _most_important(watched: Watched) -> Outdated | None:
     return Outdated(pids[0], *found[0]) if found else None
 
 
-def _replaced_code(pid: int, is_database: bool) -> Iterator[tuple[Change, str, float]]:
+def _replaced_code(
+    pid: int, is_database: bool, seen: set[str]
+) -> Iterator[tuple[Change, str, float]]:
+    """Yield the files that are not in `seen`, because a server can have a thousand processes."""
     process = Path(f"/proc/{pid}")
     maps = (line.split(None, 5) for line in _read(process / "maps").splitlines())
     names = {each[5] for each in maps if len(each) > 5 and "x" in each[1]}
     # Java reads its archives instead of mapping them.
     links = map(_link, _expand([f"{process}/fd/*"]))
     names.update(each for each in links if each.endswith(f".jar{_DELETED}"))
-    for name in sorted(names):
-        if name.endswith(_DELETED) and not _TEMPORARY.match(name):
-            file = name.removesuffix(_DELETED).removesuffix(".dpkg-new").removesuffix(".dpkg-tmp")
+    for name in sorted(names - seen):
+        seen.add(name)
+        file = name.removesuffix(_DELETED).removesuffix(".dpkg-new").removesuffix(".dpkg-tmp")
+        if name.endswith(_DELETED) and not _is_temporary(file):
             # Nothing tells whether a file outside the system's directories is a mere correction.
             is_minor = bool(_SYSTEM.match(file))
             if is_minor and is_database and name == _link(process / "exe"):
@@ -118,6 +123,17 @@ def _replaced_code(pid: int, is_database: bool) -> Iterator[tuple[Change, str, f
     release = re.match(r"(/usr/lib/hamgr/releases/\w+)/", _read(process / "cmdline"))
     if release and _link(_CURRENT_RELEASE) not in ("", release[1]):
         yield Change.REPLACED, str(_CURRENT_RELEASE), _changed_at(_CURRENT_RELEASE)
+
+
+def _is_temporary(file: str) -> bool:
+    """Return whether the process itself may have deleted a file, which no restart would change.
+
+    Java, for example, unpacks native libraries, and deletes them once they are loaded.
+    """
+    if _TEMPORARY.match(file):
+        return True
+    parent = next(filter(os.path.exists, Path(file).parents), Path("/"))
+    return not os.path.exists(file) and (file.startswith("/var/") or parent.stat().st_uid != 0)
 
 
 def _major_version(program: Path, name: str) -> str:

@@ -20,6 +20,8 @@ from hamgr.admin.operations.rehearsal import require_start
 from hamgr.model import restarts
 from hamgr.model.database.departure import slot_risk
 from hamgr.model.database.state import State
+from hamgr.model.database.summary import BLOCKED
+from hamgr.model.jobs import RunState
 from hamgr.model.restarts import AGENT, WEB, ZOOKEEPER, Change
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.ports import AGENT_SUBJECT, Rehearsal
@@ -64,7 +66,7 @@ class RestartPending(Procedure, frozen=True):
         if not (targets := self.targets(inputs)):
             return ""
         target, obstacle = _first(inputs, targets)
-        if obstacle:
+        if obstacle := obstacle or self._work_in_progress(inputs, target):
             raise OperationError(f"{target} cannot be restarted while this lasts: {obstacle}")
         return f"These will be restarted, with switchovers: {', '.join(map(str, targets))}."
 
@@ -127,11 +129,26 @@ class RestartPending(Procedure, frozen=True):
             if (waiting := _installation(inputs) or _missing_reports(inputs)) or not targets:
                 return waiting
             target, waiting = _first(inputs, targets)
+            if self._work_in_progress(inputs, target):
+                return ""  # That can take hours, so a later operation continues.
             chosen = json.encode((target, interrupted_groups(inputs, target))).decode()
             return waiting
 
         run.require(obstacle)
         return chosen
+
+    def _work_in_progress(self, inputs: StatusInputs, target: Pending) -> str:
+        """Return the job or schema change that an automatic restart would abort, or ""."""
+        groups = interrupted_groups(inputs, target) if self.automatic else []
+        for job in inputs.agents[target.node].jobs:
+            nodes = {each.node for each in job.runs if each.state is RunState.RUNNING}
+            if job.group in groups and target.node in nodes:
+                return f"job {job.subject} is running"
+        for group in groups:
+            for name, summary in databases_of(inputs, group).items():
+                if any(e.node == target.node and BLOCKED in e.details for e in summary.members):
+                    return f"the clients of {name} are waiting"
+        return ""
 
     def _postponement(self, inputs: StatusInputs) -> str:
         """Return why no restart may begin although nothing has failed, or ""."""
@@ -191,6 +208,9 @@ def _obstacle(inputs: StatusInputs, target: Pending, groups: Sequence[GroupName]
         return missing
     node, groups = target.node, groups or interrupted_groups(inputs, target)
     if (state := _member_state(inputs, target)) is State.WAITING:
+        summary = summary_of(inputs, target.name)
+        if not (summary and any(each.state is State.PRIMARY for each in summary.members)):
+            return f"{target.name} has no primary"  # All members wait during an election.
         # Nobody depends on a member that does not replicate.
         return (inputs.agents[node].rehearsal or Rehearsal()).start_errors.get(target.name, "")
     status = build_status(inputs)
@@ -231,11 +251,14 @@ def _restart(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]
     if subjects and _member_state(inputs, target) is not State.STREAMING:
         run.remember(f"{target}: rehearsal", partial(require_start, run, node, *subjects))
     if is_whole_node or not target.group:
+        order = f"{name} {target.found.pid}"
+        if is_whole_node:
+            # An outdated process can outlive the agent, whose successor must not restart again.
+            order = run.remember(f"{target}: agent", partial(_agent_order, run, node))
         for group in groups:
             run.remember(f"{target}: move {group}", partial(_move_away, run, target, group))
         run.remember(f"{target}: ready", partial(_await_turn, run, target, groups))
-        unit = AGENT if is_whole_node else name
-        run.step(restarts.restart_order(node, name), lambda: f"{unit} {target.found.pid}")
+        run.step(restarts.restart_order(node, name), lambda: order)
     elif summary is not None:
         if not slot_risk(name, summary, node):
             run.remember(f"{target}: move", partial(_move_away, run, target, target.group))
@@ -249,6 +272,12 @@ def _restart(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]
             raise OperationError(f"{node} has failed during the restart of {name}")
     else:
         _move_away(run, target, spec.name)
+
+
+def _agent_order(run: OperationAttempt, node: NodeName) -> str:
+    if (agent := run.inputs().agents.get(node)) is None:
+        raise OperationError(f"{node} has failed before its restart")
+    return f"{AGENT} {agent.process.pid}"
 
 
 def _await_turn(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]) -> None:

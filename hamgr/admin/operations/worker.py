@@ -30,7 +30,7 @@ def execute(run_dir: Path, name: str) -> None:
     if request and request.operation and request.operation_state is OperationState.RUNNING:
         run = OperationAttempt(run_dir, request)
         state, detail = _outcome(run, request.operation, request.submitted_at)
-        run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX])
+        run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX], ended_at=int(time.time()) + 1)
 
 
 def _outcome(

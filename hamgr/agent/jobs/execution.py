@@ -20,6 +20,7 @@ from hamgr.agent.jobs.supervisor import PERMIT, REPORT, SPEC, STOP_S
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import JobConfig
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, UnitError
+from hamgr.files import exclude_from_reserve
 from hamgr.model.jobs import Run, RunState, job_unit_name
 from hamgr.model.types import Epoch
 
@@ -90,6 +91,7 @@ class JobExecution:
         """The modification time of the report, and when that was first seen."""
         with suppress(OSError):  # `_start` then fails.
             self._directory.mkdir(mode=0o700, parents=True)
+        exclude_from_reserve(self._directory)
         self._starting = asyncio.create_task(self._start(job))
 
     def permit(self, until: float) -> None:

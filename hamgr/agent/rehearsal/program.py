@@ -34,6 +34,7 @@ from hamgr.drivers.protocols import as_change_test
 from hamgr.drivers.settings import JobConfig
 from hamgr.drivers.units.definition import unit_name
 from hamgr.drivers.units.driver import UnitDriver
+from hamgr.files import exclude_from_reserve
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.ports import AGENT_SUBJECT
@@ -199,6 +200,7 @@ def _main() -> None:
         shutil.rmtree(directory, ignore_errors=True)
         with suppress(OSError):  # The drivers that need it report the error.
             directory.mkdir(mode=0o700)
+        exclude_from_reserve(directory)
         outcomes = rehearse(order.text, order.node, directory)
         shutil.rmtree(directory, ignore_errors=True)
         agent.sendall(json.encode(outcomes) + b"\n")

@@ -22,6 +22,7 @@ from hamgr.agent.tasks import spawn
 from hamgr.config.schema import Config
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, unit_name
+from hamgr.files import exclude_from_reserve
 from hamgr.model.records import Request
 from hamgr.model.restarts import (
     AGENT,
@@ -110,14 +111,16 @@ class PendingRestarts:
         # The agent has preloaded dbus-fast, and its cleanup must start without it.
         from hamgr.drivers.units import jobs
 
-        file, group = self._run_dir / "outdated.json", self._slice / UNIT
+        file, group = self._run_dir / "outdated" / "exchange.json", self._slice / UNIT
+        file.parent.mkdir(0o700, exist_ok=True)
+        exclude_from_reserve(file.parent)
         file.write_bytes(json.encode(Query(await self._watched(config), self._report.system)))
         unit = Unit(
             name=UNIT,
             kind="search for replaced files",
             profile=Profile(port=0),
             cgroup=str(group),
-            run_dir=str(self._run_dir),
+            run_dir=str(file.parent),
         )
         await jobs.start(unit, (sys.executable, "-Im", outdated.__name__, str(file)))
         deadline = time.monotonic() + _TIMEOUT_S
@@ -190,7 +193,8 @@ class PendingRestarts:
             order = request.operation.checkpoint.results.get(restart_order(self._node, name), "")
             unit, _, pid = order.partition(" ")
             # The ID keeps a restarted agent from executing the order again.
-            is_valid = unit in (AGENT, WEB, ZOOKEEPER) and pid == str(found.pid)
+            current = os.getpid() if unit == AGENT else found.pid
+            is_valid = unit in (AGENT, WEB, ZOOKEEPER) and pid == str(current)
             if is_valid and (request.id, found.pid) not in self._executed:
                 log.info("restarting %s, because %s has changed", unit, found.file)
                 self._executed.add((request.id, found.pid))

@@ -1,5 +1,6 @@
 """The search for processes whose files have been replaced."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -73,3 +74,24 @@ def test_only_a_minor_version_counts_as_replaced(examine, tmp_path, monkeypatch)
         assert examine(is_database=True) is cause
     monkeypatch.setattr(outdated, "_SYSTEM", re.compile("/usr/"))
     assert examine() is Change.VERSION
+
+
+def test_version_is_compared_once_for_all_processes_of_a_server(examine, tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setattr(outdated, "_major_version", lambda path, _: calls.append(path) or "15")
+    with subprocess.Popen([tmp_path / "program", "60"]) as backend:
+        (tmp_path / "conf.d/cgroup.procs").write_text(str(backend.pid))
+        replace(tmp_path / "program")
+        cause = examine(is_database=True)
+        backend.kill()
+    assert cause is Change.REPLACED and len(calls) == 2
+
+
+def test_file_that_a_service_has_unpacked_and_deleted_needs_no_restart(examine, tmp_path):
+    if not (owner := os.geteuid()):
+        os.chown(tmp_path, 65534, -1)
+    (tmp_path / "program").unlink()
+    assert examine() is None
+    if not owner:  # A package removes the library of its former version.
+        os.chown(tmp_path, 0, -1)
+        assert examine() is Change.REPLACED

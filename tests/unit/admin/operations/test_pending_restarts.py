@@ -1,6 +1,10 @@
 """The rolling restart after an upgrade (rule 35.9)."""
 
+import asyncio
+import os
+import time
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
@@ -8,16 +12,20 @@ from msgspec.structs import replace
 from hamgr.admin.operations import database, pending_restarts
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.pending_restarts import RestartPending
+from hamgr.agent.startup.restarts import PendingRestarts
 from hamgr.client import agent
 from hamgr.control import DEADMAN
+from hamgr.drivers.units import jobs
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import (
+    BLOCKED,
     LAST_FLUSH,
     LOGICAL_SLOTS,
     RESTART_ORDERED,
     MemberSummary,
     Summary,
 )
+from hamgr.model.jobs import JobStatus, Run, RunState, Trigger
 from hamgr.model.probes import Expectations
 from hamgr.model.restarts import AGENT, ZOOKEEPER, Change, Outdated, RestartFacts, restart_order
 from hamgr.model.types import SECOND
@@ -45,6 +53,7 @@ class Hosts:
         self.cluster, self.outdated, self.restarted = cluster, {}, []
         self.facts = RestartFacts(is_allowed=True)
         self.waiting, self.details, self.is_cure = set(), {}, True
+        self.jobs, self.orders = (), set()
         cluster.amend_status = self._amend
         clock = SimpleNamespace(
             monotonic=lambda: cluster.now / SECOND, sleep=lambda s: cluster.advance(int(s * SECOND))
@@ -77,7 +86,8 @@ class Hosts:
             return self._restart(command["node"], "db/sql")
         answer = self.cluster.command(run_dir, command, *rest)
         for node, name in [*self.outdated] if command["do"] == "checkpoint" else ():
-            if restart_order(node, name) in command["checkpoint"].results:
+            if order := command["checkpoint"].results.get(restart_order(node, name)):
+                self.orders.add(order)
                 self._restart(node, name)
         return answer
 
@@ -95,6 +105,7 @@ class Hosts:
         return replace(
             status,
             restarts=replace(self.facts, outdated=own),
+            jobs=self.jobs,
             layers=dict.fromkeys(views, (DEADMAN,)),
             expected=Expectations(databases=(("db", "sql"),)),
             databases={"db": {"sql": Summary(members=tuple(members))}},
@@ -197,3 +208,64 @@ def test_single_node_is_not_restarted(start, monkeypatch):
         hosts.replace(name, ["n1"])
     done(hosts.cluster, AUTOMATIC)
     assert len(hosts.outdated) == 4
+
+
+def test_file_that_changes_during_a_failed_attempt_causes_no_other(hosts):
+    def restart(node, name):
+        hosts.restarted.append((node, name))
+        hosts.outdated[node, name] = Outdated(8, Change.REPLACED, "/usr/lib/x", time.time())
+
+    hosts.replace("db/sql", ["n3"])
+    hosts._restart = restart
+    assert hosts.cluster.operate(AUTOMATIC).state == "failed"
+    assert "restart_failed" in hosts.problems()
+    assert hosts.cluster.operate(AUTOMATIC).state == "refused"
+
+
+def test_member_is_not_restarted_during_an_election(hosts):
+    def amend(status):
+        members = tuple(MemberSummary(node=each, state=State.WAITING) for each in NODES)
+        return replace(hosts._amend(status), databases={"db": {"sql": Summary(members=members)}})
+
+    hosts.replace("db/sql")
+    hosts.cluster.amend_status = amend
+    assert hosts.cluster.operate(AUTOMATIC).state == "refused"
+    assert not hosts.restarted
+
+
+@pytest.mark.parametrize("work", ["job", "schema change"])
+def test_primary_is_restarted_only_after_its_work(hosts, work):
+    def amend(status):
+        status = hosts._amend(status)
+        members = [
+            replace(each, details={**each.details, BLOCKED: "yes"}) if each.node == "n1" else each
+            for each in status.databases["db"]["sql"].members
+        ]
+        return replace(status, databases={"db": {"sql": Summary(members=tuple(members))}})
+
+    if work == "job":
+        run = Run(id=1, node="n1", trigger=next(iter(Trigger)), state=RunState.RUNNING)
+        hosts.jobs = (JobStatus(group="db", name="backup", runs=(run,)),)
+    else:
+        hosts.cluster.amend_status = amend
+    hosts.replace("db/sql")
+    done(hosts.cluster, AUTOMATIC)
+    assert hosts.cluster.operate(AUTOMATIC).state == "refused"
+    assert [each[0] for each in hosts.restarted] == ["n2", "n3"]
+    hosts.jobs, hosts.cluster.amend_status = (), hosts._amend
+    done(hosts.cluster, AUTOMATIC)
+    assert not hosts.outdated
+
+
+def test_restarted_agent_does_not_restart_again_for_a_process_that_has_survived(hosts, monkeypatch):
+    hosts.replace(AGENT, ["n2"])
+    facts = RestartFacts(outdated={AGENT: hosts.outdated["n2", AGENT]})
+    done(hosts.cluster, AUTOMATIC)
+    [order], pid = hosts.orders, hosts.cluster.status(None).process.pid
+    operation = Mock(cancelled_by="", checkpoint=Mock(results={restart_order("n2", AGENT): order}))
+    monkeypatch.setattr(jobs, "restart", AsyncMock())
+    for own_pid in (pid, pid + 1):
+        monkeypatch.setattr(os, "getpid", lambda own_pid=own_pid: own_pid)
+        local = PendingRestarts("n2", None, Mock(), None)
+        asyncio.run(local._execute_orders(Mock(operation=operation), facts))
+        assert jobs.restart.call_count == 1
