@@ -82,7 +82,9 @@ def test_agent_becomes_ready_with_deadman_in_own_unit(node):
     started = json.loads(node.do("journalctl", "-o", "json", "-n", "1", "HAMGR_REASON=ACTIVE"))
     assert started["HAMGR_GROUP"] == "crm"
     assert started["HAMGR_EPOCH"].isdigit()
-    assert "deadline, deadman, lifetime" in node.do("/opt/hamgr/bin/hamgr", "status", "--verbose")
+    # The status is not healthy before the agent's first search for replaced files.
+    status = node.do("/opt/hamgr/bin/hamgr", "status", "--verbose", "--wait", str(BOOT_S))
+    assert "deadline, deadman, lifetime" in status
 
 
 def test_status_is_degraded_when_deadman_socket_is_missing(node):
