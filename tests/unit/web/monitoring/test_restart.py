@@ -35,7 +35,7 @@ def test_restart_sends_each_receiver_only_what_it_lacks(
 
             return Receiver(name, send)
 
-        monkeypatch.setattr(alerter, "receivers", lambda _: list(map(receiver, received)))
+        monkeypatch.setattr(alerter, "receivers", lambda *_: list(map(receiver, received)))
         running = collector.Collector(Agent(), tmp_path, 1)
         sender = alerter.Alerter(AlertSettings(delay=0), "crm", running)
         tasks = [asyncio.create_task(each.run()) for each in (running, sender)]
@@ -83,7 +83,7 @@ def test_former_sender_tests_its_receiver_until_it_works(
                 await asyncio.sleep(0.02)
         assert not errors and not any(task.done() for task in tasks)
 
-    monkeypatch.setattr(alerter, "receivers", lambda _: [Receiver("mail", send)])
+    monkeypatch.setattr(alerter, "receivers", lambda *_: [Receiver("mail", send)])
     monkeypatch.setattr(policy.AlertPolicy, "update", update)
     monkeypatch.setattr(collector, "POLL_S", 0.02)
     for name in ("GIVE_UP_S", "FAILING_AFTER_S", "TEST_INTERVAL_S"):
