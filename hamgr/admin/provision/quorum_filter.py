@@ -16,7 +16,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from hamgr.adapters.net.nftables import delete_table, filter_chain, replace_table
+from hamgr.adapters.net.nftables import PORT_TABLES, delete_table, filter_chain, replace_table
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.files import ProvisionError
@@ -25,8 +25,7 @@ from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.options.values import Address, is_ip_address
 
-TABLE = "inet hamgr_zookeeper"
-SERVICES_TABLE = "inet hamgr_services"
+TABLE, SERVICES_TABLE = PORT_TABLES
 _DYNAMIC_USERS = "61184-65519"
 """The IDs of DynamicUser= (systemd.exec(5)). The server gets its own only when it starts."""
 _FAMILIES = {4: "ip", 6: "ip6"}

@@ -10,6 +10,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.modules import run_program
+from hamgr.agent.startup.port_filter import FILTER_UNIT
 from hamgr.config.apps.application import NEXT_REVISION, REPORT, UNIT, Application
 from hamgr.files import write_file
 from hamgr.model.types import NodeName
@@ -18,7 +19,6 @@ from hamgr.ports import AppReport
 log = logging.getLogger(__name__)
 
 SET_UP_S = 60.0
-_FILTER_UNIT = "hamgr-zookeeper-filter.service"
 _NO_REPORT = AppReport(problems=(f"it has not been set up; see `journalctl -u {UNIT}`",))
 
 
@@ -34,7 +34,7 @@ class AppSetup:
         """Run the unit and close the ports for the next revision. Failures show in the status."""
         write_file(NEXT_REVISION, document.encode(), durable=False)
         # A run that is in progress may have read the former revision, so `start` would not do.
-        command = ["/bin/systemctl", "restart", UNIT, _FILTER_UNIT]
+        command = ["/bin/systemctl", "restart", UNIT, FILTER_UNIT]
         result = await run_program(command, timeout_s=SET_UP_S)
         if not result.ok:
             log.warning("cannot set up the applications: %s", result.reason)
