@@ -88,7 +88,8 @@ class AppAdoption(AppChanges):
                     f"its configuration file with --config, or give --secret {each}=FILE"
                 )
         if not app.is_adopting:
-            old.verify_directories(app, old.database_server(app, config))
+            server = old.database_server(app, config)
+            old.verify_directories(app, server, values.get(DATABASE_PASSWORD, ""))
             for path in (Path(app.files, each) for each in app.profile.directory):
                 if any(path.glob("*")):
                     raise AppError(f"{path} has files, which the copy would replace; move them")
@@ -124,7 +125,7 @@ class AppAdoption(AppChanges):
         if cause := self._poll(lambda inputs: _missing_replica(app, inputs), self.timeout_s):
             raise AppError(f"{cause}; repeat this command when `hamgr database status` lists it")
         self.check_nodes(draft)
-        old.verify_directories(app, server)
+        old.verify_directories(app, server, password)
         longer = (
             f", and about {seconds:.0f} s for files" if (seconds := self._copy(mirrors)) > 5 else ""
         )
@@ -157,7 +158,7 @@ class AppAdoption(AppChanges):
                 closed = replace(closed, text=text)
             for mirror in mirrors:
                 mirror.update(is_final=True)
-            old.verify_directories(app, server)
+            old.verify_directories(app, server, draft.secrets.value(DATABASE_PASSWORD))
             return self._apply(closed, closed.at_stage(RUNNING), test=not app.old_server)
         except Exception:
             revision = self._confirm_adopting(app.name)

@@ -20,6 +20,25 @@ from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import POSTGRESQL
 
 POOLER_WAIT_S = 120
+_SESSION = "SET log_statement = none; SET log_min_error_statement = panic; SET search_path = '';"
+"""With a schema in the path, the superuser could call a function that another role has created."""
+_AS_ROLE = """
+BEGIN READ WRITE;
+SET check_function_bodies = off;
+CREATE FUNCTION pg_temp.query() RETURNS SETOF text LANGUAGE sql SECURITY DEFINER AS $hamgr$
+    SELECT (SELECT string_agg(coalesce(value, ''), '|') FROM json_each_text(row_to_json(result)))
+    FROM ({statement}
+    ) AS result
+$hamgr$;
+ALTER FUNCTION pg_temp.query() OWNER TO "{role}";
+SET TRANSACTION READ ONLY;
+RESET search_path;
+SELECT * FROM pg_temp.query();
+ROLLBACK;
+"""
+"""Unlike after SET ROLE, code in such a function cannot return to the session's user. The rollback
+discards what it may have left for that user to run, such as a cursor or a deferred trigger."""
+_READER = "hamgr_query"
 
 
 class LocalServer:
@@ -34,18 +53,56 @@ class LocalServer:
         """A role for each database, because the next attempt may name one that has data."""
 
     def sql(self, script: str, database: str = "postgres") -> str:
-        """Run statements, and return their rows. Neither a command line nor a log gets them."""
+        """Run statements, and return their rows. Neither a command line nor a log gets them.
+
+        They must not use the application's tables, which can run its code; see `query`.
+        """
+        if not self._is_postgresql:
+            return self._run(script, f"--user={self._settings.user}")
+        return self._run(
+            f"{_SESSION}\n{script}", f"--host={self._settings.socket_directory}", database
+        )
+
+    def query(self, statement: str, password: str) -> str:
+        """Return the rows of a SELECT in an adopted database, with the application's privileges.
+
+        `password` is that of the application's database user, or "" if that does not exist yet.
+        """
+        app, statement = self._app, statement.rstrip("; \n")
+        if not self._is_postgresql:
+            account, password = f"{_READER}@localhost", os.urandom(16).hex()
+            try:
+                self.sql(
+                    f"CREATE OR REPLACE USER {account} IDENTIFIED BY '{password}'; "
+                    f"GRANT SELECT, EXECUTE ON {self._tables} TO {account};"
+                )
+                return self._run(statement, f"--user={_READER}", self._name, MYSQL_PWD=password)
+            finally:
+                self.sql(f"DROP USER IF EXISTS {account};")
+        if self.sql("SELECT pg_is_in_recovery();") == "f":
+            script = _AS_ROLE.format(statement=statement, role=app.adoption.login)
+            return self.sql(script, self._name)
+        if not password:
+            raise AppError("this node has a replica of the database; use the node of the primary")
+        login = (f"--host={app.nodes[app.adoption.node][0]}", f"--username={app.database_user}")
+        return self._run(statement, *login, self._name, PGPASSWORD=password)
+
+    @property
+    def _tables(self) -> str:
+        """The application's database in MariaDB's GRANT, in which "_" is a wildcard."""
+        return "`" + self._name.replace("_", r"\_") + "`.*"
+
+    def _run(self, script: str, *arguments: str, **environment: str) -> str:
         settings = self._settings
         if self._is_postgresql:
-            script = f"SET log_statement = none; SET log_min_error_statement = panic;\n{script}"
-            server = (f"--host={settings.socket_directory}", f"--port={settings.port}")
-            client = ["psql", "-XAtq", "--set=ON_ERROR_STOP=1", *server, database]
+            client = ["psql", "-XAtqw", "--set=ON_ERROR_STOP=1", f"--port={settings.port}"]
         else:
-            login = (f"--socket={settings.socket}", f"--user={settings.user}")
-            client = ["mariadb", "--no-defaults", *login, "--batch", "--skip-column-names"]
+            server = f"--socket={settings.socket}"
+            client = ["mariadb", "--no-defaults", server, "--batch", "--skip-column-names"]
         identity = ("setpriv", "--reuid", settings.user, "--regid", settings.user, "--init-groups")
         result = subprocess.run(
-            [*identity, "--reset-env", *client],
+            [*identity, *client, *arguments],
+            env={"PATH": "/usr/local/bin:/usr/bin:/bin", **environment},
             input=script,
             capture_output=True,
             errors="replace",
@@ -76,11 +133,11 @@ class LocalServer:
             self.sql(f"{method} {verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
             return
         # The packet filter admits only the nodes, whose addresses can change.
-        account, pattern = f"'{user}'@'%'", self._name.replace("_", r"\_")
+        account = f"'{user}'@'%'"
         login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
         self.sql(
             f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
-            f"GRANT ALL ON `{pattern}`.* TO {account};"
+            f"GRANT ALL ON {self._tables} TO {account};"
         )
 
     def create_database(self) -> None:
@@ -95,11 +152,14 @@ class LocalServer:
             return
         self.sql(
             f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE);\n'
-            f'CREATE DATABASE "{name}" OWNER "{self._app.database_user}" TEMPLATE template0 '
+            f'CREATE DATABASE "{name}" TEMPLATE template0 '
             f"ENCODING '{needs.encoding or 'UTF8'}' LOCALE '{needs.collation or 'C.UTF-8'}';"
         )
         for extension in needs.extensions:
-            self.sql(f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;', name)
+            create = f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;'
+            self.sql(f"RESET search_path; {create}", name)
+        # An owner could have prepared objects that an extension's script runs as the superuser.
+        self.sql(f'ALTER DATABASE "{name}" OWNER TO "{self._app.database_user}";')
 
 
 def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> None:

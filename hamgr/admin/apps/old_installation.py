@@ -43,6 +43,18 @@ _LOGINS = {
     "AND IF('{given}' = '', '{database}' LIKE db, user = '{given}');",
 }
 """The queries, by whether they are for PostgreSQL. hamgr needs the superusers' logins itself."""
+_COPY_SETTINGS = """
+DO $$ DECLARE setting record; BEGIN
+    FOR setting IN SELECT option_name, option_value FROM pg_roles, pg_options_to_table(rolconfig)
+        WHERE rolname = '{old}'
+    LOOP
+        PERFORM pg_catalog.set_config(setting.option_name, setting.option_value, true);
+        EXECUTE pg_catalog.format('ALTER ROLE "{new}" SET %I FROM CURRENT', setting.option_name);
+    END LOOP;
+END $$;
+"""
+"""The old role chooses its settings, including search_path and client_encoding. All functions are
+therefore qualified, and no value passes through the client."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,37 +167,37 @@ def old_secrets(app: Application, config: Config, given: OldFacts) -> dict[str, 
     """Return the secret variables that the old installation's files and the options determine."""
     paths = given.files or sorted(p for each in app.profile.adopt.files for p in glob.glob(each))
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
-    query, values = "" if app.is_adopting else app.profile.adopt.query, {}
-    rows = _query(app, database_server(app, config), query)
-    for name, pattern in app.profile.adopt.secrets.items():
-        search = re.compile(pattern, re.MULTILINE).findall
-        if len(found := {*(search(text) or search(rows))}) == 1:
-            values[f"secret.{name}"] = found.pop()
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
         raise AppError(f"the profile has no {name}; correct --secret")
     if file := _pooler_secrets(app, config).get(app.database_user):
         files[DATABASE_PASSWORD] = file
     try:
-        return values | {name: read_secret(file) for name, file in files.items()}
+        values = {name: read_secret(file) for name, file in files.items()}
     except SecretFileError as error:
         raise AppError(str(error)) from None
+    query = "" if app.is_adopting else app.render(app.profile.adopt.query)
+    rows = query and database_server(app, config).query(query, values.get(DATABASE_PASSWORD, ""))
+    for name, pattern in app.profile.adopt.secrets.items():
+        search = re.compile(pattern, re.MULTILINE).findall
+        if len(found := {*(search(text) or search(rows))}) == 1:
+            values.setdefault(f"secret.{name}", found.pop())
+    return values
 
 
-def verify_directories(app: Application, server: LocalServer) -> None:
-    """Require that the old directories have the files that the database names."""
+def verify_directories(app: Application, server: LocalServer, password: str) -> None:
+    """Require that the old directories have the files that the database names.
+
+    `password` is as in `LocalServer.query`.
+    """
     for name, each in app.declared_directories.items():
-        file, path = _query(app, server, each.sample), app.adoption.directories.get(name)
+        file = each.sample and server.query(app.render(each.sample), password)
+        path = app.adoption.directories.get(name)
         if file and not (path and os.path.exists(f"{path}/{file}")):
             raise AppError(
                 f"the database names the file {file}, which is not in {path or 'a known place'}; "
                 f"give its directory with --directory {name}=PATH"
             )
-
-
-def _query(app: Application, server: LocalServer, query: str) -> str:
-    use = "" if app.product == POSTGRESQL else f"USE `{app.database_name}`; "
-    return query and server.sql(f"{use}{app.render(query)};", app.database_name)
 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:
@@ -195,12 +207,8 @@ def add_login(app: Application, server: LocalServer, password: str) -> None:
         server.set_owner(password)
     if new != old and app.product == POSTGRESQL:
         # The new role acts as the old one, which thus keeps owning all objects.
-        server.sql(
-            f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";\n'
-            "SELECT format('SELECT set_config(%L, %L, false)', option_name, option_value), "
-            f"format('ALTER ROLE \"{new}\" SET %I FROM CURRENT', option_name) "
-            f"FROM pg_roles, pg_options_to_table(rolconfig) WHERE rolname = '{old}' \\gexec"
-        )
+        grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
+        server.sql(grant + _COPY_SETTINGS.format(old=old, new=new))
 
 
 def stop(app: Application, server: LocalServer) -> None:

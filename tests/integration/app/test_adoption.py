@@ -143,6 +143,25 @@ def test_refusals_change_nothing(cluster: AppCluster) -> None:
     assert revision(n1) == before and session.download(name) == b"kept"
 
 
+@pytest.mark.usefixtures("start_s")
+def test_application_cannot_run_code_as_the_superuser(cluster: AppCluster) -> None:
+    n1, as_application = cluster.site["n1"], "psql postgresql://crm:old-password@127.0.0.1/crm"
+    log_in(cluster, n1.address).upload(b"sample")
+    # This is a better match for the profile's `sample` than the built-in function.
+    n1.write(
+        "attack.sql",
+        """CREATE FUNCTION public.left(varchar, int) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
+            BEGIN RESET SESSION AUTHORIZATION; RESET ROLE; EXCEPTION WHEN OTHERS THEN END;
+            RAISE 'running as %', current_user;
+        END $$""",
+    )
+    n1.run(f"{as_application} -f attack.sql")
+    try:
+        assert "running as crm" in n1.attempt(ADOPT, INSTALL_S).stderr
+    finally:
+        n1.run(f"{as_application} -c 'DROP FUNCTION public.left'")
+
+
 def test_single_server_is_adopted_despite_an_error_and_a_power_cut(
     cluster: AppCluster, start_s: float
 ) -> None:

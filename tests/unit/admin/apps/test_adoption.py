@@ -1,6 +1,8 @@
 """The revisions through which `hamgr app adopt` goes."""
 
 from pathlib import Path
+from subprocess import CompletedProcess
+from typing import Any
 
 import pytest
 import tomlkit
@@ -8,6 +10,7 @@ from msgspec.structs import replace
 
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.old_groups import find_groups, without_groups
+from hamgr.admin.apps.old_installation import database_server, verify_directories
 from hamgr.admin.apps.secrets import AppError
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import COPYING, RUNNING, TESTING, StoredAdoption
@@ -110,3 +113,28 @@ def test_old_file_is_kept_once(tmp_path: Path) -> None:
         (tmp_path / "site.conf").write_text(text)
         NodeFiles("crm", tmp_path).keep_old(["/site.conf", "/missing"])
     assert (tmp_path / "site.conf.before-hamgr").read_text() == "old"
+
+
+@pytest.mark.parametrize(
+    ("product", "is_replica"), [("postgresql", False), ("postgresql", True), ("mariadb", False)]
+)
+def test_superuser_never_runs_a_query_of_the_profile(
+    product: str, is_replica: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The suite app attacks a real server."""
+    sample = 'directory.uploads.sample = "SELECT file FROM uploads"\nservice.queue'
+    profile, adoption = COMPLETE.replace("service.queue", sample), replace(SINGLE, product=product)
+    config, is_confined = valid(adopted(stored_text(), adoption, TESTING, profile)), []
+
+    def run(argv: list[str], **given: Any) -> CompletedProcess[str]:
+        before, found, _ = given["input"].partition("FROM uploads")
+        if found:
+            has_login = {"--username=app_crm", "--user=hamgr_query"} & {*argv}
+            is_confined.append(bool(has_login) or "SECURITY DEFINER" in before)
+        assert "secret" not in " ".join(argv)
+        return CompletedProcess(argv, 0, "ft"[is_replica] * ("in_recovery" in before))
+
+    monkeypatch.setattr("subprocess.run", run)
+    app = config.application("crm")
+    verify_directories(app, database_server(app, config), "secret")
+    assert is_confined == [True]
