@@ -43,6 +43,9 @@ class Mirror:
 
         Unless `is_final` is set, a file that disappears meanwhile is left to the next pass.
         """
+        paths = (self._source.resolve(), self._target.resolve())
+        if Path(os.path.commonpath(paths)) in paths:  # The pass would delete the originals.
+            raise AppError(f"{self._source} overlaps its copy {self._target}; move it elsewhere")
         if not self._copied:
             with self._as_owner():
                 self._target.mkdir(exist_ok=True)
@@ -94,7 +97,9 @@ class Mirror:
 
     @contextmanager
     def _as_owner(self) -> Iterator[None]:
-        user, group = os.geteuid(), os.getegid()
+        user, group, groups = os.geteuid(), os.getegid(), os.getgroups()
+        if not user:
+            os.setgroups([])
         os.setegid(self._owner.pw_gid)
         os.seteuid(self._owner.pw_uid)
         try:
@@ -102,6 +107,8 @@ class Mirror:
         finally:
             os.seteuid(user)
             os.setegid(group)
+            if not user:
+                os.setgroups(groups)
 
 
 def _entry(status: os.stat_result) -> _Entry:

@@ -94,3 +94,11 @@ def test_link_of_the_application_gets_it_no_files_of_root(
     app = MagicMock(declared_directories={"uploads": ProfileDirectory()}, render=str)
     with pytest.raises(OSError, match="link"):
         list(old_installation._directories(app, {"uploads": str(link)}))
+
+
+@pytest.mark.parametrize("target", [".", "a", ".."])
+def test_copy_never_overlaps_the_original(old: Path, target: str) -> None:
+    before = contents(old)
+    with pytest.raises(AppError):
+        Mirror(old, old / target, pwd.getpwuid(os.getuid())).update()
+    assert contents(old) == before
