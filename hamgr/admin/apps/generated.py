@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from hamgr.admin.apps.secrets import AppSecrets
+from hamgr.admin.apps.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import ADMIN_PASSWORD, DATABASE_PASSWORD, RUN_ROOT, Application
 from hamgr.config.apps.profile import SESSIONS, SHIPPED
 from hamgr.config.apps.table import POSTGRESQL
@@ -49,6 +49,8 @@ def generated_files(app: Application, secrets: AppSecrets) -> dict[str, Generate
     variables = environment(app, values)
     lines = [_NOTICE, *(f"{name}={shlex.quote(value)}" for name, value in variables.items())]
     files[f"{app.directory}/environment"] = GeneratedFile(_joined(lines), 0o600)
+    if app.images:
+        files[_container_file(app)] = GeneratedFile(_joined(_container_lines(variables)), 0o600)
     for path, template in app.templates.items():
         files[_host_path(app, path)] = GeneratedFile(app.render(template, "", values), 0o640)
     for name, server in app.profile.server.items():
@@ -58,7 +60,7 @@ def generated_files(app: Application, secrets: AppSecrets) -> dict[str, Generate
         path = f"{UNITS}/{unit}" + (".d/hamgr-app.conf" if app.processes[name].unit else "")
         files[path] = GeneratedFile(_joined(_unit(app, name)), 0o644)
     for name in (*(name for name, each in app.processes.items() if each.image), ""):
-        files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name, variables)), 0o700)
+        files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name)), 0o700)
     return files
 
 
@@ -109,7 +111,22 @@ def _host_path(app: Application, path: str) -> str:
     return path
 
 
-def _launcher(app: Application, process: str, variables: Mapping[str, str]) -> Iterator[str]:
+def _container_file(app: Application) -> str:
+    return f"{app.launcher()}.env"
+
+
+def _container_lines(variables: Mapping[str, str]) -> Iterator[str]:
+    """Yield the lines for Podman's --env-file, which knows no quoting. Raises AppError."""
+    yield _NOTICE
+    for name, value in variables.items():
+        if re.search(r"[\r\n]", value):
+            raise AppError(
+                f"a container's variable {name} cannot have several lines; use a template"
+            )
+        yield f"{name}={value}"
+
+
+def _launcher(app: Application, process: str) -> Iterator[str]:
     yield from ("#!/bin/sh", _NOTICE, "# Runs a command as the application does.", "set -e")
     yield f"user=$(id -u {app.user}) group=$(id -g {app.user})"
     as_user = '/usr/bin/setpriv --reuid "$user" --regid "$group" --init-groups --'
@@ -119,13 +136,13 @@ def _launcher(app: Application, process: str, variables: Mapping[str, str]) -> I
         yield f"mountpoint -q {app.files} || {{ echo '{error}' >&2; exit 1; }}"
         paths = " ".join(f"{app.files}/{name}" for name in app.profile.directory)
         yield f"{as_user} mkdir -p {paths}"
-    yield f"cd {app.home}"
     if not (image := app.image(process)):
+        yield f"cd {app.home}"
         # With a variable such as LD_LIBRARY_PATH, setpriv could run the user's code as root.
         script = shlex.quote('set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-')
         yield f'exec {as_user} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
-    yield from ("set -a", f". {app.directory}/environment", "set +a")
+    yield "cd /"  # Podman's monitor creates files there as root.
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
     volumes += [f"{app.files}:{app.files}"] if app.profile.directory else []
     volumes += (f"{source}:{path}" for path, source in links(app).items())
@@ -137,9 +154,8 @@ def _launcher(app: Application, process: str, variables: Mapping[str, str]) -> I
         "--cgroups=disabled --rm --interactive --pull=never --network=host --log-driver=none",
         # A killed container leaves its record behind, which the next start replaces.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',
-        # Podman keeps its own files below root's home. Other values stay off the command line.
-        f"--env HOME={app.home}",
-        *(f"--env {name}" for name in variables if name != "HOME"),
+        # Podman runs as root, so it must not get variables such as LD_PRELOAD itself.
+        f"--env-file {_container_file(app)}",
         *(f"--volume {each}" for each in volumes),
     ]
     yield "unset HOME"

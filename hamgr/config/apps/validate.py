@@ -205,6 +205,9 @@ def _check_files(app: Application, issues: Issues) -> None:
         for name in getattr(profile, key):
             if not (name.isascii() and name.isidentifier()):
                 issues.error((key, name), f'"{name}" is not valid; use letters, digits and _')
+    for name, text in profile.environment.items() if app.images else ():
+        if re.search(r"[\r\n]", app.render(text)):
+            issues.error(("environment", name), "must be one line in a container; use a template")
 
 
 def _check_text(app: Application, path: KeyPath, text: str, issues: Issues) -> None:

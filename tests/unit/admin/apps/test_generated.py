@@ -14,6 +14,7 @@ from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import missing_software
+from hamgr.config.load import parse
 from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -166,6 +167,21 @@ def test_environment_applies_only_after_root_is_dropped(tmp_path: Path) -> None:
     (tmp_path / "run").write_text(text)
     command = f"echo input | sh {tmp_path}/run sh -c 'cat; printenv LIBRARIES; ! test -e /dev/fd/3'"
     assert shell(command).splitlines() == ["root: ", "input", "it's $HOME"]
+
+
+def test_only_the_container_gets_the_environment(tmp_path: Path) -> None:
+    profile = f'image = "notes:1"\n{MINIMAL}[environment]\nLIBRARIES = "it\'s $HOME"\n'
+    app, podman = application(profile), tmp_path / "podman"
+    files = generated_files(app, SECRETS)
+    podman.write_text('env; until test "$1" = --env-file; do shift; done; sed s/^/in:/ "$2"')
+    for path, file in files.items():
+        text = file.text.replace("/usr/bin/podman", f"sh {podman}").replace(app.user, "root")
+        (tmp_path / Path(path).name).write_text(text.replace(DIRECTORY, str(tmp_path)))
+    lines = shell(f"sh {tmp_path}/run").splitlines()
+    assert [each for each in lines if "LIBRARIES" in each] == ["in:LIBRARIES=it's $HOME"]
+    assert parse(stored_text(profile=profile.replace(" $HOME", r"\nLD_PRELOAD"))).errors
+    with pytest.raises(AppError):
+        generated_files(app, replace(SECRETS, values={"database.password": "a\nb"}))
 
 
 def test_user_whose_group_others_have_is_refused() -> None:
