@@ -4,9 +4,9 @@ Keys use the curve P-256. All values are PEM text, and private keys are unencryp
 both OpenSSL and ZooKeeper read.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from cryptography import x509
@@ -20,6 +20,7 @@ NODE_LIFETIME = timedelta(days=1825)
 _BACKDATING = timedelta(days=2)
 """A new machine's clock may be wrong, for example by its time zone."""
 _COMMON_NAME_MAX = 64
+_PURPOSES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
 class CertificateError(Exception):
@@ -58,12 +59,17 @@ def _encoded(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def authority(
-    key: str, lifetime: timedelta = AUTHORITY_LIFETIME, valid_from: datetime | None = None
+    key: str,
+    lifetime: timedelta = AUTHORITY_LIFETIME,
+    valid_from: datetime | None = None,
+    *,
+    only_for: Collection[str] = (),
 ) -> KeyPair:
     """Return a CA with a new self-signed certificate for `key`. Raises CertificateError.
 
     The subject depends only on the key. All certificates for one key are therefore interchangeable
     as trust anchors (RFC 5280, section 6.1.1), and each node can renew its copy independently.
+    With `only_for`, the CA is valid only for TLS at these IP addresses, host names and subdomains.
     """
     private = _private(key)
     identifier = x509.SubjectKeyIdentifier.from_public_key(private.public_key())
@@ -73,7 +79,37 @@ def authority(
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)
     )
+    if only_for:
+        builder = builder.add_extension(_constraints(only_for), critical=True)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(_PURPOSES), critical=False)
     return KeyPair(key, _signed(builder, private))
+
+
+def _constraints(addresses: Iterable[str]) -> x509.NameConstraints:
+    """A type of name that no constraint mentions would be unrestricted (section 4.2.1.10)."""
+    permitted = [*map(_subtree, addresses)]
+    if not any(isinstance(each, x509.DNSName) for each in permitted):
+        permitted.append(x509.DNSName("invalid"))
+    if any(isinstance(each, x509.IPAddress) for each in permitted):
+        return x509.NameConstraints(permitted, None)
+    return x509.NameConstraints(permitted, [_subtree("0.0.0.0/0"), _subtree("::/0")])
+
+
+def _subtree(address: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_network(address))
+    except ValueError:
+        return x509.DNSName(address)
+
+
+def is_constrained_to(certificate: str, address: str) -> bool:
+    """Return whether `address` was among the `only_for` of a CA's certificate."""
+    try:
+        extensions = x509.load_pem_x509_certificate(certificate.encode()).extensions
+        constraints = extensions.get_extension_for_class(x509.NameConstraints).value
+    except (ValueError, x509.ExtensionNotFound):
+        return False
+    return _subtree(address) in (constraints.permitted_subtrees or ())
 
 
 def issue(
@@ -88,14 +124,13 @@ def issue(
     These are IP addresses or host names. Raises CertificateError if the issuer is unusable.
     """
     key, signer = new_key(), _private(issuer.key)
-    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         _builder(
             _name(name), _issuer_certificate(issuer).subject, _private(key), lifetime, valid_from
         )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(_PURPOSES), critical=False)
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
         )

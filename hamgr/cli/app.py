@@ -365,6 +365,8 @@ def certificate(name: str, run_dir: Path, **given: str | None) -> None:
         draft = cluster.draft(found.name, keys, renew=True)
         cluster.update(draft)
     screen.echo(f"the certificate of {found.url} is valid until {expiry(draft.secrets):%Y-%m-%d}")
+    if not draft.app.table.certificate:
+        screen.echo(f"browsers must trust {found.authority_file}, which changes with the host name")
 
 
 @app.command(epilog=EXIT_HELP, short_help="Remove an application, and keep its data.")

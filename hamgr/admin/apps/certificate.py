@@ -27,11 +27,7 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
     if is_usable and not renew and not (table.certificate and Path(table.certificate).exists()):
         return secrets
     if not table.certificate:
-        key = secrets.authority_key or certificates.new_key()
-        authority = secrets.authority or certificates.authority(key).certificate
-        names = dict.fromkeys(filter(None, (host, app.vip)))
-        issued = certificates.issue(certificates.KeyPair(key, authority), host, names, LIFETIME)
-        return replace(secrets, certificate=issued.combined, authority_key=key, authority=authority)
+        return _with_issued(app, host, secrets)
     files = [name for name in (table.certificate, table.certificate_key) if name]
     try:
         text = "".join(f"{Path(name).read_text(errors='replace').strip()}\n" for name in files)
@@ -40,6 +36,19 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
     if defect := _defect(text, host):
         raise AppError(f"{table.certificate}: {defect}")
     return replace(secrets, certificate=text)
+
+
+def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets:
+    """Browsers trust the CA, so whoever steals its key must not be able to pose as other sites."""
+    key, authority = secrets.authority_key, secrets.authority
+    names = [*dict.fromkeys(filter(None, (host, app.vip)))]
+    if not certificates.is_constrained_to(authority, host):
+        key, authority = certificates.authority(certificates.new_key(), only_for=names)
+    # A new VIP is no reason to make all users trust another CA.
+    names = [name for name in names if certificates.is_constrained_to(authority, name)]
+    # OpenSSL would test a common name such as 10.0.0.100 against the permitted host names.
+    issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, LIFETIME)
+    return replace(secrets, certificate=issued.combined, authority_key=key, authority=authority)
 
 
 def expiry(secrets: AppSecrets) -> datetime:

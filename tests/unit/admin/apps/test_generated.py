@@ -1,5 +1,6 @@
 """The files that a node generates for an application, and their secrets."""
 
+import dataclasses
 import os
 import subprocess
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters import certificates
 from hamgr.admin.apps import node
 from hamgr.admin.apps.certificate import with_certificate
 from hamgr.admin.apps.generated import UNITS, GeneratedFile, generated_files
@@ -222,6 +224,24 @@ def test_renewed_certificate_has_the_same_authority() -> None:
     assert renewed.certificate != first.certificate and renewed.authority == first.authority
     renamed = application(MINIMAL, 'hostname = "sales.example.com"')
     assert with_certificate(renamed, first, renew=False).certificate != first.certificate
+
+
+@pytest.mark.parametrize("hostname", ["", "crm.example.com"])
+def test_authority_is_valid_only_for_the_application(hostname: str, tmp_path: Path) -> None:
+    def is_trusted(secrets: AppSecrets, certificate: str) -> bool:
+        (authority := tmp_path / "ca.pem").write_text(secrets.authority)
+        command = ["openssl", "verify", "-x509_strict", "-purpose=sslserver", "-CAfile", authority]
+        return not subprocess.run(command, input=certificate, text=True, check=False).returncode
+
+    app = application(MINIMAL, hostname and f'hostname = "{hostname}"')
+    first = with_certificate(app, AppSecrets(), renew=False)
+    assert is_trusted(first, with_certificate(app, first, renew=True).certificate)
+    stolen = certificates.KeyPair(first.authority_key, first.authority)
+    for name in ("bank.example.com", "10.0.0.1", "2001:db8::1"):
+        assert not is_trusted(first, certificates.issue(stolen, "a", [name]).certificate)
+    moved = replace(app.table, address="10.0.0.101/24")
+    second = with_certificate(dataclasses.replace(app, table=moved), first, renew=True)
+    assert is_trusted(first if hostname else second, second.certificate)
 
 
 def test_operators_certificate_must_fit_its_key_and_the_host_name(tmp_path: Path) -> None:
