@@ -30,7 +30,7 @@ from hamgr.databases.bootstrap.membership import (
 from hamgr.databases.mariadb import adoption, checks, options, state
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
-from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
+from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, parse
 from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.mariadb.suspicion import SuspectTimeout
@@ -38,6 +38,7 @@ from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
 from hamgr.databases.mariadb.writer import WriterRole
 from hamgr.databases.mysql.diagnosis import SERVER_FAULTS, schema_change_details
 from hamgr.databases.mysql.settings import arguments
+from hamgr.databases.runtime import schema_change
 from hamgr.databases.runtime.identity import Identity, authority_secrets
 from hamgr.databases.runtime.inspection import Inspection
 from hamgr.databases.runtime.messages import Configure
@@ -64,9 +65,6 @@ WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_sch
   AND LEFT(schema_name, 9) <> '#mysql50#' -- other directories, such as lost+found
 UNION ALL SELECT 1 FROM mysql.global_priv
 WHERE user NOT IN ('root', 'mariadb.sys', 'debian-sys-maint', 'PUBLIC', '', %s)
-"""
-_APPLYING = """
-SELECT time FROM information_schema.processlist WHERE user = 'system user' AND info IS NOT NULL
 """
 _CLIENT_SETTINGS = (
     *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
@@ -215,7 +213,9 @@ class MariadbServer(SelfElectingServer):
                 phase=phase, problem="the member is not in a primary component"
             )
         if not member.is_ready:
-            return self._observe_transfer(member.committed, *self._observer.query(_APPLYING))
+            threads = self._observer.threads()
+            applying = (e.seconds for e in threads if e.user == SYSTEM_USER and e.statement)
+            return self._observe_transfer(member.committed, *applying)
         if self._seen.phase not in WORKING:
             self.is_starting = False  # The idle server must not be killed during a long flush.
             self._directory.finish()
@@ -546,6 +546,8 @@ class MariadbServer(SelfElectingServer):
         if self._maintainer.query(_IS_FULL):
             details[WARNING] = CONNECTIONS_EXHAUSTED
         if member.is_writable:
-            query, table = self._maintainer.query, "information_schema.processlist"
-            details |= schema_change_details(query, table, blocks_all=True)
+            # All commits wait for a schema change.
+            threads = sorted(self._maintainer.threads(), key=lambda each: -each.seconds)
+            slow = ((e.id, e.statement) for e in threads if e.seconds >= schema_change.WAIT_S)
+            details |= schema_change_details(slow)
         return details

@@ -2,7 +2,7 @@
 
 import time
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import pymysql
 from pymysql.constants import CLIENT, CR, ER
@@ -13,6 +13,8 @@ from hamgr.databases.self_electing.server import QUERY_S
 
 Rows = list[tuple[Any, ...]]
 
+SYSTEM_USER = "system user"
+"""The user of the threads that apply the other members' transactions."""
 _SETUP = (
     "SET SESSION wait_timeout = 31536000, max_statement_time = 0, lock_wait_timeout = 1, "
     "sql_mode = '', sql_safe_updates = 0, wsrep_sync_wait = 0"
@@ -27,6 +29,19 @@ class MariadbStatementError(ServerError):
     def __init__(self, number: int, message: str) -> None:
         super().__init__(message)
         self.number = number
+
+
+class ServerThread(NamedTuple):
+    """A session, or one of the server's own threads."""
+
+    id: int
+    user: str
+    host: str
+    seconds: int
+    """The time for which it has been in its `state`."""
+    state: str
+    statement: str
+    """The first 100 bytes of the running statement, or ""."""
 
 
 def create_user_remedy(user: str) -> str:
@@ -46,11 +61,12 @@ class MariadbSession:
         self.matched = 0
         """The number of rows that the last statement has matched."""
 
-    def query(self, statement: str, *values: object) -> Rows:
+    def query(self, statement: str, *values: object, as_bytes: bool = False) -> Rows:
         """Execute a statement that may be repeated, and return its rows. Raises StatementError."""
         began, was_open = time.monotonic(), self._connection is not None
         try:
             with self._connect().cursor() as cursor:
+                cursor.connection.use_unicode = not as_bytes
                 self.matched = cursor.execute(statement, values or None)
                 return list(cursor.fetchall())
         except pymysql.Error as error:
@@ -58,11 +74,26 @@ class MariadbSession:
         if number in _DISCONNECTED or not (self._connection and self._connection.open):
             self.close()
             if was_open and time.monotonic() - began < 1:  # The server may have been restarted.
-                return self.query(statement, *values)
+                return self.query(statement, *values, as_bytes=as_bytes)
         if number in _DENIED:
             user = self._settings.user
             message = f"the server refuses the system user {user}; {create_user_remedy(user)}"
         raise MariadbStatementError(number, message)
+
+    def threads(self) -> list[ServerThread]:
+        """Return all threads. Raises StatementError.
+
+        A query of information_schema.processlist would fail while `tmpdir` is full.
+        """
+
+        def text(value: bytes | None) -> str:
+            return (value or b"").decode(errors="replace")  # A statement can contain any bytes.
+
+        rows = self.query("SHOW PROCESSLIST", as_bytes=True)
+        return [
+            ServerThread(number, text(user), text(host), seconds or 0, text(state), text(statement))
+            for number, user, host, _, _, seconds, state, statement, *_ in rows
+        ]
 
     def close(self) -> None:
         """Close the connection. The next query opens another."""

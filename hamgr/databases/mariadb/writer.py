@@ -5,6 +5,7 @@ member that has committed its claim has applied every earlier commit.
 """
 
 import logging
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from pymysql.constants import CR, ER
 from hamgr.databases.bootstrap.membership import BootstrapObservation, ServerPhase
 from hamgr.databases.mariadb import state
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
-from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
+from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings
 from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.runtime.system import ServerError
@@ -27,13 +28,9 @@ log = logging.getLogger(__name__)
 _POLL_S = 0.02
 _BLOCKED_S = 3.0
 _EVICT_AFTER_S = 3.0
-_CLIENTS = "SELECT id, host FROM information_schema.processlist WHERE user NOT IN %s"
-_APPLIERS_WAITING = """
-SELECT 1 FROM information_schema.processlist
-WHERE user = 'system user' AND state RLIKE '^Waiting (for .*lock|to execute in isolation)'
-"""
+_WAITING = re.compile(r"(?i)Waiting (for .*lock|to execute in isolation)")
 """An applier that waits for LOCK TABLES has the second state."""
-_SERVER_THREADS = ("system user", "event_scheduler")
+_SERVER_THREADS = (SYSTEM_USER, "event_scheduler")
 
 
 class WriterRole:
@@ -118,7 +115,8 @@ class WriterRole:
     def unblock_applier(self) -> None:
         """End the sessions on a replica if the applier waits for one of their locks (rule M20)."""
         with self._lock:
-            if self._local.query(_APPLIERS_WAITING):
+            threads = self._local.threads()
+            if any(each.user == SYSTEM_USER and _WAITING.match(each.state) for each in threads):
                 log.warning("ending the replica's sessions, because a lock holds back the writer")
                 self._disconnect(only_remote=False)
 
@@ -178,7 +176,8 @@ class WriterRole:
         self._guard.set_writable(False)
 
     def _disconnect(self, *, only_remote: bool) -> None:
-        for number, host in self._local.query(_CLIENTS, (*_SERVER_THREADS, self._user)):
-            if ":" in host or not only_remote:
+        for each in self._local.threads():
+            is_client = each.user not in (*_SERVER_THREADS, self._user)
+            if is_client and (":" in each.host or not only_remote):
                 with suppress(MariadbStatementError):  # The session has ended, or is committing.
-                    self._local.query("KILL CONNECTION %s", number)
+                    self._local.query("KILL CONNECTION %s", each.id)

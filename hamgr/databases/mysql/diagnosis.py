@@ -1,32 +1,32 @@
 """Finds why the clients of MySQL or MariaDB cannot log in, or wait."""
 
-from collections.abc import Callable
-from typing import Any
+import re
+from collections.abc import Iterable
 
 from hamgr.databases.runtime import schema_change
 from hamgr.model.database.summary import BLOCKED, WARNING
 
 SERVER_FAULTS = frozenset({1037, 1041, 2002, 2003, 2006, 2013})
 """The numbers of the errors that a restart can end: lack of memory, no socket, and no answer."""
-_BLOCKER = f"""
-SELECT id, info FROM {{processes}}
-WHERE time >= {schema_change.WAIT_S}
-  AND info RLIKE '^[[:space:]]*(ALTER|CREATE|DROP|OPTIMIZE|TRUNCATE)'
-  AND info NOT RLIKE '^[[:space:]]*[[:alpha:]]+([[:space:]]+OR[[:space:]]+REPLACE)?[[:space:]]+TEMP'
-  AND ({{blocks_all}} OR EXISTS (
-    SELECT 1 FROM {{processes}}
+BLOCKING_STATEMENTS = f"""
+SELECT id, LEFT(info, 100) FROM performance_schema.processlist
+WHERE time >= {schema_change.WAIT_S} AND info IS NOT NULL AND EXISTS (
+    SELECT 1 FROM performance_schema.processlist
     WHERE state = 'Waiting for table metadata lock' AND time >= {schema_change.WAIT_S}
-  )) ORDER BY time DESC LIMIT 1
+) ORDER BY time DESC
 """
+"""For MySQL: the slow statements, while one of them waits for the lock of a table."""
+_SCHEMA_CHANGE = re.compile(
+    r"(?i)\s*(ALTER|CREATE|DROP|OPTIMIZE|TRUNCATE)\b(?!(\s+OR\s+REPLACE)?\s+TEMP)"
+)
 
 
-def schema_change_details(
-    query: Callable[[str], list[tuple[Any, ...]]], processes: str, *, blocks_all: bool
-) -> dict[str, str]:
+def schema_change_details(statements: Iterable[tuple[int, str]]) -> dict[str, str]:
     """Return the details of a primary whose clients wait for a schema change, or none.
 
-    `processes` names the table of the sessions. With `blocks_all`, all commits wait for a change.
+    `statements` are those for which clients may wait, with their sessions' IDs, the oldest first.
     """
-    for session, statement in query(_BLOCKER.format(processes=processes, blocks_all=blocks_all)):
-        return {WARNING: schema_change.describe(session, statement), BLOCKED: "yes"}
+    for session, statement in statements:
+        if _SCHEMA_CHANGE.match(statement):
+            return {WARNING: schema_change.describe(session, statement), BLOCKED: "yes"}
     return {}

@@ -29,7 +29,11 @@ from hamgr.databases.bootstrap.membership import (
     ServerPhase,
 )
 from hamgr.databases.mysql import adoption, options
-from hamgr.databases.mysql.diagnosis import SERVER_FAULTS, schema_change_details
+from hamgr.databases.mysql.diagnosis import (
+    BLOCKING_STATEMENTS,
+    SERVER_FAULTS,
+    schema_change_details,
+)
 from hamgr.databases.mysql.settings import MysqlSettings
 from hamgr.databases.mysql.tls import GroupTls
 from hamgr.databases.runtime.inspection import Inspection
@@ -589,8 +593,7 @@ class MysqlServer(OnlineJoinServer):
                 details[WRITE_ERROR] = f"{name} is on; run SET GLOBAL {name} = OFF"
             for lag, proposed in session.query(_QUEUE):
                 details |= {"lag_transactions": str(lag), TRANSACTIONS: str(proposed)}
-            table = "performance_schema.processlist"
-            details |= schema_change_details(session.query, table, blocks_all=False)
+            details |= schema_change_details(session.query(BLOCKING_STATEMENTS))
         return details
 
 

@@ -3,14 +3,15 @@
 import random
 import re
 from contextlib import nullcontext, suppress
-from unittest.mock import Mock, patch
+from unittest.mock import MagicMock, Mock, patch
 
+import pymysql
 import pytest
 from pymysql.constants import ER
 
 from hamgr.databases.bootstrap.membership import BootstrapObservation, ServerPhase
 from hamgr.databases.mariadb import state, writer
-from hamgr.databases.mariadb.session import MariadbStatementError
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mariadb.state import Claim, GaleraState
 from hamgr.databases.runtime.system import ServerError
@@ -87,6 +88,10 @@ class Server:
             self._update(row, statement % tuple(map(repr, values)))
         return []
 
+    def threads(self):
+        self._pass_time()
+        return []
+
     def _update(self, row, statement):
         self.matched = statement.endswith(f"term = {row.term}")
         if self.matched:
@@ -103,6 +108,26 @@ def run(galera, steps):
         for _ in range(steps):
             galera.step()
     return galera
+
+
+def test_replica_ends_blocking_sessions_although_its_temporary_directory_is_full():
+    killed, connection = [], MagicMock()
+    cursor = connection.cursor().__enter__()
+    cursor.fetchall.return_value = [
+        (1, b"system user", b"", None, b"Sleep", 4, b"Waiting for table metadata lock", None, 0.0),
+        (2, b"mysql", b"localhost", None, b"Query", 0, b"starting", b"SHOW PROCESSLIST", 0.0),
+        (3, b"crm", b"10.0.0.1:4711", b"crm", b"Query", None, None, b"DO _binary'\xff'", 0.0),
+    ]
+
+    def execute(statement, values):
+        if "information_schema.processlist" in statement:
+            raise pymysql.OperationalError(ER.DISK_FULL, "Disk got full")
+        killed.extend(values if statement.startswith("KILL") else ())
+
+    cursor.execute = execute
+    with patch.object(MariadbSession, "_connect", return_value=connection):
+        writer.WriterRole(MariadbSettings(), "a", Mock()).unblock_applier()
+    assert killed == [3]
 
 
 def test_role_moves_and_two_members_are_never_writable():
