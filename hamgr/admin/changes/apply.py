@@ -16,6 +16,7 @@ from hamgr.admin.changes.configuration import (
     StateUnknown,
 )
 from hamgr.admin.changes.forecast import Consequence, forecast
+from hamgr.admin.changes.moved_copies import needed_copies
 from hamgr.admin.changes.proposal import absence, propose
 from hamgr.admin.changes.trial import conclude
 from hamgr.admin.changes.trial_rules import new_trial
@@ -120,6 +121,7 @@ def compare(
         changes = differences(old, new)
         consequences = forecast(old, new, applied.plan, live_nodes, attributes)
         errors += applied.forbidden_changes(new)
+        errors += needed_copies(old, new, live_nodes, client.attributes)
         if not errors:
             errors += _ensemble_errors(old, new, applied.record.revision)
         pending = bool(changes or consequences) or not _is_rolled_out(new, applied)

@@ -12,7 +12,7 @@ stores it before publishing it. A copy that is two rounds behind has therefore l
 never catch up. It is dropped. tests/models/copies.pml checks these rules.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -52,6 +52,11 @@ Rounds = Mapping[str, int]
 """A copy's round with each other copy. The key consists of both IDs, so a new copy begins at 0."""
 
 
+def attribute_name(path: str) -> str:
+    """Return the name of the attribute in which a node publishes its report."""
+    return f"files:{path}"
+
+
 def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:
     """Return the known copies of the other hosts."""
     return {node: each.copy for node, each in reports.items() if node in volume.hosts and each.copy}
@@ -71,11 +76,31 @@ def is_rolled_back(own: Copy, rounds: Rounds, reports: Reports) -> bool:
 def _leads(own: Copy, rounds: Rounds, reports: Reports) -> dict[str, int]:
     """Return by how many rounds each copy is ahead. One that has not joined has no better files."""
     others = {
-        "".join(sorted((own.id, each.copy.id))): each.rounds
+        _pair(own, each.copy): each.rounds
         for each in reports.values()
         if own.has_joined and each.copy and each.copy.has_joined
     }
     return {pair: other.get(pair, 0) - rounds.get(pair, 0) for pair, other in others.items()}
+
+
+def _pair(own: Copy, other: Copy) -> str:
+    return "".join(sorted((own.id, other.id)))
+
+
+def is_dispensable(node: NodeName, hosts: Collection[NodeName], reports: Reports) -> bool:
+    """Return whether a host's copy has nothing that another host lacks.
+
+    `reports` includes its own. Each file must be on two copies before one of them is dropped.
+    """
+    report = reports[node]
+    if not (own := report.copy) or not own.has_joined:
+        return True
+    others = {host: reports.get(host, CopyReport()).copy for host in hosts if host != node}
+    # The first round with a new copy shows that the backlog was read after it had been recorded.
+    return not report.has_backlog and all(
+        other and own.recorded.get(host) == other.id and _pair(own, other) in report.rounds
+        for host, other in others.items()
+    )
 
 
 def with_dropped(own: Copy, rounds: Rounds, volume: Volume, reports: Reports) -> Copy:

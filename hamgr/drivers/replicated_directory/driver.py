@@ -386,7 +386,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
 
 def _attribute(service: Service) -> str:
-    return f"files:{service.settings.path}"
+    return copies.attribute_name(service.settings.path)
 
 
 def _missing_copy(

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from hamgr.adapters.process.client import CommandResult
+from hamgr.admin.changes.apply import compare
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
@@ -340,3 +341,34 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
     assert published[0] == ({"ab": 8, "ac": 3},) * 2
     assert sum(each[0].endswith("systemd-run") for each in commands) == 1
     assert any("stop" in each for each in commands) != is_other_leaving
+
+
+def test_second_move_waits_until_the_new_copy_has_all_files(nodes):
+    def is_refused(group, offline=""):
+        values = {node: msgspec.json.encode(each).decode() for node, each in nodes.reports.items()}
+        client, old = MagicMock(), configuration(nodes.group)
+        client.attributes = lambda asked: {
+            node: dict.fromkeys(("files:/srv/a", "files:/srv/b"), values[node]) for node in asked
+        }
+        applied = client.read.return_value
+        applied.parsed, applied.record.document = old, old.text
+        applied.forbidden_changes.return_value = []
+        applied.digests = {node: "" for node in nodes.group if node not in offline}
+        return bool(compare(client, Path("new.toml"), configuration(group)).errors)
+
+    nodes.patch.setattr("hamgr.admin.changes.apply.forecast", lambda *_: ())
+    nodes.group = "abcde"
+    nodes.settle()
+    assert not is_refused("abdec")
+    nodes.group = "abdec"
+    for node in "dabd":
+        assert is_refused("adebc")
+        nodes.step(node)
+    assert nodes.reports["d"].copy is not None
+    nodes.settle()
+    nodes.reports["b"] = msgspec.structs.replace(nodes.reports["b"], has_backlog=True)
+    assert is_refused("adebc")
+    assert not is_refused("abcde"), "the move can be undone"
+    assert not is_refused("adebc", offline="b"), "a failed node can be replaced"
+    nodes.settle()
+    assert not is_refused("adebc")
