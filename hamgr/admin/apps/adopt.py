@@ -114,7 +114,7 @@ class AppAdoption(AppChanges):
         old.add_login(app, server, password)
         self._await(app, ("data",))
         await_pooler(app, password)
-        mirrors = [*_mirrors(app)]
+        mirrors = [*_mirrors(app, draft.secrets.value("copy"))]
         self._copy(mirrors)
         self.progress("trying the new servers, without users")
         draft = self._apply(draft, draft.at_stage(TESTING), test=False)
@@ -219,11 +219,11 @@ def _uninterrupted() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def _mirrors(app: Application) -> Iterator[Mirror]:
+def _mirrors(app: Application, token: str) -> Iterator[Mirror]:
     for name, path in app.adoption.directories.items():
         if not os.path.ismount(app.files):
             raise AppError(f"{app.files} is not mounted; see `hamgr status`, and try again")
-        yield Mirror(Path(path), Path(app.files, name), pwd.getpwnam(app.user))
+        yield Mirror(Path(path), Path(app.files, name), pwd.getpwnam(app.user), token)
 
 
 def _missing_replica(app: Application, inputs: StatusInputs) -> str:

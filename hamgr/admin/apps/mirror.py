@@ -28,13 +28,15 @@ class _Entry(NamedTuple):
 
 
 class Mirror:
-    """Makes `target` equal to `source`, which it never changes.
+    """Makes `target` equal to `source`, which it never changes. At first, `target` must be empty.
 
     The application controls the contents of both. Root therefore writes as `owner`, and reads only
     the files that it has reached without following another user's link.
     """
 
-    def __init__(self, source: Path, target: Path, owner: pwd.struct_passwd) -> None:
+    def __init__(self, source: Path, target: Path, owner: pwd.struct_passwd, token: str) -> None:
+        """`token` is the same in all attempts of one adoption, and in no other."""
+        self._claim = target.with_name(f".{target.name}.copy-{token}")
         self._source, self._target, self._owner = source, target, owner
         self._copied: dict[str, _Entry] = {}
 
@@ -49,6 +51,9 @@ class Mirror:
         if not self._copied:
             with self._as_owner():
                 self._target.mkdir(exist_ok=True)
+                if not self._claim.exists() and os.listdir(self._target):
+                    raise AppError(f"{self._target} has files that no copy has made; move them")
+                self._claim.touch()
                 self._copied = {name: _entry(each) for name, each in _scan(self._target)}
         began, found = time.time_ns(), dict(_scan(self._source))
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):

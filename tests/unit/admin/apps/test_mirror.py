@@ -32,8 +32,8 @@ def old(tmp_path: Path) -> Path:
     return source
 
 
-def mirror(old: Path) -> Mirror:
-    return Mirror(old, old.with_name("new"), pwd.getpwuid(os.getuid()))
+def mirror(old: Path, token: str = "own") -> Mirror:
+    return Mirror(old, old.with_name("new"), pwd.getpwuid(os.getuid()), token)
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
@@ -58,6 +58,16 @@ def test_change_within_one_tick_of_the_clock_is_copied(old: Path) -> None:
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
     copy.update(is_final=True)
     assert old.with_name("new").joinpath("session").read_text() == "two"
+
+
+def test_files_of_another_origin_are_never_deleted(old: Path) -> None:
+    mirror(old, "other").update()
+    before = contents(old)
+    (old / "deleted").unlink()
+    for _ in range(2):
+        with pytest.raises(AppError):
+            mirror(old).update()
+    assert contents(old.with_name("new")) == before
 
 
 def test_links_stay_inside_or_are_refused(old: Path) -> None:
@@ -100,5 +110,5 @@ def test_link_of_the_application_gets_it_no_files_of_root(
 def test_copy_never_overlaps_the_original(old: Path, target: str) -> None:
     before = contents(old)
     with pytest.raises(AppError):
-        Mirror(old, old / target, pwd.getpwuid(os.getuid())).update()
+        Mirror(old, old / target, pwd.getpwuid(os.getuid()), "own").update()
     assert contents(old) == before
