@@ -22,7 +22,7 @@ from tests.lab.spec import LabError
 from tests.soak import health, monitoring
 from tests.soak.background import repeating
 from tests.soak.database import GROUP, Database, member_of, running
-from tests.soak.faults import KINDS, Fault, Step, Target
+from tests.soak.faults import KINDS, Fault, Step, Target, Undo
 from tests.soak.known_failures import REPORTED_ONLY
 
 FINDINGS = (
@@ -286,7 +286,7 @@ class Run:
 
     def _disturb(self, fault: Fault) -> str:
         """Inject a fault and undo it. Return how the cluster failed to tolerate it, or ""."""
-        self.events, self._damaged, undos, miss = [], set(), [], ""
+        self.events, self._damaged, undos, miss = [], set(), list[Undo](), ""
         observer, is_noticed = self.database.nodes[0], True
         for step in fault.steps:
             # A fault that leaves the status `healthy` makes the next one a single fault.
