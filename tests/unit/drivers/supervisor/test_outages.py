@@ -1,10 +1,7 @@
 """An application is spared while its database is known to be unavailable (rule 12.24)."""
 
 import asyncio
-import re
 import socket
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -119,14 +116,4 @@ def test_schema_change_is_named_without_its_values():
     ],
 )
 def test_slow_report_in_a_temporary_table_is_no_schema_change(statement, blocks):
-    def matches(pattern, text):
-        pattern = pattern.replace("[[:space:]]", r"\s").replace("[[:alpha:]]", "[a-z]")
-        return bool(re.search(pattern, text, re.I))
-
-    def query(text):
-        return database.execute(text.replace("RLIKE", "REGEXP")).fetchall()
-
-    with closing(sqlite3.connect(":memory:")) as database:
-        database.create_function("regexp", 2, matches)
-        database.execute("CREATE TABLE list AS SELECT 1 id, ? info, 9 time, '' state", [statement])
-        assert (BLOCKED in schema_change_details(query, "list", blocks_all=True)) is blocks
+    assert (BLOCKED in schema_change_details([(1, statement)])) is blocks
