@@ -46,6 +46,16 @@ def unsupported(settings: MariadbSettings) -> list[Obstacle]:
     return obstacles
 
 
+def is_beside_default_server(settings: MariadbSettings) -> bool:
+    """Return whether a server without arguments would have other data, port and socket."""
+    chosen = variables.parse_defaults(output(settings.program, "--print-defaults"))
+    default = MariadbSettings()
+    paths = (chosen.get("datadir", default.data_directory), chosen.get("socket", default.socket))
+    own = map(os.path.realpath, (settings.data_directory, settings.socket))
+    has_own_port = chosen.get("port", str(default.port)) != str(settings.port)
+    return has_own_port and {*own}.isdisjoint(map(os.path.realpath, paths))
+
+
 def intended_options(settings: MariadbSettings) -> str:
     """Return the server's description of hamgr's options, which fails for an invalid one."""
     file = f"--defaults-file={settings.config_file}"

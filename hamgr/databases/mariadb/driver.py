@@ -111,6 +111,16 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
                 yield Diagnosis(service.key, "driver", message, remedy, is_error=False)
 
     @classmethod
+    def competing_unit(cls, settings: MariadbSettings) -> str:
+        """Let the package's server run beside one that has its own data and port."""
+        from hamgr.databases.mariadb import adoption  # The agent does not need PyMySQL.
+
+        with suppress(ServerError, OSError):
+            if adoption.is_beside_default_server(settings):
+                return ""
+        return cls.vendor_unit
+
+    @classmethod
     def diagnose_witness(cls, service: Service, node: NodeName) -> Iterable[Diagnosis]:
         """Yield what keeps the arbitrator from running."""
         if node == arbitrator_node(service.nodes, service.voters):

@@ -77,7 +77,12 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         """Yield the findings for `hamgr doctor`."""
         yield from cls.missing_prerequisites(services)
         for service in services:
-            yield from shared.diagnose(service, cls.vendor_unit)
+            yield from shared.diagnose(service, cls.competing_unit(service.settings))
+
+    @classmethod
+    def competing_unit(cls, settings: Any) -> str:
+        """Return `vendor_unit`, or "" if it is known to use other data and another port."""
+        return cls.vendor_unit
 
     @classmethod
     def policy(cls, service: ServiceConfig[Any]) -> Policy:

@@ -123,7 +123,7 @@ def prerequisites(settings: ServerSettings) -> Iterator[tuple[str, str, str]]:
 
 def diagnose(service: ServiceConfig[Any], unit: str) -> Iterator[Diagnosis]:
     """Yield the findings about the package's systemd unit and about data that was set aside."""
-    if any(Path("/etc/systemd/system").glob(f"*.wants/{unit}")):
+    if unit and any(Path("/etc/systemd/system").glob(f"*.wants/{unit}")):
         message = f"systemd starts {unit} at boot, outside the control of hamgr"
         yield Diagnosis(service.key, "driver", message, f"run `systemctl disable {unit}`")
     for kept in sorted(Path(service.settings.data_directory).glob(f"{KEPT_PREFIX}*")):

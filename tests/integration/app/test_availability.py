@@ -1,5 +1,6 @@
 """Each profile is installed by `hamgr app install`, and users judge it through ordinary events."""
 
+import re
 import socket
 from collections.abc import Iterator
 
@@ -61,6 +62,11 @@ def test_outsiders_reach_only_the_login(app: App) -> None:
     [pytest.param(name, marks=IN_CI if name == "tryton" else ()) for name in PRODUCTS],
     indirect=True,
 )
+def test_doctor_finds_no_fault_in_the_services(app: App) -> None:
+    report = app.cluster.site.nodes[0].attempt("hamgr doctor").stdout
+    assert report and not re.findall(r"FAULT +services: .*", report)
+
+
 def test_five_switchovers_of_the_database_fail_no_request(app: App) -> None:
     with app.judged() as staff:
         for _ in range(5):
