@@ -16,6 +16,7 @@ from hamgr.config.apps.table import POSTGRESQL
 TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
 _FIRST_USER_OID = 16384
+_IN_OWN_UNIT = ("systemd-run", "--quiet", "--wait", "--collect", "--pipe")
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SHARED_GROUPS = (100, 65534)
 """Debian's users and nogroup, which `adduser` assigns by default."""
@@ -106,7 +107,8 @@ def missing_software(app: Application) -> Iterator[str]:
         if not os.path.exists(app.render(path)):
             yield f"{app.render(path)} is missing; run `{app.render(command)}`"
     for image in app.images:
-        if output("podman", "image", "exists", image).returncode == 1:
+        # With only the agent's capabilities, Podman would not see root's images.
+        if output(*_IN_OWN_UNIT, "podman", "image", "exists", image).returncode == 1:
             yield f"the image {image} is missing; run `podman pull {image}`"
     for unit in (each.unit for each in app.processes.values() if each.unit):
         if output("systemctl", "cat", unit).returncode == 1:
