@@ -1,0 +1,109 @@
+"""A profile that names an image runs under Podman, with the guarantees of a unit.
+
+One node suffices, because the other nodes see only the unit.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.integration.app.harness import App, formed_cluster
+from tests.integration.app.products import Product, Wordpress
+from tests.integration.app.users import ERRORS, Browser, Session
+from tests.integration.install.nodes import Node, wait_for
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
+
+SERVER, SCHEDULER = r"^httpd -f", r"^sh -c while sleep"
+_BUILD = """
+mkdir -p image/bin image/www /srv/files /srv/exported
+cp /usr/bin/busybox image/bin
+for name in $(busybox --list | grep -vx busybox); do ln -sf busybox image/bin/$name; done
+tar -C image -c . | podman import --change ENV=PATH=/bin - localhost/clock:1
+install -d -o 60800 /srv/exported
+echo /srv/exported /srv/files none bind,noauto >>/etc/fstab
+systemctl disable --now apache2 mariadb
+"""
+
+
+class Clock(Product):
+    """container/clock.toml, with a bind mount in place of a file server."""
+
+    profile, packages = "./clock.toml", Wordpress.packages
+    options = "--set files.mount=/srv/files"
+
+    def install_software(self, node: Node) -> None:
+        node.write("clock.toml", (Path(__file__).parent / "container/clock.toml").read_text())
+        # A node is itself a container, without key rings, and its root is an overlay.
+        node.write("/etc/containers/containers.conf", "[containers]\nkeyring = false\n")
+        node.write(
+            "/etc/containers/storage.conf",
+            '[storage]\ndriver = "vfs"\nrunroot = "/run/containers/storage"\n'
+            'graphroot = "/var/lib/containers/storage"\n',
+        )
+        node.run(_BUILD)
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        raise NotImplementedError
+
+
+@pytest.fixture(scope="module")
+def app() -> Iterator[App]:
+    with formed_cluster(Clock(), count=1) as cluster:
+        cluster.app.install()
+        yield cluster.app
+
+
+def wait_working(app: App) -> None:
+    """Wait until the server shows new output of both schedulers."""
+    browser, first = app.browser(), dict[str, bytes]()
+
+    def has_grown(path: str) -> bool:
+        with suppress(*ERRORS):
+            return first.setdefault(path, content := browser.request(path)) != content
+        return False
+
+    wait_for(lambda: all([*map(has_grown, ("/data/loop", "/data/job"))]), "both schedulers", 400)
+
+
+def test_container_gets_its_user_files_and_secrets(app: App) -> None:
+    node, browser = app.cluster.site["n1"], app.browser()
+    wait_working(app)
+    assert browser.request("/site.txt").decode() == f"https://{app.hostname}\n"
+    digest = hashlib.sha256(app.password.encode()).hexdigest()
+    assert browser.request("/data/login").decode().split()[0] == digest
+    assert {*browser.request("/data/job").decode().split()} == {node.run("id -u app-crm").strip()}
+    secret = node.read("/etc/hamgr/apps/crm/database.password").strip()
+    assert node.run("hamgr app run -- sh -c 'echo $MYSQL_PWD'").strip() == secret
+    assert not node.processes(secret)
+
+
+@pytest.mark.parametrize(("name", "pattern"), [("web", SERVER), ("loop", SCHEDULER)])
+def test_kill_of_the_control_group_ends_the_container(app: App, name: str, pattern: str) -> None:
+    node = app.cluster.site["n1"]
+    before = {*wait_for(lambda: node.processes(pattern), "the container")}
+    group = f"$(systemctl show --value -p ControlGroup hamgr-app-crm.{name})"
+    node.run(f"echo 1 >$(findmnt -fnt cgroup2 -o TARGET){group}/cgroup.kill")
+    # The next start would also replace a survivor, so compare the control groups too.
+    wait_for(lambda: before.isdisjoint(node.processes(pattern)), "the end of the container")
+    wait_working(app)
+    for pid in node.processes(pattern):
+        with suppress(FileNotFoundError):
+            assert f"hamgr-app-crm.{name}.service" in Path(f"/proc/{pid}/cgroup").read_text()
+
+
+def test_stop_ends_all_containers(app: App) -> None:
+    node = app.cluster.site["n1"]
+    node.run("hamgr app stop --yes", 600)
+    assert not node.processes(f"{SERVER}|{SCHEDULER}")
+    node.run("hamgr app start --yes", 600)
+    wait_working(app)
+
+
+def test_containers_return_after_a_power_cut(app: App) -> None:
+    app.cluster.site.power_off()
+    app.cluster.site.heal()
+    wait_working(app)
