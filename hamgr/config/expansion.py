@@ -244,7 +244,7 @@ def _schedulers(app: Application) -> Table:
         if scheduler.schedule:
             # The launcher drops root, so it is the only file that must belong to root.
             argv = app.argv(scheduler.command, name)
-            job = {
+            job: Table = {
                 "name": name,
                 "user": "root",
                 "command": [argv[0], "-c", f"exec {shlex.join(argv)}"],
@@ -254,6 +254,8 @@ def _schedulers(app: Application) -> Table:
                 "retry_after": "1m",
                 "secrets": app.job_secrets,
             }
+            if app.image(name):
+                job["environment"] = {"HAMGR_CONTAINER": app.container(name)}
             table["job"].append(job)
         else:
             restart = {"restart_with_primary": app.group("db")}

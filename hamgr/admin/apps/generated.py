@@ -144,8 +144,15 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         return
     yield "cd /"  # Podman's monitor creates files there as root.
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
-    volumes += [f"{app.files}:{app.files}"] if app.profile.directory else []
-    volumes += (f"{source}:{path}" for path, source in links(app).items())
+    # Podman follows links as root, so the application must be unable to replace a source with one.
+    if app.image():
+        for source in (f"{app.files}/{name}" for name in app.profile.directory):
+            error = f"{source} is a symbolic link; replace it with a directory"
+            yield f"[ ! -L {source} ] || {{ echo '{error}' >&2; exit 1; }}"
+            volumes.append(f"{source}:{source}")
+        volumes += (f"{source}:{path}" for path, source in links(app).items())
+    elif app.profile.directory:
+        volumes.append(f"{app.files}:{app.files}")
     volumes += (
         f"{source}:{path}:ro" for path in app.templates if (source := _host_path(app, path)) != path
     )
@@ -184,7 +191,7 @@ def _unit(app: Application, name: str) -> Iterator[str]:
     yield f"ExecStart={_exec(app.argv(command, name))}"
     yield from (f"SyslogIdentifier={app.name}-{name}", "KillMode=mixed", "SuccessExitStatus=143")
     if app.image(name):
-        yield f"Environment=HAMGR_CONTAINER=hamgr-app-{app.name}.{name}"
+        yield f"Environment=HAMGR_CONTAINER={app.container(name)}"
     else:
         yield from ("ProtectSystem=full", "PrivateTmp=yes")
     if name in app.profile.scheduler:

@@ -308,6 +308,10 @@ class Application:
         """Return the file that has the ID of a process's image, and so changes with it."""
         return f"{self.launcher(process)}.image"
 
+    def container(self, process: str) -> str:
+        """Return the name by which a start replaces the remains of a killed container."""
+        return f"hamgr-app-{self.name}.{process}"
+
     def launcher(self, process: str = "") -> str:
         """Return the script that runs its arguments with the application's user and environment."""
         has_own = process and self.processes[process].image

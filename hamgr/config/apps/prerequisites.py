@@ -103,6 +103,8 @@ def missing_software(app: Application) -> Iterator[str]:
         packages += (name for name in wanted if not package_version(name))
     if names := " ".join(dict.fromkeys(packages)):
         yield f"packages are missing; run `apt-get install {names}`"
+    elif _serves_php(app) and not _is_installed("/etc/apache2/mods-enabled/php*.load"):
+        yield "Apache's PHP module is disabled; run `a2dismod mpm_event && a2enmod 'php*'`"
     for path, command in app.profile.requires.items():
         if not os.path.exists(app.render(path)):
             yield f"{app.render(path)} is missing; run `{app.render(command)}`"
@@ -139,9 +141,13 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
         yield "glusterfs-client", "glusterfs"
     if app.images:
         yield "podman", "podman"
-    if any(server.document_root for server in app.profile.server.values()):
+    if _serves_php(app):
         yield "apache2", "apache2"
         yield "libapache2-mod-php", "/etc/apache2/mods-available/php*.load"
+
+
+def _serves_php(app: Application) -> bool:
+    return any(server.document_root for server in app.profile.server.values())
 
 
 def _is_installed(pattern: str) -> bool:

@@ -81,6 +81,12 @@ def test_container_gets_its_user_files_and_secrets(app: App) -> None:
     assert not node.processes(secret)
 
 
+def test_container_cannot_have_another_directory_mounted(app: App) -> None:
+    node, data = app.cluster.site["n1"], "/srv/files/data"
+    node.attempt(f"hamgr app run -- sh -c 'mv {data} {data}.old && ln -s /etc {data}'")
+    assert node.run(f"hamgr app run -- ls /www/data {data}").split().count("login") == 2
+
+
 @pytest.mark.parametrize(("name", "pattern"), [("web", SERVER), ("loop", SCHEDULER)])
 def test_kill_of_the_control_group_ends_the_container(app: App, name: str, pattern: str) -> None:
     node = app.cluster.site["n1"]
@@ -107,3 +113,6 @@ def test_containers_return_after_a_power_cut(app: App) -> None:
     app.cluster.site.power_off()
     app.cluster.site.heal()
     wait_working(app)
+    # A killed container without a fixed name would stay for ever.
+    names = app.cluster.site["n1"].run("podman ps --all --format '{{.Names}}'").split()
+    assert all(name.startswith("hamgr-app-crm.") for name in names)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -109,6 +110,14 @@ def test_new_image_changes_the_version_file(monkeypatch: pytest.MonkeyPatch) -> 
     assert versions() == ["a", "a", "b"]
     ids["notes:1"] = "c"
     assert versions() == ["c", "c", "b"]
+
+
+@pytest.mark.parametrize("key", ["image", "service.queue.image"])
+def test_no_container_can_replace_the_source_of_a_mount(key: str) -> None:
+    app = application(f'{key} = "localhost/notes:1"\n{COMPLETE}')
+    files = generated_files(app, SECRETS)
+    sources = re.findall(r"--volume (/srv/[^:]+)", files[app.launcher("queue")].text)
+    assert {*sources} == {"/srv/nfs/uploads" if key == "image" else "/srv/nfs"}
 
 
 def converge(root: Path, **texts: str) -> list[str]:
