@@ -164,6 +164,7 @@ def install(
     data.
     """
     with app_changes(run_dir, timeout) as cluster:
+        cluster.await_leader()
         _, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         state = config.stored.app.get(name)
@@ -229,6 +230,7 @@ def adopt(
     """
     facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
     with app_changes(run_dir, timeout) as changes, exclusive():
+        changes.await_leader()
         cluster = AppAdoption(run_dir, timeout, changes.progress)
         _, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)

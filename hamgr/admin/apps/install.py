@@ -111,6 +111,18 @@ class AppChanges:
 
     # ---- Before anything changes
 
+    def await_leader(self) -> None:
+        """Wait for a cluster that is still starting, as it is after a power cut."""
+
+        def obstacle(inputs: StatusInputs) -> str:
+            if inputs.agent is None or not tracking.has_leader(inputs.agent):
+                return "this node has no contact with ZooKeeper and a leader"
+            self.applied()
+            return ""
+
+        if cause := self._poll(obstacle, min(self.timeout_s, NODES_WAIT_S)):
+            raise StateUnknown(cause)
+
     def draft(
         self,
         name: str,
@@ -207,12 +219,12 @@ class AppChanges:
     def initialize(self, draft: AppDraft) -> None:
         """Create and fill the database, unless that has been done."""
         self.progress("initializing the application")
-        group, shown_at = draft.app.group("db"), time.monotonic()
+        group, shown, shown_at = draft.app.group("db"), "", time.monotonic()
 
         def progress(line: str) -> None:
-            nonlocal shown_at
+            nonlocal shown, shown_at
             if time.monotonic() >= shown_at + PROGRESS_S:
-                shown_at = time.monotonic()
+                shown, shown_at = line, time.monotonic()
                 self.progress(f"  {line}")
 
         run = jobs.run(self.run_dir, group, SETUP, (), progress)
@@ -222,7 +234,8 @@ class AppChanges:
                 f"the initialization failed on {run.node}: {run.text}\nread `journalctl -u "
                 f"{job_unit_name(group, SETUP)}` there, remove the cause, and repeat this command"
             )
-        self.progress(run.text)
+        if run.text != shown:
+            self.progress(run.text)
 
     def open(self, draft: AppDraft) -> list[str]:
         """Start or update the servers, wait until users are served, and return what is amiss."""
