@@ -289,11 +289,14 @@ class AlertPolicy:
         related = [name for name, each in current.items() if cause and each.cause == cause]
         if len({*record.included, *related}) > FIRING_MAX:
             related = []
-        candidates = [k for k in related if k in lasting and self._has_room(k, current[k])]
+        # A probe can fail before its node counts as down, but the alert should name the node.
+        is_alike = cause in related and current[cause].severity == current[key].severity
+        due = [*lasting, cause] if is_alike else lasting
+        candidates = [k for k in related if k in due and self._has_room(k, current[k])]
         # An alert that fires is repeated, instead of being joined by a second one.
         key = min(
             candidates,
-            key=lambda k: (current[k].severity != "critical", k not in record.firing),
+            key=lambda k: (current[k].severity != "critical", k not in record.firing, k != cause),
             default=key,
         )
         severity, text, link, _, _, shared_text = current[key]

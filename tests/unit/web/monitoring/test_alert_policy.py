@@ -330,6 +330,13 @@ def test_problem_that_outlives_the_alert_gets_its_own_before_the_recovery(surviv
     assert bool(cluster.states["n1"].record.critical) == (survivor is CHECK)
 
 
+def test_alert_names_a_cause_that_is_noticed_after_its_consequence() -> None:
+    cluster = Cluster()
+    notices_while(cluster)
+    assert not notices_while(cluster, replace(WARNING, cause=""), seconds=3)
+    assert notices_while(cluster, CAUSE, WARNING) == [("firing", CAUSE.key)]
+
+
 def test_later_consequence_repeats_the_alert_once() -> None:
     cluster = Cluster()
     notices_while(cluster, CAUSE)
