@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from hamgr.control import DEADMAN, DEADMAN_CHILD, AgentStatus
 from hamgr.model.database.state import State
 from hamgr.model.reasons import Code, Reason
@@ -48,12 +50,19 @@ def _stop_problems(inputs: StatusInputs, group: GroupRow, stop: StopOrder) -> It
     text = f"{stop.by} has stopped {group.name}" + (" for a restart" if stop.during else "")
     if running:
         text += f", but it still runs on {', '.join(running)}"
-    remedy = f"run `{stop.start_command}`"
+    command = stop.start_command
+    for application in inputs.expected.applications:
+        if application.parts.get("servers", ())[:1] == (stop.scope,):
+            command = f"hamgr app start {application.name}"
+    remedy = f"run `{command}`"
     if stop.during:
         remedy = f"run `hamgr operation wait`; if no operation is in progress, {remedy}"
-    yield (degraded if group.active else failed)(
+    problem = (degraded if group.active else failed)(
         ProblemCode.GROUP_STOPPED, group.name, text, remedy
     )
+    if stop.scope not in ("", group.name):
+        problem = replace(problem, cause=replace(problem, subject=stop.scope).key)
+    yield problem
 
 
 def _operating_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:

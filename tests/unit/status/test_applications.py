@@ -11,6 +11,7 @@ from hamgr.cli import render
 from hamgr.config.apps.table import INITIALIZING, RUNNING
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.reasons import Code
+from hamgr.model.records import StopOrder
 from hamgr.model.types import SECOND
 from hamgr.status.applications import application_rows
 from hamgr.status.build import build_status
@@ -89,6 +90,19 @@ def test_scheduler_that_has_not_run_is_not_healthy():
     status = replace(seen.status, problems=(problem,))
     [row] = application_rows(status, seen.agent.expected, seen.agent.wall_clock)
     assert (row.health, unhealthy_parts(row)) == ("degraded", {"scheduler": "degraded"})
+
+
+def test_stopped_application_has_one_cause_and_its_own_command(monkeypatch):
+    group_plan, order = StatusInputs.group_plan, StopOrder(by="root", scope="crm-app")
+
+    def stopped(inputs, name):
+        plan = group_plan(inputs, name)
+        return replace(plan, stop=order) if name in ("crm-app", "crm-jobs") else plan
+
+    monkeypatch.setattr(StatusInputs, "group_plan", stopped)
+    [cause] = by_cause(observe().status.problems)
+    assert [each.subject for each in cause.consequences] == ["crm-jobs"]
+    assert "hamgr app start crm" in cause.problem.remedy
 
 
 def test_unfinished_installation_is_not_served():
