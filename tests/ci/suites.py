@@ -12,7 +12,7 @@ BUDGET_S = 300
 
 SECONDS = {
     "agent": 30,
-    "app": 270,
+    "app": 280,
     "backup": 120,
     "balancers": 70,
     "crm": 120,

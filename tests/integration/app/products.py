@@ -88,7 +88,6 @@ class Tryton(Product):
     """The shipped profile, with the programs from the cache."""
 
     profile = "tryton"
-    options = "--set settings.modules=party"  # The default modules take minutes to initialize.
 
     def shared(self) -> list[Path]:
         return [Path(f"{tryton_cache.installation().environment}:{tryton_cache.PREFIX}")]
@@ -125,6 +124,10 @@ class Notes(Product):
     """An operator's own profile, for a small application with a directory and a scheduled job."""
 
     profile = "./notes.toml"
+    packages = (
+        *("postgresql", "pgbouncer", "haproxy"),
+        *("glusterfs-client", "e2fsprogs", "pgbackrest", "zstd"),
+    )
     scheduler_period_s = 10
     _FILES = Path(__file__).with_name("notes")
 

@@ -13,7 +13,6 @@ from tests.integration.install.nodes import wait_for
 from tests.lab import netns
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
-IN_CI = pytest.mark.affected("Applications")
 
 
 @pytest.fixture(scope="module", params=PRODUCTS)
@@ -57,11 +56,6 @@ def test_outsiders_reach_only_the_login(app: App) -> None:
         assert public == ""
 
 
-@pytest.mark.parametrize(
-    "installed",
-    [pytest.param(name, marks=IN_CI if name == "tryton" else ()) for name in PRODUCTS],
-    indirect=True,
-)
 def test_doctor_finds_no_fault_in_the_services(app: App) -> None:
     report = app.cluster.site.nodes[0].attempt("hamgr doctor").stdout
     assert report and not re.findall(r"FAULT +services: .*", report)

@@ -4,26 +4,47 @@ The tests share one cluster and run in order. Each installs what it needs, which
 """
 
 import json
+import signal
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from typing import Any
 
+import psycopg
 import pytest
 
+from hamgr.adapters import certificates
 from tests.integration.app.harness import INSTALL_S, App, AppCluster, formed_cluster
 from tests.integration.app.products import Notes
-from tests.integration.app.users import ERRORS
-from tests.integration.install.cluster import problem_codes
-from tests.integration.install.nodes import Node, wait_for
+from tests.integration.app.users import ERRORS, Browser
+from tests.integration.install.cluster import problem_codes, status
+from tests.integration.install.nodes import CLIENT_ADDRESS, STORAGE, Node, wait_for
+from tests.lab import netns
+from tests.soak.database import WEBHOOK_PORT
+from tests.unit.web.monitoring.receivers import titles, webhook
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 PROGRAM, SETTINGS = "/usr/local/bin/notes", "/etc/hamgr/apps/crm/notes.json"
 
 
+class NotesWithAlerts(Notes):
+    options = "--alerts receivers"
+
+
 @pytest.fixture(scope="module")
 def formed() -> Iterator[AppCluster]:
-    with formed_cluster(Notes()) as cluster:
+    with formed_cluster(NotesWithAlerts()) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="module", autouse=True)
+def notices(formed: AppCluster) -> list[Any]:
+    """Return what the receiver of alerts has got."""
+    formed.site["n1"].write("receivers", f"json://{CLIENT_ADDRESS}:{WEBHOOK_PORT}/\n", 0o600)
+    with netns.entered(formed.site.switch):
+        return formed.cleanup.enter_context(webhook((CLIENT_ADDRESS, WEBHOOK_PORT))).received
 
 
 @pytest.fixture
@@ -63,6 +84,7 @@ def test_all_that_is_missing_is_named_and_nothing_changes(cluster: AppCluster) -
     assert not any(node.file("/etc/hamgr/apps").exists() for node in cluster.site.nodes)
 
 
+@pytest.mark.affected("Applications")
 def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: AppCluster) -> None:
     site, app = cluster.site, cluster.app
     site.each(lambda node: node.write("/etc/notes-pause", ""))
@@ -70,8 +92,8 @@ def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: 
         command = pool.submit(site["n1"].attempt, app.install_command(), INSTALL_S)
 
         def is_halfway() -> bool:
-            assert not command.done(), command.result()
-            return any("created the tables" in n.journal("-u", "hamgr-job-*") for n in site.nodes)
+            assert not command.done(), command.result().stderr
+            return any("created the tables" in n.journal("-n", "100") for n in site.nodes)
 
         try:
             wait_for(is_halfway, "the initialization", INSTALL_S)
@@ -86,10 +108,110 @@ def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: 
     app.log_in().write("first")
 
 
+@pytest.mark.affected
+def test_switchover_fails_no_request(app: App) -> None:
+    with app.judged() as staff:
+        former = app.holder("db")
+        former.run("hamgr switchover crm-db --yes")
+        assert app.holder("db") != former
+    staff.assert_no_failure()
+
+
+def test_power_cut_of_the_primary_is_reported(app: App, notices: list[Any]) -> None:
+    primary = app.holder("db")
+    with app.judged() as staff:
+        earlier = len(notices)
+        primary.power_off()
+        staff.wait_served()
+        wait_for(app.log_in().start_job(), "the scheduler")
+        (row,) = status(app.cluster.others(primary)[0])["applications"]
+        assert row["health"] != "healthy"
+        wait_for(
+            lambda: any(f"crm: node_offline/{primary}" in t for t in titles(*notices[earlier:])),
+            "an alert",
+        )
+
+
+@pytest.mark.parametrize(
+    "fault", [pytest.param("frozen", marks=pytest.mark.affected), "partitioned"]
+)
+def test_superseded_primary_acknowledges_no_write(app: App, fault: str) -> None:
+    former, site = app.holder("db"), app.cluster.site
+    agent, other = former.processes("hamgr agent --config "), app.cluster.others(former)[0]
+    password = former.read("/etc/hamgr/apps/crm/database.password").strip()
+
+    def connect() -> psycopg.Connection:
+        with netns.entered(former.namespace):
+            pooler = "host=127.0.0.1 port=7501 dbname=crm user=crm connect_timeout=30"
+            return psycopg.connect(pooler, password=password, autocommit=True)
+
+    def write(text: str, kept: psycopg.Connection | None = None) -> str:
+        with nullcontext(kept) if kept else connect() as connection:
+            connection.execute("INSERT INTO notes VALUES (%s)", (text,))
+        return text
+
+    def has_successor() -> bool:
+        (row,) = (each for each in status(other)["groups"] if each["name"] == "crm-db")
+        return bool({*row["active"]} - {former.name})
+
+    threads = ThreadPoolExecutor()
+    with connect() as earlier, app.judged() as staff:
+        write(f"{fault}-before", earlier)
+        try:
+            if fault == "frozen":
+                former.signal(agent, signal.SIGSTOP)
+            else:
+                site.partition(former.name)
+            wait_for(has_successor, "a new primary")
+            writes = [
+                threads.submit(write, f"{fault}-kept", earlier),
+                threads.submit(write, f"{fault}-new"),
+            ]
+            wait(writes, 5)
+            staff.wait_served()
+        finally:
+            former.signal(agent, signal.SIGCONT)
+            site.heal()
+        wait(writes, 60)
+    # A pooler may pass a write on to the new primary, but nothing else may acknowledge it.
+    assert {each.result() for each in writes if not each.exception(0)} <= app.log_in().records()
+
+
+def test_backups_are_added_by_repeating_the_command(app: App) -> None:
+    n1 = app.cluster.site["n1"]
+    n1.run(f"install -d -o postgres -m 700 {STORAGE}/crm")
+    with app.judged() as staff:
+        app.install(f"--backup {STORAGE}/crm")
+    staff.assert_no_failure()
+    app.cluster.site["n2"].run("hamgr drill restore", 600)
+
+
+def test_given_certificate_reaches_all_nodes(app: App) -> None:
+    node, authority = app.cluster.site["n2"], certificates.authority(certificates.new_key())
+    issued = certificates.issue(authority, app.hostname, [app.hostname], timedelta(days=90))
+    node.write("own.pem", issued.combined, 0o600)
+    browser = Browser(app.cluster.site.switch, app.vip, app.hostname, authority.certificate)
+
+    def is_trusted() -> bool:
+        with suppress(*ERRORS):
+            return bool(browser.certificate())
+        return False
+
+    try:
+        node.run("hamgr app certificate --certificate own.pem", 600)
+        wait_for(is_trusted, "the new certificate")
+        copies = {each.read("/etc/hamgr/apps/crm/certificate.pem") for each in node.site.nodes}
+        assert len(copies) == 1
+    finally:
+        node.run("sed -i '/^certificate = /d' /etc/hamgr/hamgr.toml; hamgr config apply --yes", 600)
+        node.run("hamgr app certificate", 600)
+    app.log_in()
+
+
 def test_differences_between_nodes_are_problems(app: App) -> None:
     n1, n2, _ = app.cluster.site.nodes
     for damage, repair in (
-        (f"echo >>{SETTINGS}", f"rm {SETTINGS}"),
+        (f"echo >>{SETTINGS}", f"truncate --size=-1 {SETTINGS}"),
         (f'sed -i \'s/"1.0"/"1.1"/\' {PROGRAM}', f'sed -i \'s/"1.1"/"1.0"/\' {PROGRAM}'),
     ):
         n2.run(f"{damage}; systemctl restart hamgr-apps")
@@ -102,6 +224,7 @@ def test_changed_setting_reaches_all_nodes_after_a_key_rotation(app: App) -> Non
     n1 = app.cluster.site["n1"]
     app.cluster.rotate_key()
     app.cluster.wait_healthy()
+    app.cluster.site["n2"].run(f"rm {SETTINGS}")
     n1.run("sed -i 's/hello/welcome/' notes.toml; hamgr config apply --yes", 600)
     assert all("welcome" in node.read(SETTINGS) for node in app.cluster.site.nodes)
     assert "app_setup" in problem_codes(n1), "the servers still have the former setting"
@@ -140,8 +263,9 @@ def test_second_application_has_its_own_data(app: App) -> None:
     refused = app.cluster.site["n1"].attempt(shop.install_command(), INSTALL_S)
     assert refused.returncode == 1
     shop.vip = "10.0.0.101"
+    app.cluster.site["n1"].run(f"install -d -o postgres -m 700 {STORAGE}/shop")
     with app.judged() as staff:
-        shop.install()
+        shop.install(f"--backup {STORAGE}/shop")
         shop.log_in().write("only in shop")
     staff.assert_no_failure()
     assert shop.log_in().records() == {"only in shop"} and shop.password != app.password

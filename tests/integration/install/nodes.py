@@ -40,6 +40,8 @@ STATE = Path("/run/hamgr-nodes")
 CLIENT, CLIENT_ADDRESS = "client", "10.0.0.1"
 REPOSITORY = Path("/srv/repository")
 """Where the nodes see the package repository."""
+STORAGE = Path("/srv/storage")
+"""A directory that all nodes can write to, like that of a file server. It is kept in memory."""
 CONTAINER_DROP_IN = "[Service]\nCapabilityBoundingSet=CAP_SYS_NICE\n"
 """The only change to the shipped units; see "Containers" in docs/reference/systemd-units.md."""
 TIMEOUT_S = 180.0
@@ -271,7 +273,10 @@ class Node:
     def _switch_on(self) -> None:
         shared = (self.site.directory / "shared").read_text().splitlines()
         read_only = (f"{self.site.repository}:{REPOSITORY}", *shared)
-        container = systemd.command(self.name, self.root, self._machine, read_only=read_only)
+        (storage := self.site.directory / "storage").mkdir(exist_ok=True)
+        container = systemd.command(
+            self.name, self.root, self._machine, read_only=read_only, bind_mounts={storage: STORAGE}
+        )
         # The machine's name must be unique on the host, and the host name must not depend on it.
         container += [f"--machine={self._machine}", f"--hostname={self.name}"]
         if os.path.exists(_FUSE):
