@@ -31,7 +31,7 @@ class MariadbStatementError(ServerError):
         self.number = number
 
 
-class ServerThread(NamedTuple):
+class ListedThread(NamedTuple):
     """A session, or one of the server's own threads."""
 
     id: int
@@ -80,7 +80,7 @@ class MariadbSession:
             message = f"the server refuses the system user {user}; {create_user_remedy(user)}"
         raise MariadbStatementError(number, message)
 
-    def threads(self) -> list[ServerThread]:
+    def threads(self) -> list[ListedThread]:
         """Return all threads. Raises StatementError.
 
         A query of information_schema.processlist would fail while `tmpdir` is full.
@@ -91,7 +91,7 @@ class MariadbSession:
 
         rows = self.query("SHOW PROCESSLIST", as_bytes=True)
         return [
-            ServerThread(number, text(user), text(host), seconds or 0, text(state), text(statement))
+            ListedThread(number, text(user), text(host), seconds or 0, text(state), text(statement))
             for number, user, host, _, _, seconds, state, statement, *_ in rows
         ]
 
