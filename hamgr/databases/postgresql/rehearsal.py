@@ -6,6 +6,7 @@ the primary uses.
 
 import os
 import shutil
+import stat
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -61,7 +62,7 @@ def rehearse(service: Service) -> Rehearsed:
         for key, value in file_parameters(config)
         if key.startswith("ssl_") and key.endswith("_file") and value
     )
-    files = (lock, layout.data / "postgresql.auto.conf", *certificates)
+    files = (lock, layout.data, layout.data / "postgresql.auto.conf", *certificates)
     libraries = (layout.bin.with_name("lib"), layout.bin.with_name("lib") / "postgresql")
     return Rehearsed(
         start=list(_start_errors(service, layout, config)),
@@ -82,12 +83,18 @@ def _start_errors(service: Service, layout: Layout, config: Path) -> Iterator[Di
     """
     if not (layout.data / "global/pg_control").exists():
         return  # The member has yet to get its data, or reports their loss itself.
+    # The server would judge only the owner and mode of the directory of links.
+    status, user = layout.data.stat(), service.settings.user
+    if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
+        message = f"the server refuses {layout.data}, because other users have access to it"
+        remedy = f"run `chown {user} {layout.data}` and `chmod 700 {layout.data}`"
+        yield Diagnosis(service.key, "data_directory", message, remedy)
     if not os.access(rules := layout.config / "pg_hba.conf", os.R_OK):
         yield Diagnosis(service.key, "config_directory", f"cannot read {rules}", "restore it")
     if layout.log and not os.access(
         layout.log if layout.log.exists() else layout.log.parent, os.W_OK
     ):
-        remedy = f"give it to {service.settings.user}"
+        remedy = f"give it to {user}"
         yield Diagnosis(service.key, "log_file", f"cannot write to {layout.log}", remedy)
     # The server's own lock file is in the socket directory, so this also tests for space there.
     data = layout.sockets / f"hamgr-{'.'.join(service.key)}.rehearsal"

@@ -167,6 +167,18 @@ def test_member_that_could_not_start_is_not_restarted(postgresql: OperatedCluste
         replica.run(f"rm {file}")
 
 
+def test_permissions_that_postgresql_refuses_are_reported(postgresql: OperatedCluster) -> None:
+    first, second = postgresql.others(postgresql.holder())
+    data, key = "/var/lib/postgresql/*/main", "/etc/ssl/private/ssl-cert-snakeoil.key"
+    first.run(f"chmod 755 {data}")
+    second.run(f"chmod 600 {key}")
+    try:
+        wait_reported(first, "rehearsal_failed", {f"crm/db/{first}", f"crm/db/{second}"})
+    finally:
+        first.run(f"chmod 700 {data}")
+        second.run(f"chmod 640 {key}")
+
+
 def test_second_major_version_changes_nothing(postgresql: OperatedCluster) -> None:
     replica = postgresql.others(postgresql.holder())[0]
     version = int(replica.run("ls /etc/postgresql"))
