@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 import psycopg
 
 from tests.integration.install import guide
+from tests.integration.install.cluster import NODES
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import writer
 from tests.integration.postgresql.users import Users, working_users
@@ -42,15 +43,15 @@ class ExampleCrm(WithRepositoryHost, Crm):
         return text.replace(next_group, f"\n{self.backup_table()}{next_group}")
 
     def create(self, configuration: str, timing: str = "virtual-machine") -> None:
-        """Follow the guide, and then replace its group by those of `configuration`."""
+        """Follow the guide, and then replace its group by all that follows the nodes."""
         for command in guide.commands():
             # The package has been installed from the nodes' repository.
             if command.step in (2, 3):
                 option = f" --timing {timing}" if command.text.startswith("hamgr init") else ""
                 self.follow([command._replace(text=command.text + option)])
         self.wait_healthy()
-        first, groups = self.nodes[0], configuration[configuration.index("\n[group.") :]
-        first.write("crm.toml", first.read(CONFIGURATION).partition("\n[group.")[0] + groups)
+        first, tables = self.nodes[0], configuration.removeprefix(NODES)
+        first.write("crm.toml", first.read(CONFIGURATION).partition("\n[group.")[0] + tables)
         first.run("hamgr config apply crm.toml --yes", _APPLY_S)
 
     def wait_healthy(self, *tolerated: str) -> None:
