@@ -106,7 +106,9 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     seen = member.local.seen
     # The engine would repeat a monitor that times out, because a timeout proves no fault.
     silent_since, silent = member.supervisor.silent_since, None
-    if silent_since is not None and now - silent_since >= run.timeout // 2:
+    # A monitor directly after a recovery would count the former server's fault again.
+    is_same_server = seen.ignores_connections and not member.is_killed
+    if is_same_server and silent_since is not None and now - silent_since >= run.timeout // 2:
         silent = Result(False, ObservedState.FAILED, LOGIN_FAILS)
     if not run.active:
         if member.goal is Goal.UNKNOWN:

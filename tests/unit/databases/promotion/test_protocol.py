@@ -1356,6 +1356,22 @@ def test_time_with_hung_disks_does_not_count_against_a_silent_primary(
     assert (result := monitor(run, "n1")) and not result.ok
 
 
+@pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "stopped"])
+def test_refused_connections_do_not_count_against_the_next_server(
+    monkeypatch: pytest.MonkeyPatch, is_killed: bool
+) -> None:
+    run = started()
+    silent = replace(run.site.servers["n2"].observe(), ready=False, ignores_connections=True)
+    monkeypatch.setattr(run.site.servers["n2"], "observe", lambda: silent)
+    run.wait(12)
+    assert (result := monitor(run, "n2", active=False)) and not result.ok
+    if is_killed:
+        member(run, "n2").killed()
+    else:
+        member(run, "n2").local.observe_stopped()
+    assert (result := monitor(run, "n2", active=False)) and result.ok
+
+
 def test_sync_set_is_maintained_in_maintenance() -> None:
     run = started(WITNESSED)
     for name in run.site.nodes:
