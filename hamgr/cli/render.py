@@ -87,11 +87,11 @@ def _sections(status: ClusterStatus, width: int | None, verbose: bool) -> Iterat
     if not verbose:
         status = overview.without_applications(status)
     yield overview.summary(status, width, verbose=verbose)
+    if status.requests:  # An operation in progress can explain the problems above.
+        yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
     yield from (_details if verbose else overview.tables)(status, width)
     if status.jobs:
         yield job_table(status.jobs, width)
-    if status.requests:
-        yield _paragraph([f"pending requests: {'; '.join(status.requests)}"], width)
     if status.notes:
         yield _paragraph(list(status.notes), width)
     if status.recent_logs:

@@ -48,6 +48,8 @@ deadline, deadman, lifetime
 crm (active here for 41.0 s): n1 was evicted
 """
 FROM_ZOOKEEPER = """\
+pending requests: switchover crm
+
 cluster crm   leader n1 (term 3)   zookeeper connected
 source: ZooKeeper, because the agent is not running
 
@@ -60,8 +62,6 @@ GROUP  HOLDER  ACTIVE  SUCCESSOR  EPOCH  ADDRESS        KERNEL  ARP/ND  GUARDED 
 crm    n1      n1      n2         7      10.0.0.100/24  ?       -       -
 
 crm: n2 is the successor
-
-pending requests: switchover crm
 """
 NO_SOURCE = """\
 cluster crm
