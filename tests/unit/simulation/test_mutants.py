@@ -79,6 +79,17 @@ FIRST_SEEDS = {
     "unseen-peer-never-suspected": 1,
     "fences-without-lease": 8,
     "mutual-fencing": 6,
+    "evicts-on-own-suspicion": 4,
+    "old-suspicions-counted": 68,
+    "dead-voters-counted-at-once": 16,
+    "zk-lease-renewed-by-read": 8,
+    "old-generation-still-used": 42,
+    "ack-delay-counted-from-startup": 6,
+    "lease-dated-from-ack-arrival": 20,
+    "fence-not-cancelled": 34,
+    "timing-changes-at-once": 4,
+    "isolated-leader-does-not-resign": 4,
+    "online-write-not-retried": 14,
 }
 """A seed that has detected the mutant. The search begins there, which only saves time."""
 SLOW = [
