@@ -41,8 +41,7 @@ class FaultInjector(FaultContext):
         stay_dead = self._hosts_to_keep_down()
         for name in stay_dead:
             world.hosts[name].stays_down = True
-        for number in list(self._undo):
-            self._undo_fault(number)
+        self.undo_all()
         world.network.heal()
         world.zookeeper_cuts.clear()
         self._schedule_recovery_requests()
@@ -54,13 +53,18 @@ class FaultInjector(FaultContext):
         world.note("", f"FAULTS END, hosts that stay down: {', '.join(stay_dead) or 'none'}")
         world.ensemble.update_quorum()
 
+    def undo_all(self) -> None:
+        """Undo the faults that are in effect."""
+        for number in list(self._undo):
+            self._undo_fault(number)
+
     def on_commit(self, commit: Commit) -> None:
         """Inject the faults that are set to be triggered by this ZooKeeper transaction
         (`Fault.when`).
         """
         for fault in [fault for fault in self._waiting if self._awaited(fault, commit)]:
             self._waiting.remove(fault)
-            self.world.scheduler.after(0, self._inject, fault)
+            self.world.scheduler.after(0, self.inject, fault)
 
     def _awaited(self, fault: Fault, commit: Commit) -> bool:
         state, _, role = fault.when.partition(" ")
@@ -79,9 +83,10 @@ class FaultInjector(FaultContext):
         if fault.when:
             self._waiting.append(fault)
         else:
-            self._inject(fault)
+            self.inject(fault)
 
-    def _inject(self, fault: Fault) -> None:
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault now, unless no node has the role that it names."""
         target = self.find(fault.target) if fault.target else ""
         if fault.target and not target:
             return

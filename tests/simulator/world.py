@@ -83,7 +83,7 @@ class World(ScenarioCluster):
                     SMALL_DATAGRAM if self.scenario.small_datagrams else heartbeat.BODY_MAX,
                 ),
             ):
-                self.scheduler.run_until(self.scenario.faults_end)
+                self._run_faults()
                 self._run_recovery()
         except InvariantViolated:
             pass
@@ -94,6 +94,9 @@ class World(ScenarioCluster):
         except Exception as error:  # any exception from an engine is a bug to report
             self.checker.note_violation("exception", describe_error(error))
         return self.checker.result()
+
+    def _run_faults(self) -> None:
+        self.scheduler.run_until(self.scenario.faults_end)
 
     def _run_recovery(self) -> None:
         convergence = self.checker.begin_recovery()

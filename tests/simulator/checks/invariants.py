@@ -448,9 +448,13 @@ class InvariantChecker(HostObserver):
             f"and to {node} (incarnation {incarnation})",
         )
 
+    def is_next_revision(self, before: Plan, plan: Plan) -> bool:
+        """Return whether the revision of `plan` may follow that of `before`."""
+        return plan.revision == before.revision + 1
+
     def _check_plan(self, plan: Plan) -> None:
         before = self._plan
-        if before is not None and plan.revision != before.revision + 1:
+        if before is not None and not self.is_next_revision(before, plan):
             self.violate("plan", f"revision {plan.revision} follows {before.revision}")
         for name, group in plan.groups.items():
             if group.maintenance.value != "off":
