@@ -107,11 +107,17 @@ def _cause_lines(cause: RootCause, *, is_brief: bool, verbose: bool) -> Iterator
 
     yield f"  {described(cause.problem)}", COLOURS[cause.severity]
     yield f"    remedy: {cause.problem.remedy}", ""
-    urgent_first = sorted(cause.consequences, key=cause.shows_remedy, reverse=True)
+    urgent_first = sorted(
+        cause.consequences,
+        key=lambda each: (cause.shows_remedy(each), cause.is_repetition(each)),
+        reverse=True,
+    )
     shown = urgent_first[: CONSEQUENCES_MAX if is_brief else None]
     for each in shown:
-        yield f"    also: {described(each)}", ""
-        if verbose or cause.shows_remedy(each):
+        is_repetition = cause.is_repetition(each)
+        yield f"    {'likewise' if is_repetition else 'also'}: {described(each)}", ""
+        has_own_remedy = is_repetition and each.remedy != cause.problem.remedy
+        if verbose or has_own_remedy or cause.shows_remedy(each):
             yield f"      remedy: {each.remedy}", ""
     if omitted := len(cause.consequences) - len(shown):
         yield f"    and {plural(omitted, 'more consequence')}; use --verbose", ""

@@ -9,6 +9,8 @@ from hamgr.model.types import NodeName
 AGENT, WEB, ZOOKEEPER = "hamgr.service", "hamgr-web.service", "hamgr-zookeeper.service"
 """The agent stands for its workers and its deadman too."""
 OPERATION = "cluster restart"
+TARGET_STEP = "target {}"
+"""The steps of the operation that choose what to restart, numbered from 0."""
 NOTICE_S = 5.0
 """The time within which an agent notices that the package manager has run."""
 

@@ -42,6 +42,7 @@ from hamgr.status.model import (
     VipRow,
     overall_health,
 )
+from hamgr.status.planned import with_planned
 from hamgr.status.probes import answering_hosts
 from hamgr.status.problems import find_notes
 from hamgr.status.requirements import evaluate
@@ -76,7 +77,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         counters=agent.counters if agent is not None else {},
         last_failover=_last_failover(inputs),
         met=tuple(requirements[len(problems) :]),
-        problems=with_causes(problems, inputs, groups),
+        problems=with_planned(with_causes(problems, inputs, groups), inputs),
         health=overall_health(problems),
     )
     if records is not None:

@@ -85,6 +85,12 @@ class RootCause(NamedTuple):
         """The highest severity of the problem and its consequences."""
         return overall_health((self.problem, *self.consequences))
 
+    def is_repetition(self, other: Problem) -> bool:
+        """Return whether it is the same kind of problem elsewhere, which may have its own cause."""
+        first, second = self.problem.about, other.about
+        is_same_service = (first.group, first.service) == (second.group, second.service)
+        return other.code is self.problem.code and is_same_service
+
     def shows_remedy(self, consequence: Problem) -> bool:
         """Return whether a consequence's remedy could end an outage while the cause lasts."""
         is_urgent = consequence.severity is Health.FAILED and not consequence.code.has(

@@ -221,6 +221,8 @@ class Requirement(Struct, frozen=True, kw_only=True):
     """The violation means that users are not served. The subject then begins with the group."""
     cause: str = ""
     """The key of the problem from which this one presumably follows, or "". See `causes`."""
+    is_planned: bool = False
+    """A rolling restart causes the problem, or is about to end it. Its alert is delayed."""
 
     @property
     def about(self) -> Subject:

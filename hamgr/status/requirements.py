@@ -109,4 +109,5 @@ def _combine(first: Requirement, second: Requirement) -> Requirement:
     if first.state is not RequirementState.VIOLATED or second.text in first.text:
         return max(first, second, key=lambda each: each.age_s or 0.0)
     remedy = first.remedy if second.remedy in first.remedy else f"{first.remedy}; {second.remedy}"
-    return replace(first, text=f"{first.text}; {second.text}", remedy=remedy)
+    is_planned = first.is_planned and second.is_planned
+    return replace(first, text=f"{first.text}; {second.text}", remedy=remedy, is_planned=is_planned)

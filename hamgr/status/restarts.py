@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hamgr.model import restarts
 from hamgr.model.database.departure import members_needed, slot_risk
 from hamgr.model.database.summary import Summary
@@ -62,7 +64,7 @@ def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
     for (name, remedy), several in alike.items():
         nodes, file = ", ".join(each.node for each in several), several[0].found.file
         text = f"{name} on {nodes} was started before {file} was replaced"
-        yield degraded(code, name, text, remedy)
+        yield replace(degraded(code, name, text, remedy), is_planned=not remedy)
 
 
 def restart_notes(inputs: StatusInputs) -> Iterator[str]:

@@ -22,7 +22,7 @@ from hamgr.model.database.departure import slot_risk
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import BLOCKED
 from hamgr.model.jobs import RunState
-from hamgr.model.restarts import AGENT, WEB, ZOOKEEPER, Change
+from hamgr.model.restarts import AGENT, TARGET_STEP, WEB, ZOOKEEPER, Change
 from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.ports import AGENT_SUBJECT, Rehearsal
 from hamgr.status.build import build_status
@@ -75,7 +75,7 @@ class RestartPending(Procedure, frozen=True):
         if not self.automatic:  # The command may directly follow the package manager.
             run.step("searching for replaced files", lambda: time.sleep(restarts.NOTICE_S + 1))
         done: list[str] = []
-        while chosen := run.remember(f"target {len(done)}", partial(self._choose, run)):
+        while chosen := run.remember(TARGET_STEP.format(len(done)), partial(self._choose, run)):
             target, groups = json.decode(chosen, type=tuple[Pending, list[GroupName]])
             if str(target) in done:
                 raise OperationError(f"{target} still uses an old {target.found.file}")

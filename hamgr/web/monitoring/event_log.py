@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, Outage, OutageCause, Timeline
-from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
+from hamgr.model.event_log import PAGE, PLANNED, TEXT_MAX, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import SECOND, GroupName, InstanceState, Instant, NodeName
 from hamgr.status.formatting import format_duration
@@ -84,7 +84,10 @@ class EventLog:
             began = now - (age_s if is_complete else min(age_s, GRACE_S))
             if kind is EntryKind.OUTAGE and subject in self._stalls:
                 began = min(began, self._stalls[subject].began)
-            entry = previous.get((kind, subject)) or new_entry(kind, subject, began, text)
+            entry = previous.get((kind, subject))
+            # A problem that outlasts the planned work must not remain excused by its entry.
+            if entry is None or entry.text.startswith(PLANNED) != text.startswith(PLANNED):
+                entry = new_entry(kind, subject, began, text)
             self._open[kind, subject] = entry = replace(entry, ended=now)
             self.add(entry)
         local = agents.get(status.node or "")
@@ -142,7 +145,8 @@ class EventLog:
     def _states(self, status: ClusterStatus) -> Iterator[tuple[EntryKind, str, str, float]]:
         yield EntryKind.OBSERVED, status.node or "", "", 0
         for problem in status.problems[: RECENT_MAX // 2]:
-            yield EntryKind.PROBLEM, problem.key, problem.text, problem.violated_for_s or 0
+            text = PLANNED + problem.text if problem.is_planned else problem.text
+            yield EntryKind.PROBLEM, problem.key, text, problem.violated_for_s or 0
         causes, self._causes = self._causes, {}
         served = {
             each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING

@@ -81,6 +81,7 @@ def test_json_schema() -> None:
                 "age_s": 0,
                 "violated_for_s": None,
                 "is_outage": False,
+                "is_planned": False,
                 "cause": "",
             }
             for name in ("n1", "n2", "n3")

@@ -56,6 +56,17 @@ def test_remedy_that_ends_an_outage_is_shown_under_its_cause():
     assert all(each.text in render.text(status) for each in status.problems)
 
 
+def test_same_problem_on_another_node_is_not_shown_as_a_consequence():
+    inputs = inputs_of(SCENES["healthy"])
+    problems = [
+        degraded(ProblemCode.REHEARSAL_FAILED, f"crm/db/{node}", f"{node} fails", f"repair {node}")
+        for node in ("n2", "n3")
+    ]
+    text = render.text(replace(build_status(inputs), problems=with_causes(problems, inputs, ())))
+    assert "also: n3 fails" not in text
+    assert "repair n3" in text
+
+
 def test_no_problem_is_lost_and_all_nodes_choose_the_same_cause():
     inputs, dice = inputs_of(SCENES["healthy"]), random.Random(1)
     subjects = ("", "n1", "crm", "web", "crm/n1", "crm/db", "crm/db/n1", "tryton/server/n2")

@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
-from hamgr.model.event_log import Entry, EntryKind
+from hamgr.model.event_log import PLANNED, Entry, EntryKind
 from hamgr.status.causes import RootCause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import MANUAL, format_duration, listed
@@ -22,6 +22,10 @@ TROUBLESHOOTING = f"file://{MANUAL}/reference/troubleshooting.md"
 OVERFLOW = "too_many_alerts"
 """The key of the condition that stands for those beyond the size of the delivery record."""
 _LISTED_MAX = 20
+STEP_GRACE_S = 180.0
+"""Added to the delay for a problem that a step of a rolling restart causes."""
+PENDING_GRACE_S = 1800.0
+"""Added to the delay for a process that waits for its automatic restart."""
 
 
 class Notice(Struct, frozen=True, kw_only=True):
@@ -62,6 +66,8 @@ class AlertCondition(NamedTuple):
     """The conditions with the same cause share a notice. It is empty for one that stands alone."""
     shared_text: str = ""
     """The text of such a notice: the cause and all of its consequences."""
+    grace_s: float = 0.0
+    """Added to the delay for as long as planned work explains the condition."""
 
 
 def conditions(observation: PollResult) -> dict[str, AlertCondition]:
@@ -101,6 +107,8 @@ def ended_problems(
         if entry.kind is EntryKind.OUTAGE:
             return entry.subject not in down
         is_wanted = split_key(entry.subject)[0] == ProblemCode.MAINTENANCE
+        if entry.text.startswith(PLANNED):
+            is_wanted = entry.ended - entry.began < minimum_s + _grace_s(entry.subject)
         is_known = _shortened(entry.subject) in known
         return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)
 
@@ -151,6 +159,10 @@ def recovery_text(key: str) -> str:
     return texts.get(kind, f"`hamgr status` no longer shows the problem {key}")
 
 
+def _grace_s(key: str) -> float:
+    return PENDING_GRACE_S if split_key(key)[0] == ProblemCode.PENDING_RESTART else STEP_GRACE_S
+
+
 def _shortened(key: str) -> str:
     if len(key) <= KEY_MAX:
         return key
@@ -178,9 +190,10 @@ def _conditions(observation: PollResult) -> Iterator[tuple[str, AlertCondition]]
             severity: Severity = "critical" if problem.severity is Health.FAILED else "warning"
             outage_s = outages.get(problem.about.group, 0) if problem.is_outage else 0
             shared = cause.problem.key if cause.consequences else ""
+            grace_s = _grace_s(problem.key) if problem.is_planned else 0
             yield (
                 problem.key,
-                AlertCondition(severity, problem.message, link, outage_s, shared, text),
+                AlertCondition(severity, problem.message, link, outage_s, shared, text, grace_s),
             )
     for name, agent in observation.agents.items():
         for anomaly in agent.web.anomalies:

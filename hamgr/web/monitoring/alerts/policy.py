@@ -238,7 +238,7 @@ class AlertPolicy:
         lasting = [
             key
             for key, since in self._present_since.items()
-            if max(now_s - since, current[key].outage_s) >= self._delay_s
+            if max(now_s - since, current[key].outage_s) >= self._delay_s + current[key].grace_s
         ]
         for key in sorted(lasting, key=lambda each: current[each].severity != "critical"):
             if self._has_room(key, current[key]) and not self._is_reported(key, current, now_s):
@@ -291,6 +291,7 @@ class AlertPolicy:
             related = []
         # A probe can fail before its node counts as down, but the alert should name the node.
         is_alike = cause in related and current[cause].severity == current[key].severity
+        is_alike = is_alike and not current[cause].grace_s  # That would look like planned work.
         due = [*lasting, cause] if is_alike else lasting
         candidates = [k for k in related if k in due and self._has_room(k, current[k])]
         # An alert that fires is repeated, instead of being joined by a second one.
@@ -299,7 +300,7 @@ class AlertPolicy:
             key=lambda k: (current[k].severity != "critical", k not in record.firing, k != cause),
             default=key,
         )
-        severity, text, link, _, _, shared_text = current[key]
+        severity, text, link, _, _, shared_text, _ = current[key]
         is_critical = severity == "critical"
         included = (k for k in related if is_critical or current[k].severity != "critical")
         text = shared_text if related else text

@@ -32,6 +32,8 @@ from hamgr.model.types import SECOND
 from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode, degraded, failed, unverified
+from hamgr.status.planned import with_planned
 from tests.unit.admin.operations.outcomes import done
 
 pytestmark = pytest.mark.quick
@@ -129,6 +131,47 @@ def test_replicas_restart_first_and_the_primary_after_a_switchover(hosts, name):
     assert [each[:2] for each in hosts.restarted] == [(n, name) for n in ("n2", "n3", "n1")]
     assert all(node != holder for node, _, holder in hosts.restarted)
     assert not hosts.problems()
+
+
+def test_only_the_expected_effects_on_the_current_node_are_planned(hosts):
+    code = ProblemCode
+    own = {
+        node: [
+            degraded(code.NODE_OFFLINE, node, ""),
+            degraded(code.NODE_NOT_READY, node, ""),
+            degraded(code.NODE_INELIGIBLE, f"db/{node}", ""),
+            unverified(code.SERVICE_PROBLEM, f"db/sql/{node}", ""),
+            degraded(code.CHECK_FAILING, f"http/{node}", ""),
+        ]
+        for node in NODES
+    }
+    never = [
+        degraded(code.NOT_RECOVERABLE, "db/sql", ""),
+        degraded(code.FILE_SYSTEM_FULL, "n2", ""),
+        failed(code.SERVICE_PROBLEM, "app/s/n1", ""),
+        failed(code.GROUP_NOT_RUNNING, "db", ""),
+    ]
+    problems, seen = [*never, *(each for node in NODES for each in own[node])], []
+
+    def observe():
+        inputs = StatusInputs.from_agent(hosts.cluster.status(None))
+        planned = [each.key for each in with_planned(problems, inputs) if each.is_planned]
+        if seen[-1:] != [planned]:
+            seen.append(planned)
+
+    hosts.replace(AGENT)
+    hosts.cluster.on_save = observe
+    done(hosts.cluster, AUTOMATIC)
+    observe()
+    assert seen == [[], *([each.key for each in own[n]] for n in ("n2", "n3", "n1")), []]
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_pending_restart_is_planned_only_if_it_is_automatic(hosts, is_allowed):
+    hosts.replace("db/sql")
+    hosts.facts = RestartFacts(is_allowed=is_allowed)
+    [problem] = build_status(StatusInputs.from_agent(hosts.cluster.status(None))).problems
+    assert problem.is_planned == is_allowed
 
 
 def test_clones_restart_in_turn_and_other_groups_move(hosts):

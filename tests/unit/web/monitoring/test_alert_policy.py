@@ -122,6 +122,44 @@ def test_crash_and_recovery_are_each_reported_once(node: str) -> None:
     assert cluster.sent == {FAILOVER: 1, ("firing", key): 1, ("resolved", key): 1}
 
 
+def planned(code: ProblemCode, subject: str) -> Problem:
+    return replace(degraded(code, subject, ""), is_planned=True)
+
+
+def test_successful_rolling_restart_raises_no_alert() -> None:
+    cluster, pending = Cluster(), planned(ProblemCode.PENDING_RESTART, "crm/db")
+    cluster.problems = [pending]
+    cluster.run(130)
+    for node in NODES:
+        for code, subject in (
+            (ProblemCode.NODE_INELIGIBLE, f"crm/{node}"),
+            (ProblemCode.NODE_OFFLINE, node),
+        ):
+            cluster.problems = [pending, planned(code, subject)]
+            cluster.run(20)
+    cluster.problems = []
+    cluster.run(30)
+    assert not cluster.sent
+
+
+@pytest.mark.parametrize(("is_planned", "within_s"), [(True, 180), (False, 1)])
+def test_effect_of_a_step_that_stalls_or_fails_is_reported(is_planned: bool, within_s: int) -> None:
+    cluster, problem = Cluster(), planned(ProblemCode.NODE_NOT_READY, "n3")
+    cluster.problems = [problem]
+    cluster.run(30)
+    cluster.problems = [replace(problem, is_planned=is_planned)]
+    cluster.run(within_s)
+    assert cluster.sent == {("firing", problem.key): 1}
+
+
+def test_consequence_that_is_not_planned_is_reported_in_time() -> None:
+    cluster, cause = Cluster(), planned(ProblemCode.NODE_OFFLINE, "n3")
+    other = replace(degraded(ProblemCode.SERVICE_PROBLEM, "crm/files/n1", ""), cause=cause.key)
+    cluster.problems = [cause, other]
+    cluster.run(12)
+    assert cluster.sent == {("firing", other.key): 1}
+
+
 def test_next_sender_resolves_an_alert_of_its_predecessor_without_repeating_it() -> None:
     cluster = Cluster()
     cluster.is_running = False
