@@ -1,9 +1,11 @@
 """The precise timer fires once, at the time that was set last."""
 
 import asyncio
+import re
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -35,7 +37,14 @@ async def until(alarm: PreciseTimer, when: int) -> int:
         return await rang
 
 
-def test_timer_never_fires_early_and_is_often_more_precise_than_epoll() -> None:
+def time_left(alarm: PreciseTimer) -> int:
+    """Return the nanoseconds until the kernel's timer expires."""
+    state = Path(f"/proc/self/fdinfo/{alarm._descriptor}").read_text()
+    ((seconds, nanoseconds),) = re.findall(r"it_value: \((\d+), (\d+)\)", state)
+    return int(seconds) * SECOND + int(nanoseconds)
+
+
+def test_timer_never_fires_early() -> None:
     late: list[int] = []
 
     async def body(alarm: PreciseTimer, fired: list[str]) -> None:
@@ -45,7 +54,19 @@ def test_timer_never_fires_early_and_is_often_more_precise_than_epoll() -> None:
 
     run_scenario(body)
     assert min(late) >= 0
-    assert sorted(late)[len(late) // 4] < MILLISECOND // 2, "a quarter at least, on any machine"
+
+
+def test_kernel_gets_the_time_without_rounding() -> None:
+    """The delay of the callback depends on the machine's load, but the kernel's timer does not."""
+
+    async def body(alarm: PreciseTimer, fired: list[str]) -> None:
+        for number in range(60):
+            when = time.monotonic_ns() + 3600 * SECOND + number * 17 * MICROSECOND
+            alarm.call_at(when, lambda: None)
+            before = time.monotonic_ns()
+            assert before <= when - time_left(alarm) <= time.monotonic_ns()
+
+    run_scenario(body)
 
 
 def test_last_setting_replaces_earlier_ones() -> None:
