@@ -19,6 +19,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from msgspec import structs
+
 from hamgr.admin.apps import old_installation as old
 from hamgr.admin.apps.database import LocalServer, await_pooler
 from hamgr.admin.apps.install import SETTLE_S, AppChanges, AppDraft
@@ -80,7 +82,9 @@ class AppAdoption(AppChanges):
             app = replace(app, state=old.with_server(app))
         app = replace(app, state=old.with_facts(app, config, given))
         values = old.old_secrets(app, config, given)
-        draft = self.draft(name, keys, alerts, state=app.state, values=values)
+        # In a cluster without applications, each draft encrypts with another key.
+        state = structs.replace(app.state, secrets=state.secrets)
+        draft = self.draft(name, keys, alerts, state=state, values=values)
         for each in app.profile.adopt.secrets:
             if f"secret.{each}" not in draft.secrets.values:
                 raise AppError(

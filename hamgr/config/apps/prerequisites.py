@@ -3,7 +3,6 @@
 import glob
 import os
 import pwd
-import re
 import shutil
 import subprocess
 from collections.abc import Collection, Iterator
@@ -15,7 +14,14 @@ from hamgr.config.apps.table import POSTGRESQL
 
 TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
-_FIRST_USER_OID = 16384
+_USER_OBJECTS = """
+SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_authid
+    UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid FROM pg_proc
+    UNION ALL SELECT oid FROM pg_largeobject_metadata
+    UNION ALL SELECT substring(name FROM '^[0-9]+')::oid FROM pg_ls_dir('base/1') AS name
+) AS each WHERE oid >= 16384
+"""
+"""The objects by which the PostgreSQL driver tells that a database has been used."""
 _IN_OWN_UNIT = ("systemd-run", "--quiet", "--wait", "--collect", "--pipe")
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _SHARED_GROUPS = (100, 65534)
@@ -63,14 +69,12 @@ class DebianCluster(NamedTuple):
     name: str
     port: str
     status: str
-    owner: str
-    data: str
 
 
 def postgresql_clusters() -> list[DebianCluster]:
     """Return the clusters in Debian's layout."""
     lines = output("pg_lsclusters", "--no-header", user="postgres").stdout.splitlines()
-    return [DebianCluster(*line.split()[:6]) for line in lines]
+    return [DebianCluster(*line.split()[:4]) for line in lines]
 
 
 def used_database(app: Application) -> Iterator[str]:
@@ -83,15 +87,13 @@ def used_database(app: Application) -> Iterator[str]:
         names = {path.split("/")[-2] for path in listed} - {"mysql", "sys", "performance_schema"}
         yield from (f"MariaDB has the database {name}; move or drop it" for name in sorted(names))
         return
-    version, name, control = str(app.state.database_version), app.adoption.cluster, ""
-    for each in (c for c in postgresql_clusters() if (c.version, c.name) == (version, name)):
-        output("psql", "--cluster", f"{version}/{name}", "-Xc", "CHECKPOINT", user="postgres")
-        program = f"/usr/lib/postgresql/{version}/bin/pg_controldata"
-        control = output(program, each.data, user="postgres").stdout
-    if not (match := re.search(r"NextOID: *(\d+)", control)) or int(match[1]) >= _FIRST_USER_OID:
+    version, name = app.state.database_version, app.adoption.cluster
+    client = ("psql", "--cluster", f"{version}/{name}", "-XAtc", _USER_OBJECTS)
+    if output(*client, user="postgres").stdout.strip() != "0":
         yield (
-            f"PostgreSQL's cluster {name} is missing or has been used; unless you need its data, "
-            f"run `pg_dropcluster --stop {version} {name}; pg_createcluster {version} {name}`"
+            f"PostgreSQL's cluster {name} does not run or has been used; unless you need its data, "
+            f"run `pg_dropcluster --stop {version} {name}; "
+            f"pg_createcluster --start {version} {name}`"
         )
 
 

@@ -424,7 +424,7 @@ class PostgresServer:
             in_recovery=True,
             settled=settled,
             streaming=streaming or 0,
-            unused=await self._is_unused(self._control[1]),
+            unused=await self._is_unused(),
             # A primary with invalid files keeps its role, because it could not start again.
             problem=seen.problem
             or self._periodic.reload_error
@@ -484,14 +484,18 @@ class PostgresServer:
             "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
         )
 
-    async def _is_unused(self, control: ControlData) -> bool:
+    async def _is_unused(self) -> bool:
+        """NextOID would not tell, because autovacuum takes OIDs within a new server's first minute.
+
+        The files show the tables of template1, which this session does not see.
+        """
         if self._unused is None:
-            self._unused = control.number("Latest checkpoint's NextOID") < FIRST_USER_OID and not (
-                await self._session.query(
-                    "SELECT 1 FROM (SELECT oid FROM pg_database UNION ALL SELECT oid "
-                    "FROM pg_authid UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid "
-                    f"FROM pg_proc) AS each WHERE oid >= {FIRST_USER_OID} LIMIT 1"
-                )
+            self._unused = not await self._session.query(
+                "SELECT 1 FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_authid "
+                "UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid FROM pg_proc "
+                "UNION ALL SELECT oid FROM pg_largeobject_metadata UNION ALL "
+                "SELECT substring(name FROM '^[0-9]+')::oid FROM pg_ls_dir('base/1') AS name"
+                f") AS each WHERE oid >= {FIRST_USER_OID} LIMIT 1"
             )
         return self._unused
 

@@ -135,7 +135,7 @@ def test_refusals_change_nothing(cluster: AppCluster) -> None:
     finally:
         n1.run("systemctl stop front")
         n2.run("mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
-        n3.run("v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster $v main")
+        n3.run("v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main")
         n3.flush()
     assert result.returncode == 1
     for remedy in ("apt-get install haproxy", "pg_dropcluster", "--unit front.service"):
@@ -220,7 +220,7 @@ def hand_written(cluster: AppCluster) -> None:
     n1.attempt("hamgr app remove --yes", INSTALL_S)
     site.each(
         lambda node: node.run(
-            "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster $v main; "
+            "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main; "
             "rm -rf /var/lib/tryton"
         )
     )
