@@ -86,6 +86,8 @@ class Mirror:
             with open(os.open(source, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
                 if not os.path.samestat(status, os.fstat(reader.fileno())):
                     raise FileNotFoundError(f"{source} has been replaced during the copy")
+                # A power cut could otherwise empty the original, and the next pass then its copy.
+                os.fsync(reader.fileno())
                 with self._as_owner(), open(target, "wb") as writer:
                     os.fchmod(writer.fileno(), status.st_mode & 0o777 | 0o600)
                     shutil.copyfileobj(reader, writer, 1 << 20)
