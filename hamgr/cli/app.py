@@ -338,7 +338,7 @@ def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
     if not application.table.certificate:
         yield f"  certificate: issued by hamgr; have browsers trust {application.authority_file}"
     if group := application.adoption.database_group:
-        yield f"  backups: those of the group {group}, which do not cover {application.files}"
+        yield f"  backups: those of the group {group}, which cover only the database"
     elif not application.has_backup:
         yield "  backups: none"
     elif application.profile.directory:

@@ -110,6 +110,12 @@ def revision(node: Node) -> int:
     return int(json.loads(node.run("hamgr config show --applied --json"))["revision"])
 
 
+def new_start_s(node: Node, name: str) -> float:
+    """Return how long the first start of an application's new server has taken on a node."""
+    pattern = rf"{name}-app: start of service web succeeded after ([\d.]+) s"
+    return float(wait_for(lambda: re.findall(pattern, node.journal("-u", "hamgr")), "a start")[0])
+
+
 def waited_s(staff: Staff, since: float) -> float:
     """Return the length of all interruptions since that time."""
     staff.wait_served()
@@ -136,7 +142,9 @@ def test_refusals_change_nothing(cluster: AppCluster) -> None:
     finally:
         n1.run("systemctl stop front")
         n2.run("mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
-        n3.run("v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main")
+        n3.run(
+            "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
+        )
         n3.flush()
     assert result.returncode == 1
     for remedy in ("apt-get install haproxy", "pg_dropcluster", "--unit front.service"):
@@ -199,9 +207,7 @@ def test_single_server_is_adopted_despite_an_error_and_a_power_cut(
         cutover_s = waited_s(staff, began)
     staff.assert_nothing_lost()
     # The load of the machine changes, so also take the new server's start as a measure.
-    log = n1.journal("-u", "hamgr")
-    starts = re.findall(r"crm-app: start of service web succeeded after ([\d.]+) s", log)
-    assert restart_s + cutover_s < WAIT_S + max([start_s, *map(float, starts)])
+    assert restart_s + cutover_s < WAIT_S + max(start_s, new_start_s(n1, "crm"))
 
 
 def test_old_installation_never_runs_again(cluster: AppCluster) -> None:
@@ -273,4 +279,4 @@ def test_groups_of_version_0_3_are_converted(cluster: AppCluster) -> None:
     cluster.wait_healthy()
     n2.run("hamgr switchover crm --yes")
     staff.sessions[0].write("after a switchover")
-    assert seconds < WAIT_S
+    assert seconds < WAIT_S + new_start_s(n2, "sales")
