@@ -31,6 +31,9 @@ ADOPT = (
     f"hamgr app adopt tryton --yes --address 10.0.0.100/24 --hostname {HOST} --certificate {PEM}"
 )
 PSQL = "runuser -u postgres -- env -C / psql -XAtc"
+NEW_SERVER = (
+    "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
+)
 SETTINGS = """\
 [web]
 num_proxies = {proxies}
@@ -142,9 +145,7 @@ def test_refusals_change_nothing(cluster: AppCluster) -> None:
     finally:
         n1.run("systemctl stop front")
         n2.run("mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
-        n3.run(
-            "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
-        )
+        n3.run(NEW_SERVER)
         n3.flush()
     assert result.returncode == 1
     for remedy in ("apt-get install haproxy", "pg_dropcluster", "--unit front.service"):
@@ -230,12 +231,7 @@ def hand_written(cluster: AppCluster) -> None:
     """Replace all with the example of version 0.3, and add HTTPS as its guide did."""
     site, n1 = cluster.site, cluster.site["n1"]
     n1.attempt("hamgr app remove --yes", INSTALL_S)
-    site.each(
-        lambda node: node.run(
-            "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main; "
-            "rm -rf /var/lib/tryton"
-        )
-    )
+    site.each(lambda node: node.run(f"{NEW_SERVER}; rm -rf /var/lib/tryton"))
     restore_dump(n1, tryton_cache.installation().dump, "old-password")
     for node in site.nodes:
         node.write("/etc/tryton/pooler-password", "old-password\n", 0o600)
