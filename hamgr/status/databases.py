@@ -88,8 +88,9 @@ def _forced_promotion(summary: Summary) -> str:
             "data and give up any commits that it lacks, run {}"
         )
     return (
-        f"Of the reachable nodes, {summary.newest} has the newest data. Bring the missing nodes "
-        "back, or verify that they are down and run {}"
+        f"Of the nodes that could be compared, {summary.newest} has the newest data. A node that "
+        "is missing or has lost its state directory may have later commits. Bring the missing "
+        "nodes back, or verify that they are down and give up such commits with {}"
     )
 
 
