@@ -2,14 +2,13 @@
 
 import asyncio
 import random
-import selectors
 from ipaddress import ip_address
-from typing import Any
 
 import pytest
 
 from hamgr.adapters.net import frames, probe, scapy_frames
 from hamgr.adapters.net.timers import Announcer
+from tests.support.virtual_time import VirtualTimeLoop
 
 pytestmark = pytest.mark.quick
 
@@ -33,27 +32,6 @@ def test_cached_probe_templates_equal_the_output_of_scapy() -> None:
     assert scapy_frames.templates(6)["solicitation"] == probe.SOLICITATION_TEMPLATE
 
 
-class _VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """A loop whose clock jumps to the next timer instead of waiting for it."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        super().__init__(_JumpingSelector(self))
-
-    def time(self) -> float:
-        return self.now
-
-
-class _JumpingSelector(selectors.DefaultSelector):
-    def __init__(self, loop: _VirtualTimeLoop) -> None:
-        super().__init__()
-        self._loop = loop
-
-    def select(self, timeout: float | None = None) -> list[Any]:
-        self._loop.now += timeout or 0
-        return super().select(0)
-
-
 def test_announcements_repeat_every_minute_and_restart_on_request() -> None:
     announced: list[tuple[float, bool]] = []
 
@@ -67,7 +45,7 @@ def test_announcements_repeat_every_minute_and_restart_on_request() -> None:
         announcer.stop("g")
         await asyncio.sleep(1000)
 
-    with asyncio.Runner(loop_factory=_VirtualTimeLoop) as runner:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(scenario())
     assert announced == [
         (0, True),
