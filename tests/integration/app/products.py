@@ -14,7 +14,6 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from tests.integration.app.users import Browser, Session
-from tests.integration.crm.sites import CrmSite
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql import tryton, tryton_cache
 
@@ -24,7 +23,10 @@ class Product(ABC):
 
     profile: ClassVar[str]
     """The argument of `hamgr app install`."""
-    packages: ClassVar[tuple[str, ...]] = CrmSite.packages
+    packages: ClassVar[tuple[str, ...]] = (
+        *("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl", "glusterfs-client"),
+        *("e2fsprogs", "redis-server", "pgbackrest", "zstd", "restic"),
+    )
     """The Debian packages of the nodes' image. Each other set needs another image."""
     options: ClassVar[str] = ""
     """Further options for that command."""
@@ -124,10 +126,6 @@ class Notes(Product):
     """An operator's own profile, for a small application with a directory and a scheduled job."""
 
     profile = "./notes.toml"
-    packages = (
-        *("postgresql", "pgbouncer", "haproxy"),
-        *("glusterfs-client", "e2fsprogs", "pgbackrest", "zstd"),
-    )
     scheduler_period_s = 10
     _FILES = Path(__file__).with_name("notes")
 
@@ -194,6 +192,7 @@ class Wordpress(Product):
     profile = "wordpress"
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
+        "restic",
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
     )
     CONTENT = "/var/lib/wordpress/wp-content"
