@@ -1,0 +1,252 @@
+"""Runs restic 0.14 or later, as any user. The methods block, and raise OSError.
+
+Secrets reach restic through its environment, which only root and the same user can read.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import IO, Any, Protocol, TypeVar
+from urllib.parse import quote, unquote
+
+from msgspec import DecodeError, Struct, json
+
+T = TypeVar("T")
+PROGRAM = "restic"
+TIMEOUT_S = 300.0
+LOCK_AGE_MAX_S = 400.0
+"""restic renews a lock every five minutes, but itself ignores one only after thirty."""
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_SUPERVISED = ("setpriv", "--pdeathsig", "INT", "--")
+
+
+class ResticError(OSError):
+    """restic has failed. The message is one line."""
+
+
+class MissingRepository(ResticError):
+    """The storage answers, but has no repository at this path."""
+
+
+class LockedRepository(ResticError):
+    """`forget` and `prune` exclude all other writers. Try again later."""
+
+
+class Storage(Protocol):
+    """The keys of a `backup` table that locate a directory or an S3 bucket."""
+
+    @property
+    def repository(self) -> str:
+        """`"/PATH"` or `"s3://BUCKET/PATH"`."""
+
+    @property
+    def s3_endpoint(self) -> str:
+        """`"HOST[:PORT]"`, or "" for Amazon."""
+
+    @property
+    def s3_region(self) -> str:
+        """The region of the bucket."""
+
+    @property
+    def ca_file(self) -> str:
+        """The certificate of a private authority, or ""."""
+
+
+class Snapshot(Struct, frozen=True):
+    """An entry of `restic snapshots`."""
+
+    id: str
+    time: datetime
+    hostname: str = ""
+    tags: tuple[str, ...] | None = None
+
+    @property
+    def began(self) -> float:
+        """The Unix time at which restic began to read the files."""
+        return self.time.timestamp()
+
+    def value(self, name: str) -> str:
+        """Return a value that `tag_options` has stored, or ""."""
+        pairs = (tag.partition("=") for tag in self.tags or ())
+        return next((unquote(value) for key, _, value in pairs if key == name), "")
+
+
+class _Lock(Struct):
+    time: datetime
+    exclusive: bool = False
+
+
+def tag_options(**values: object) -> list[str]:
+    """Return the options of `restic backup` that store values with the snapshot."""
+    return [f"--tag={name}={quote(str(value))}" for name, value in values.items()]
+
+
+def decoded(text: str, kind: type[T]) -> T:
+    """Parse restic's JSON output. Raises ResticError."""
+    try:
+        return json.decode(text, type=kind)
+    except DecodeError as error:
+        raise ResticError(f"restic has given an unexpected answer: {error}") from None
+
+
+@dataclass(frozen=True)
+class Restic:
+    """One repository."""
+
+    storage: Storage
+    secrets: Mapping[str, str] = field(repr=False)
+    """The contents of `encryption_key_file`, `s3_key_file` and `s3_secret_file`, by these keys."""
+    subdirectory: str = ""
+    """The repository's path within `storage.repository`."""
+    cache: Path | None = None
+    """A directory on a disk, which only this user can write and which contains nothing else."""
+
+    @property
+    def location(self) -> str:
+        """The repository as the operator would write it."""
+        return f"{self.storage.repository.rstrip('/')}/{self.subdirectory}".rstrip("/")
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The complete environment of `command`."""
+        storage, location = self.storage, self.location
+        host = storage.s3_endpoint or f"s3.{storage.s3_region}.amazonaws.com"
+        values = {
+            "PATH": os.environ.get("PATH", os.defpath),
+            "TZ": "UTC",
+            "RESTIC_REPOSITORY": location.replace("s3://", f"s3:https://{host}/", 1),
+            "RESTIC_PASSWORD": self.secrets.get("encryption_key_file", ""),
+            "AWS_DEFAULT_REGION": storage.s3_region,
+            "AWS_ACCESS_KEY_ID": self.secrets.get("s3_key_file", ""),
+            "AWS_SECRET_ACCESS_KEY": self.secrets.get("s3_secret_file", ""),
+        }
+        return {name: value for name, value in values.items() if value}
+
+    def command(self, *arguments: object) -> list[str]:
+        """Return a command line, for a caller that needs a pipe or must not block."""
+        authority = [f"--cacert={self.storage.ca_file}"] if self.storage.ca_file else []
+        return [PROGRAM, self._cache_option(), *authority, *map(str, arguments)]
+
+    def run(self, *arguments: object, **options: Any) -> str:
+        """Run restic, and return its standard output. The options are those of `_execute`.
+
+        A command that only reads should have `--no-lock`. Abandoned locks are removed.
+        """
+        try:
+            return self._execute(arguments, **options)
+        except LockedRepository:
+            self.remove_stale_locks()
+            return self._execute(arguments, **options)
+
+    def create(self) -> None:
+        """Create the repository. For a mounted path, `storage.repository` must exist."""
+        if (path := self.storage.repository).startswith("/") and not os.path.isdir(path):
+            raise ResticError(f"the repository {path} does not exist; mount it")
+        self.run("init")
+
+    def snapshots(self, timeout_s: float = TIMEOUT_S) -> list[Snapshot]:
+        """Return all readable snapshots, oldest first. Raises MissingRepository."""
+        text = self.run("snapshots", "--no-lock", "--json", timeout_s=timeout_s)
+        return sorted(decoded(text, list[Snapshot]), key=lambda each: each.time)
+
+    def remove(self, ids: Sequence[str]) -> None:
+        """Delete snapshots, and then the data that no other one needs. Raises LockedRepository."""
+        for start in range(0, len(ids), 1000):
+            self.run("forget", "--quiet", *ids[start : start + 1000], timeout_s=None)
+        self.run("prune", "--quiet", timeout_s=None)
+
+    def remove_stale_locks(self) -> None:
+        """Remove the locks of processes that were killed, or whose machine has failed."""
+        self._execute(("unlock",))
+        names = self._execute(("list", "locks", "--no-lock", "--quiet")).split()
+        # A shared lock delays only `remove`. Beside it, a backup could begin at any moment.
+        if len(names) == 1:
+            with suppress(ResticError):  # Its process has finished.
+                lock = decoded(self._execute(("cat", "lock", *names, "--no-lock", "-q")), _Lock)
+                if lock.exclusive and time.time() - lock.time.timestamp() > LOCK_AGE_MAX_S:
+                    self._execute(("unlock", "--remove-all"))
+
+    def error(self, output: str) -> ResticError:
+        """Return the exception for the error output of a failed `command`."""
+        where = self.location
+        if re.search("config file.*(does not exist|no such file)", output):
+            return MissingRepository(f"{where} has no backups")
+        if "repository is already locked" in output:
+            return LockedRepository(f"another process has locked {where}; try again later")
+        if "wrong password" in output:
+            return ResticError(f"the passphrase does not decrypt {where}; give the right one")
+        lines = re.findall("Fatal: (.*)", output) or output.strip().splitlines()[-1:] or ["killed"]
+        cause = "".join(each if each.isprintable() else " " for each in lines[-1][:400])
+        cause = re.sub("^unable to open (config file|repo.* at \\S+): (Stat: )?", "", cause)
+        return ResticError(f"restic cannot use {where}: {cause}")
+
+    def _execute(
+        self,
+        arguments: Iterable[object],
+        *,
+        stdin: bytes = b"",
+        stdout: IO[bytes] | None = None,
+        cwd: str | Path = "/",
+        prefix: Sequence[str] = (),
+        timeout_s: float | None = TIMEOUT_S,
+        on_error: Callable[[str], None] | None = None,
+    ) -> str:
+        """Run restic once, behind the command `prefix`.
+
+        `on_error` gets each line of the error output. If it raises, restic is killed. Otherwise it
+        has accepted the files that a backup could not read, so exit status 3 is no failure.
+        """
+        if shutil.which(PROGRAM) is None:
+            raise ResticError("restic is not installed; run `apt-get install restic`")
+        errors, began = deque[str](maxlen=50), time.monotonic()
+        with open(os.memfd_create("in"), "w+b") as given, open(os.memfd_create("out"), "rb") as out:
+            given.write(stdin)
+            given.seek(0)
+            process = subprocess.Popen(
+                [*_SUPERVISED, *prefix, *self.command(*arguments)],
+                stdin=given,
+                stdout=stdout or out,
+                stderr=subprocess.PIPE,
+                env=self.environment,
+                cwd=cwd,
+                errors="replace",
+            )
+            timer = threading.Timer(timeout_s or threading.TIMEOUT_MAX, process.kill)
+            with process:
+                try:
+                    timer.start()
+                    for line in process.stderr or ():
+                        errors.append(line)
+                        if on_error is not None:
+                            on_error(line)
+                    process.wait()
+                finally:
+                    timer.cancel()
+                    process.kill()
+            if process.returncode in ((0, 3) if on_error else (0,)):
+                out.seek(0)
+                return out.read().decode(errors="replace")
+        if timeout_s and time.monotonic() - began >= timeout_s:
+            raise ResticError(f"{self.location} did not answer in {timeout_s:g} s; check it")
+        raise self.error("".join(errors))
+
+    def _cache_option(self) -> str:
+        """Each boot begins a new cache, because restic fails on files that a power cut has torn."""
+        if self.cache is not None:
+            with suppress(OSError):  # A full disk must not end the backups.
+                if not (current := self.cache / _BOOT_ID.read_text().strip()).exists():
+                    self.cache.mkdir(0o700, parents=True, exist_ok=True)
+                    for old in {*self.cache.iterdir()} - {current}:
+                        shutil.rmtree(old, ignore_errors=True)
+                    current.mkdir(exist_ok=True)
+                return f"--cache-dir={current}"
+        return "--no-cache"
