@@ -4,7 +4,6 @@ import os
 import sys
 import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -13,19 +12,17 @@ import click
 
 from hamgr.admin.apps.adopt import AppAdoption, exclusive, starting_point
 from hamgr.admin.apps.certificate import expiry
-from hamgr.admin.apps.install import ALERTS_FILE, AppChanges, AppDraft, backup_key_file
+from hamgr.admin.apps.install import ALERTS_FILE, AppDraft, backup_key_file
 from hamgr.admin.apps.old_installation import OldFacts
 from hamgr.admin.apps.secrets import AppError
-from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
 from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
-from hamgr.admin.provision.files import ProvisionError
 from hamgr.admin.provision.remote import remote
 from hamgr.cli import completion, screen
+from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option, with_options, yes_option
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.cli.options import run_dir_option, with_options, yes_option
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application
 from hamgr.config.apps.profile import shipped_profiles
@@ -34,9 +31,7 @@ from hamgr.config.schema import Config
 from hamgr.model.jobs import job_unit_name
 
 DEFAULT_NAME = "crm"
-_STEP_S = 600
 _FILE = click.Path(exists=True, dir_okay=False)
-_name_argument = click.argument("name", default="")
 _certificate_options = with_options(
     click.option("--certificate", type=_FILE, help="Certificate chain (PEM) for users."),
     click.option("--certificate-key", type=_FILE, help="Its private key, if in another file."),
@@ -44,7 +39,7 @@ _certificate_options = with_options(
 _timeout_option = click.option(
     "--timeout",
     type=click.FloatRange(1),
-    default=_STEP_S,
+    default=STEP_S,
     show_default=True,
     metavar="SECONDS",
     help="How long each step may wait.",
@@ -57,41 +52,6 @@ def app() -> None:
 
     NAME is needed only if the cluster has several applications.
     """
-
-
-@contextmanager
-def app_changes(run_dir: Path, timeout_s: float = _STEP_S) -> Iterator[AppChanges]:
-    """Yield the access to the cluster, and exit with a message after an error."""
-    try:
-        yield AppChanges(run_dir, timeout_s, lambda step: screen.echo(f"  {step}"))
-    except (
-        AppError,
-        ChangeRefused,
-        AgentRefused,
-        ProvisionError,
-        OSError,
-        screen.Cancelled,
-    ) as error:
-        screen.fail(error, EXIT_REFUSED)
-    except (StateUnknown, AgentDown) as error:
-        advice = "" if "repeat" in str(error) else "\nrepeat this command when `hamgr status` works"
-        screen.fail(f"{error}{advice}", EXIT_UNKNOWN)
-
-
-def _select(config: Config, name: str) -> Application:
-    matches = [each for each in config.app if name in ("", each)]
-    if len(matches) != 1:
-        hint = f"write {' or '.join(config.app)}" if config.app else "run `hamgr app install`"
-        raise AppError(f"{name or 'NAME'} does not name one application; {hint}")
-    return config.application(matches[0])
-
-
-def _installed(config: Config, name: str) -> Application:
-    if not (found := _select(config, name)).is_installed:
-        raise AppError(
-            f"{found.name} is not installed; run `hamgr app install --name {found.name}`"
-        )
-    return found
 
 
 def _assignments(_: click.Context, __: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
@@ -351,7 +311,7 @@ def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
 
 
 @app.command(epilog=EXIT_HELP, short_help="Renew the users' certificate on all nodes.")
-@_name_argument
+@name_argument
 @_certificate_options
 @run_dir_option
 def certificate(name: str, run_dir: Path, **given: str | None) -> None:
@@ -361,7 +321,7 @@ def certificate(name: str, run_dir: Path, **given: str | None) -> None:
     hamgr issues a certificate from the same authority as before.
     """
     with app_changes(run_dir) as cluster:
-        found, keys = _installed(cluster.applied()[1], name), _table_keys(given)
+        found, keys = installed(cluster.applied()[1], name), _table_keys(given)
         if "certificate" in keys and found.table.certificate_key:
             keys.setdefault("certificate_key", keys["certificate"])
         draft = cluster.draft(found.name, keys, renew=True)
@@ -372,7 +332,7 @@ def certificate(name: str, run_dir: Path, **given: str | None) -> None:
 
 
 @app.command(epilog=EXIT_HELP, short_help="Remove an application, and keep its data.")
-@_name_argument
+@name_argument
 @yes_option
 @_timeout_option
 @run_dir_option
@@ -382,7 +342,7 @@ def remove(name: str, yes: bool, timeout: float, run_dir: Path) -> None:
     Its data and secrets stay. `hamgr app install` with the same name and options uses them again.
     """
     with app_changes(run_dir, timeout) as cluster:
-        found = _select(cluster.applied()[1], name)
+        found = select(cluster.applied()[1], name)
         if not yes:
             screen.confirm(f"Users will no longer reach {found.url}.", retype=found.name)
         cluster.remove(found.name)
@@ -391,11 +351,11 @@ def remove(name: str, yes: bool, timeout: float, run_dir: Path) -> None:
 
 def _installed_name(name: str, run_dir: Path) -> str:
     with app_changes(run_dir) as cluster:
-        return _installed(cluster.applied()[1], name).name
+        return installed(cluster.applied()[1], name).name
 
 
 @app.command(epilog=EXIT_HELP, short_help="Restart the servers in turn, then the scheduler.")
-@_name_argument
+@name_argument
 @operation_options
 def restart(name: str, **options: Any) -> None:
     """Restart the servers one node at a time without failing a request, and then the scheduler."""
@@ -403,7 +363,7 @@ def restart(name: str, **options: Any) -> None:
 
 
 @app.command(epilog=EXIT_HELP, short_help="Stop the servers and the scheduler.")
-@_name_argument
+@name_argument
 @operation_options
 def stop(name: str, **options: Any) -> None:
     """Stop the servers and the scheduler. `hamgr app run` can still use the database and files."""
@@ -411,7 +371,7 @@ def stop(name: str, **options: Any) -> None:
 
 
 @app.command(epilog=EXIT_HELP, short_help="Start a stopped application.")
-@_name_argument
+@name_argument
 @operation_options
 def start(name: str, **options: Any) -> None:
     """Start the servers and the scheduler."""
@@ -433,7 +393,7 @@ def run(name: str, command: tuple[str, ...], run_dir: Path) -> None:
     Exit status: that of COMMAND; 1 if it cannot be started; 3 if the agent does not respond.
     """
     with app_changes(run_dir) as cluster:
-        found = _select(cluster.applied()[1], name)
+        found = select(cluster.applied()[1], name)
         if not prerequisites.is_set_up(found):
             raise AppError(f"this node is not set up for {found.name}; use one of its nodes")
     # A unit has no access to root's terminal and environment. systemd would expand a single $.
@@ -443,7 +403,7 @@ def run(name: str, command: tuple[str, ...], run_dir: Path) -> None:
 
 
 @app.command(short_help="Show the log of the servers and jobs.")
-@_name_argument
+@name_argument
 @click.option("--node", shell_complete=completion.nodes, help="Read another node's log with ssh.")
 @click.option("--lines", "-n", type=click.IntRange(1), default=100, help="Default: 100.")
 @click.option("--follow", "-f", is_flag=True, help="Keep showing this node's new messages.")
@@ -455,7 +415,7 @@ def logs(name: str, node: str | None, lines: int, follow: bool, run_dir: Path) -
     """
     with app_changes(run_dir) as cluster:
         _, config, _ = cluster.applied()
-        if not (found := _select(config, name)).texts:
+        if not (found := select(config, name)).texts:
             raise AppError(f"{found.name} is not installed; run `hamgr app install`")
         jobs = (job_unit_name(found.group(group), "*") for group in ("db", "jobs"))
         units = (f"--unit={unit}" for unit in (*found.units.values(), *jobs, UNIT))
