@@ -155,7 +155,8 @@ if __name__ == "__main__":
     from subprocess import TimeoutExpired
 
     try:
-        ended = run([sys.executable, *sys.argv[2:]], float(sys.argv[1]), stdout=None, stderr=None)
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"))
+        ended = run([sys.executable, *sys.argv[2:]], float(sys.argv[1]), **streams)
     except TimeoutExpired:
         sys.exit(f"no progress for {sys.argv[1]} s; check the disks")
     sys.exit(ended.returncode)
