@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
@@ -37,8 +37,13 @@ class GeneratedFile(NamedTuple):
     """The application's processes read it only when they start."""
 
 
-def generated_files(app: Application, secrets: AppSecrets) -> dict[str, GeneratedFile]:
-    """Return all files by path. The launcher is last, because it shows that the others exist."""
+def generated_files(
+    app: Application, secrets: AppSecrets, unprivileged: Container[str] = ()
+) -> dict[str, GeneratedFile]:
+    """Return all files by path. The launcher is last, because it shows that the others exist.
+
+    `unprivileged` has the existing units that run all their commands as the application's user.
+    """
     values = {name: secrets.value(name) for name in app.secret_names}
     files = copied_files(secrets)
     for name in values.keys() - {ADMIN_PASSWORD}:
@@ -58,7 +63,7 @@ def generated_files(app: Application, secrets: AppSecrets) -> dict[str, Generate
             files[_apache_file(app, name)] = GeneratedFile(_apache_settings(app, name), 0o640)
     for name, unit in app.units.items():
         path = f"{UNITS}/{unit}" + (".d/hamgr-app.conf" if app.processes[name].unit else "")
-        files[path] = GeneratedFile(_joined(_unit(app, name)), 0o644)
+        files[path] = GeneratedFile(_joined(_unit(app, name, unit in unprivileged)), 0o644)
     for name in (*(name for name, each in app.processes.items() if each.image), ""):
         files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name)), 0o700)
     return files
@@ -169,7 +174,7 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     yield " \\\n    ".join(("exec /usr/bin/podman run", *options, f'-- {shlex.quote(image)} "$@"'))
 
 
-def _unit(app: Application, name: str) -> Iterator[str]:
+def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
     process, is_server = app.processes[name], name in app.profile.server
     yield from (_NOTICE, "[Unit]")
     if not process.unit:
@@ -179,7 +184,9 @@ def _unit(app: Application, name: str) -> Iterator[str]:
     yield from ("[Service]", f"RuntimeDirectory={RUN_ROOT.name}/{app.units[name]}")
     yield f"TimeoutStopSec={_SERVER_STOP_S if is_server else STOP_WITHIN // SECOND // 2}"
     if process.unit:
-        yield f"EnvironmentFile={app.directory}/environment"
+        # With a variable such as HOME or PYTHONPATH, root would run the application's code.
+        omitted = f"# The environment is omitted, because not all commands run as {app.user}."
+        yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
         return
     command = process.command
     if is_server and app.profile.server[name].document_root:

@@ -219,8 +219,8 @@ def _set_up_member(
         settings = config.group[app.group("db")].service[0].settings
         if owner := _user(settings.user):
             _create_directory(settings.data_directory, owner)
-    own, wanted = NodeFiles(app.name), generated.generated_files(app, secrets)
-    wanted = image_files(app) | wanted
+    own, units = NodeFiles(app.name), {*prerequisites.unprivileged_units(app)}
+    wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
     is_free = node in app.server_nodes
     if not is_free:  # The old installation still needs its files and units.

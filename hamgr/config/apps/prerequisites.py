@@ -3,6 +3,7 @@
 import glob
 import os
 import pwd
+import re
 import shutil
 import subprocess
 from collections.abc import Collection, Iterator
@@ -24,6 +25,8 @@ SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_a
 """The objects by which the PostgreSQL driver tells that a database has been used."""
 _IN_OWN_UNIT = ("systemd-run", "--quiet", "--wait", "--collect", "--pipe")
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_PRIVILEGED = re.compile(r"""^\s*(PermissionsStartOnly|Exec\w+\s*=[\s\\"'@:|-]*[+!])""", re.M)
+"""The settings by which a unit's command ignores User= (systemd.service(5), "Command lines")."""
 _SHARED_GROUPS = (100, 65534)
 """Debian's users and nogroup, which `adduser` assigns by default."""
 
@@ -154,6 +157,15 @@ def _serves_php(app: Application) -> bool:
 
 def _is_installed(pattern: str) -> bool:
     return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=_PATH))
+
+
+def unprivileged_units(app: Application) -> Iterator[str]:
+    """Yield the profile's existing units that run all their commands as the application's user."""
+    for unit in (each.unit for each in app.processes.values() if each.unit):
+        user = output("systemctl", "show", "-PUser", unit).stdout.strip() or "root"
+        text = output("systemctl", "cat", unit).stdout
+        if text and user == app.user and not _PRIVILEGED.search(text):
+            yield unit
 
 
 def is_set_up(app: Application) -> bool:

@@ -15,6 +15,7 @@ from hamgr.admin.apps.certificate import with_certificate
 from hamgr.admin.apps.generated import UNITS, GeneratedFile, generated_files
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
+from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import missing_software
 from hamgr.config.load import parse
@@ -71,6 +72,30 @@ def test_existing_unit_gets_only_a_drop_in() -> None:
     units = [path for path in generated_files(app, SECRETS) if path.startswith(UNITS)]
     assert units == [f"{UNITS}/notes.service.d/hamgr-app.conf"]
     assert app.replaced_units == ["notes.service"] and 8080 in app.internal_ports
+
+
+@pytest.mark.parametrize(
+    ("user", "line", "is_given"),
+    [
+        ("app-crm", "ExecStartPre=-/bin/check +1", True),
+        ("", "", False),
+        ("redis", "", False),
+        ("app-crm", "ExecStartPre=-+/bin/prepare", False),
+        ("app-crm", " ExecStop = \\\n  !/bin/clean", False),
+        ("app-crm", "PermissionsStartOnly=yes", False),
+    ],
+)
+def test_existing_unit_gets_the_environment_only_as_the_applications_user(
+    user: str, line: str, is_given: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def systemctl(*argv: str) -> subprocess.CompletedProcess[str]:
+        text = f"[Service]\nExecStart=/bin/notes\n{line}\n" if "cat" in argv else f"{user}\n"
+        return subprocess.CompletedProcess(argv, 0, text)
+
+    monkeypatch.setattr(prerequisites, "output", systemctl)
+    app = application('health = "/"\nserver.web = { unit = "notes.service", port = 8080 }\n')
+    files = generated_files(app, SECRETS, {*prerequisites.unprivileged_units(app)})
+    assert ("EnvironmentFile" in files[f"{UNITS}/notes.service.d/hamgr-app.conf"].text) == is_given
 
 
 def test_document_root_is_served_by_apache_with_mariadb() -> None:
