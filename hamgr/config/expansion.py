@@ -11,7 +11,7 @@ from typing import Any
 from hamgr.config.apps import application as names
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
-from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, TESTING
+from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, RESTARTING, TESTING
 from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.schema import Config
 from hamgr.drivers.checks.settings import KINDS
@@ -31,7 +31,12 @@ _MARIADB_DEFAULTS = {
     "skip_name_resolve": True,
 }
 _DATA_GROUPS = ("db", "data", "services")
-_EARLY_GROUPS = {INITIALIZING: _DATA_GROUPS, COPYING: _DATA_GROUPS, TESTING: (*_DATA_GROUPS, "app")}
+_EARLY_GROUPS = {
+    INITIALIZING: _DATA_GROUPS,
+    RESTARTING: ("db",),
+    COPYING: _DATA_GROUPS,
+    TESTING: (*_DATA_GROUPS, "app"),
+}
 """The groups that exist at each stage before users can connect."""
 
 
@@ -86,7 +91,12 @@ def generated_names(config: Config) -> dict[str, set[str]]:
 def _spare_old_server(app: Application, groups: dict[str, Table]) -> None:
     """Leave the old installation its node's ports, and the primary that it connects to."""
     database = groups[app.group("db")]
-    database["prefer"] = dict.fromkeys(app.server_nodes, "never")
+    if app.state.stage == RESTARTING:
+        # A database's first start waits for all of its members (rules R6 and M2). If one failed
+        # now, the old server would stay read-only.
+        database["nodes"] = [app.old_server]
+    else:
+        database["prefer"] = dict.fromkeys(app.server_nodes, "never")
     fixed = {each.port for each in app.profile.server.values()}
     database["service"][0]["private_ports"] = [p for p in app.internal_ports if p not in fixed]
     for name in groups.keys() & map(app.group, ("services", "app")):

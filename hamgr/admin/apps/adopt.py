@@ -35,6 +35,7 @@ from hamgr.config.apps.table import (
     INITIALIZING,
     POSTGRESQL,
     REMOVED,
+    RESTARTING,
     RUNNING,
     TESTING,
     StoredAdoption,
@@ -107,13 +108,13 @@ class AppAdoption(AppChanges):
         """Do all steps up to the revision that opens the new installation, and return that."""
         app, password = draft.app, draft.secrets.value(DATABASE_PASSWORD)
         server = old.database_server(app, draft.config)
-        if app.old_server and app.product == POSTGRESQL and not app.is_adopting:
-            server.sql("CHECKPOINT;")  # Otherwise users would wait for it during the restart.
+        if app.old_server and app.state.stage not in (COPYING, TESTING):
+            draft = self._restart_old_database(draft, server)
         self.progress("setting up the nodes and replicating the database")
         draft = self._apply(draft, draft.at_stage(COPYING), test=False)
         app = draft.app
         self._await(app, ("db",))
-        if app.old_server:
+        if app.old_server:  # After a power cut, its units can have started before the database.
             old.resume(app, server)
         old.add_login(app, server, password)
         self._await(app, ("data",))
@@ -136,6 +137,15 @@ class AppAdoption(AppChanges):
         self.progress(f"switching over; users wait for the new proxy{longer}")
         with _uninterrupted():
             return self._cut_over(draft, server, mirrors)
+
+    def _restart_old_database(self, draft: AppDraft, server: LocalServer) -> AppDraft:
+        self.progress("restarting the database under hamgr; users wait for it")
+        if draft.app.product == POSTGRESQL and not draft.app.is_adopting:
+            server.sql("CHECKPOINT;")  # Otherwise users would wait for it during the restart.
+        draft = self._apply(draft, draft.at_stage(RESTARTING), test=False)
+        self._await(draft.app, ("db",))
+        old.resume(draft.app, server)
+        return draft
 
     def _copy(self, mirrors: list[Mirror]) -> float:
         """Copy until the passes no longer get shorter, and return the seconds of the last one."""

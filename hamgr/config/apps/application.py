@@ -22,11 +22,10 @@ from hamgr.config.apps.profile import (
     is_inline,
 )
 from hamgr.config.apps.table import (
-    COPYING,
+    ADOPTING,
     MARIADB,
     POSTGRESQL,
     RUNNING,
-    TESTING,
     App,
     StoredAdoption,
     StoredApp,
@@ -92,7 +91,7 @@ class Application:
     @property
     def is_adopting(self) -> bool:
         """Whether `hamgr app adopt` has begun, and the old installation has the users."""
-        return self.state.stage in (COPYING, TESTING)
+        return self.state.stage in ADOPTING
 
     @property
     def old_server(self) -> NodeName:

@@ -18,8 +18,10 @@ from hamgr.options.values import Scalar
 POSTGRESQL, MARIADB = "postgresql", "mariadb"
 INITIALIZING, RUNNING, REMOVED = "initializing", "running", "removed"
 """The stages of an installation. In the first, the data is set up and users cannot connect."""
-COPYING, TESTING = "copying", "testing"
-"""The stages in which the installation that is being adopted still serves the users."""
+RESTARTING, COPYING, TESTING = "restarting", "copying", "testing"
+"""The stages in which the installation that is being adopted still serves the users. In the first,
+its database has no replicas yet."""
+ADOPTING = (RESTARTING, COPYING, TESTING)
 PORTS = 20
 """The number of ports that belong to one application."""
 SQL_NAME = Pattern(r"[a-z_][a-z0-9_]{0,31}", "a name of lowercase letters, digits and _")
@@ -115,7 +117,7 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
 class StoredApp(Struct, frozen=True, kw_only=True):
     """What `hamgr app install` has decided. It outlives the table, as the data does."""
 
-    stage: Annotated[str, OneOf(INITIALIZING, COPYING, TESTING, RUNNING, REMOVED)] = REMOVED
+    stage: Annotated[str, OneOf(INITIALIZING, *ADOPTING, RUNNING, REMOVED)] = REMOVED
     profile: str = ""
     """The profile that has initialized the data, or "" until one has."""
     user_id: int = 0

@@ -13,7 +13,7 @@ from hamgr.admin.apps.old_groups import find_groups, without_groups
 from hamgr.admin.apps.old_installation import database_server, verify_directories
 from hamgr.admin.apps.secrets import AppError
 from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import COPYING, RUNNING, TESTING, StoredAdoption
+from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING, StoredAdoption
 from hamgr.config.diff import guarded_removals, moved_services, unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
@@ -61,6 +61,15 @@ def test_old_server_keeps_the_primary_and_the_users_until_the_cutover(product: s
     assert not running.group["crm-db"].prefer and "n2" in running.group["crm-app"].nodes
     assert len({str(c.group["crm-db"].service[0].settings) for c in (copying, running)}) == 1
     assert_applicable(testing, running)
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_restart_of_the_old_database_waits_for_no_other_member(product: str) -> None:
+    restarting, copying = parse(single(RESTARTING, product)).config, valid(single(COPYING, product))
+    assert restarting is not None
+    assert {name: group.nodes for name, group in restarting.group.items()} == {"crm-db": ("n2",)}
+    assert restarting.group["crm-db"].service == copying.group["crm-db"].service
+    assert_applicable(restarting, copying)
 
 
 def test_table_cannot_name_another_database() -> None:
