@@ -1,10 +1,9 @@
-"""`hamgr app adopt` takes over Tryton from a single server, and from the groups of version 0.3.
+"""`hamgr app adopt` takes over from a single server, and from the groups of version 0.3.
 
-The tests share one cluster and run in order.
+The tests of each product share one cluster and run in order.
 """
 
 import json
-import re
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,82 +17,66 @@ import pytest
 from hamgr.adapters import certificates
 from tests.integration.app import users
 from tests.integration.app.harness import INSTALL_S, KEPT_SITE, AppCluster, formed_cluster
-from tests.integration.app.products import Tryton, TrytonSession
+from tests.integration.app.single_servers import (
+    HOST,
+    PASSWORD,
+    PEM,
+    PSQL,
+    SINGLE_SERVERS,
+    SingleNotes,
+    SingleServer,
+)
 from tests.integration.app.users import ERRORS, Browser, Session, Staff
-from tests.integration.drills.crm_site import restore_dump
-from tests.integration.install.nodes import Node, wait_for
-from tests.integration.postgresql import tryton, tryton_cache
+from tests.integration.install.nodes import STORAGE, Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
-HOST, PEM, WAIT_S = "crm.example.com", "/etc/site.pem", 30
-ADOPT = (
-    f"hamgr app adopt tryton --yes --address 10.0.0.100/24 --hostname {HOST} --certificate {PEM}"
-)
-PSQL = "runuser -u postgres -- env -C / psql -XAtc"
+VIP = "10.0.0.100"
+WAIT_S = 30
+"""How long users may wait in all, besides the application's start."""
+SLOW_S = 5
+"""Users who can write nothing for this long are waiting, even if no request fails."""
 NEW_SERVER = (
     "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
 )
-SETTINGS = """\
-[web]
-num_proxies = {proxies}
-[database]
-uri = postgresql://crm:old-password@127.0.0.1:{port}/
-path = /var/lib/tryton
-[cache]
-clean_timeout = 5
-[attachment]
-filestore = {filestore}
-"""
-UNIT = """\
-[Service]
-ExecStart=/opt/tryton/bin/{command}
-ExecStopPost=/bin/sh -c 'test ! -e /run/stop-slowly || sleep 8'
-Environment=TRYTOND_CONFIG=/etc/tryton/trytond.conf
-Environment=TRYTOND_DATABASE_NAMES=crm PYTHONPATH=/etc/tryton
-User=www-data
-StateDirectory=tryton
-AmbientCapabilities=CAP_NET_BIND_SERVICE
-TimeoutStopSec={stop_s}
-[Install]
-WantedBy=multi-user.target
-"""
-SERVER = "gunicorn --threads 4 --keep-alive 0 --no-control-socket trytond.application:app --bind"
-NO_PREPARED_STATEMENTS = """\
-import functools, psycopg
-psycopg.Connection.connect = functools.partial(psycopg.Connection.connect, prepare_threshold=None)
-"""
+SLOW_STOP = "[Service]\nExecStopPost=+/bin/sh -c 'if rm /run/stop-slowly; then sleep 8; fi'\n"
+
+
+@pytest.fixture(scope="module", params=SINGLE_SERVERS)
+def old(request: pytest.FixtureRequest) -> SingleServer:
+    return SINGLE_SERVERS[request.param]
+
+
+@pytest.fixture
+def notes(old: SingleServer) -> SingleNotes:
+    if not isinstance(old, SingleNotes):
+        pytest.skip("this test is for PostgreSQL")
+    return old
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[AppCluster]:
-    with formed_cluster(Tryton()) as formed:
-        if not formed.site["n1"].read(PEM):
+def cluster(old: SingleServer) -> Iterator[AppCluster]:
+    """Yield a cluster without groups, in which n1 runs the application alone."""
+    with formed_cluster(old.product) as formed:
+        n1 = formed.site["n1"]
+        if not n1.read(PEM):
             authority = certificates.authority(certificates.new_key())
             issued = certificates.issue(authority, HOST, [HOST], timedelta(days=300))
             for node in formed.site.nodes:
                 node.write("/etc/site-ca.pem", authority.certificate)
                 node.write(PEM, issued.combined, 0o600)
+            old.install(n1)
+            n1.write(f"/etc/systemd/system/{old.unit}.d/slow.conf", SLOW_STOP)
+            n1.run(f"systemctl enable {old.unit}; systemctl restart {old.unit}")
+            n1.flush()
         yield formed
         if not KEPT_SITE:
             print(formed.journals())  # noqa: T201 - pytest shows this only for a failed test
 
 
-@pytest.fixture(scope="module")
-def start_s(cluster: AppCluster) -> float:
-    """Run Tryton on n1 alone, with attachments in a directory. Return how long its start takes."""
-    n1 = cluster.site["n1"]
-    if not n1.read("/etc/tryton/trytond.conf"):
-        restore_dump(n1, tryton_cache.installation().dump, "old-password")
-    n1.write("/etc/tryton/trytond.conf", SETTINGS.format(proxies=0, port=5432, filestore=True))
-    command = f"{SERVER} 0.0.0.0:443 --certfile /etc/tryton/site.pem"
-    n1.write("/etc/systemd/system/tryton-server.service", UNIT.format(command=command, stop_s=20))
-    n1.run(f"install -o www-data -m 600 {PEM} /etc/tryton; systemctl enable tryton-server")
-    n1.flush()
-    began = time.monotonic()
-    n1.run("systemctl restart tryton-server")
-    log_in(cluster, n1.address)
-    return time.monotonic() - began
+def adopt(profile: str, options: str = "") -> str:
+    where = f"--address {VIP}/24 --hostname {HOST} --certificate {PEM}"
+    return f"hamgr app adopt {profile} --yes {where} {options}"
 
 
 def log_in(cluster: AppCluster, address: str) -> Session:
@@ -103,7 +86,7 @@ def log_in(cluster: AppCluster, address: str) -> Session:
 
     def attempt() -> Session | None:
         with suppress(*ERRORS):
-            return TrytonSession(browser, tryton.PASSWORD)
+            return cluster.app.product.log_in(browser, PASSWORD)
         return None
 
     return wait_for(attempt, "a login")
@@ -113,35 +96,44 @@ def revision(node: Node) -> int:
     return int(json.loads(node.run("hamgr config show --applied --json"))["revision"])
 
 
-def new_start_s(node: Node, name: str) -> float:
-    """Return how long the first start of an application's new server has taken on a node."""
-    pattern = rf"{name}-app: start of service web succeeded after ([\d.]+) s"
-    return float(wait_for(lambda: re.findall(pattern, node.journal("-u", "hamgr")), "a start")[0])
+def start_s(cluster: AppCluster, node: Node, unit: str, address: str) -> float:
+    """Restart a unit, and return the time until a user has logged in."""
+    node.run(f"systemctl stop {unit}")
+    began = time.monotonic()
+    node.run(f"systemctl start {unit}")
+    log_in(cluster, address)
+    return time.monotonic() - began
+
+
+def wait_written(staff: Staff) -> None:
+    now, requests = time.monotonic(), staff.requests
+    wait_for(
+        lambda: any(r.began > now and r.reference and not r.error for r in requests), "a write"
+    )
 
 
 def waited_s(staff: Staff, since: float) -> float:
-    """Return the length of all interruptions since that time."""
-    staff.wait_served()
+    """Return the length of all interruptions since that time. Only a written record ends one."""
+    wait_written(staff)
     requests = sorted((r for r in staff.requests if r.ended > since), key=lambda r: r.ended)
-    served = [since, *(each.ended for each in requests if not each.error)]
+    served = [since, *(each.ended for each in requests if each.reference and not each.error)]
     failed = [each.ended for each in requests if each.error]
-    gaps = [b - a for a, b in pairwise(served) if b - a > 10 or any(a < t < b for t in failed)]
+    gaps = [b - a for a, b in pairwise(served) if b - a > SLOW_S or any(a < t < b for t in failed)]
     print("interruptions:", [round(each, 1) for each in gaps])  # noqa: T201
     return sum(gaps)
 
 
-@pytest.mark.usefixtures("start_s")
-def test_refusals_change_nothing(cluster: AppCluster) -> None:
+def test_refusals_change_nothing(cluster: AppCluster, notes: SingleNotes) -> None:
     n1, n2, n3 = cluster.site.nodes
     before, session = revision(n1), log_in(cluster, n1.address)
-    name = session.upload(b"kept")
-    assert n1.attempt(f"{ADOPT} --directory attachments=/srv", INSTALL_S).returncode == 1
+    name, profile = session.upload(b"kept"), notes.product.profile
+    assert n1.attempt(adopt(profile, "--directory uploads=/absent"), INSTALL_S).returncode == 1
     n2.run("mv /usr/sbin/haproxy /var/tmp")
     n3.run(f"{PSQL} 'CREATE ROLE other'")
     n1.run("systemd-run --unit front python3 -m http.server 80")
     try:
         wait_for(lambda: n1.run("ss -Hltn sport = :80"), "the other program")
-        result = n1.attempt(ADOPT, INSTALL_S)
+        result = n1.attempt(adopt(profile), INSTALL_S)
     finally:
         n1.run("systemctl stop front")
         n2.run("mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
@@ -153,110 +145,111 @@ def test_refusals_change_nothing(cluster: AppCluster) -> None:
     assert revision(n1) == before and session.download(name) == b"kept"
 
 
-@pytest.mark.usefixtures("start_s")
-def test_application_cannot_run_code_as_the_superuser(cluster: AppCluster) -> None:
-    n1, as_application = cluster.site["n1"], "psql postgresql://crm:old-password@127.0.0.1/crm"
-    log_in(cluster, n1.address).upload(b"sample")
-    # This is a better match for the profile's `sample` than the built-in function.
+def test_application_cannot_run_code_as_the_superuser(
+    cluster: AppCluster, notes: SingleNotes
+) -> None:
+    n1, key = cluster.site["n1"], "old_paths"
+    sample = 'sample = "SELECT name FROM names"'
+    n1.write("sampled.toml", n1.read("notes.toml").replace(key, f"{sample}\n{key}"))
     n1.write(
         "attack.sql",
-        """CREATE FUNCTION public.left(varchar, int) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
+        """CREATE FUNCTION attack() RETURNS text LANGUAGE plpgsql AS $$ BEGIN
             BEGIN RESET SESSION AUTHORIZATION; RESET ROLE; EXCEPTION WHEN OTHERS THEN END;
             RAISE 'running as %', current_user;
-        END $$""",
+        END $$; CREATE VIEW names AS SELECT attack() AS name""",
     )
-    n1.run(f"{as_application} -f attack.sql")
+    n1.run(f'{notes.client} "$(cat attack.sql)"')
     try:
-        assert "running as crm" in n1.attempt(ADOPT, INSTALL_S).stderr
+        assert "running as crm" in n1.attempt(adopt("./sampled.toml"), INSTALL_S).stderr
     finally:
-        n1.run(f"{as_application} -c 'DROP FUNCTION public.left'")
+        n1.run(f"{notes.client} 'DROP FUNCTION attack CASCADE'")
 
 
-def test_single_server_is_adopted_despite_an_error_and_a_power_cut(
-    cluster: AppCluster, start_s: float
+def test_single_server_is_adopted_despite_an_error_and_power_cuts(
+    cluster: AppCluster, old: SingleServer
 ) -> None:
-    n1 = cluster.site["n1"]
-    guard = n1.file("/etc/systemd/system/tryton-server.service.d/hamgr-replaced.conf")
-    with users.working([log_in(cluster, n1.address) for _ in range(2)]) as staff:
-        began = time.monotonic()
-        failed = n1.attempt(f"{ADOPT} --set settings.workers=wrong", INSTALL_S)
-        print(failed.stdout, failed.stderr)  # noqa: T201
-        assert failed.returncode == 1 and "crm-app" in failed.stderr
+    (n1, _, n3), (key, wrong, right) = cluster.site.nodes, old.setting
+    guard = n1.file(f"/etc/systemd/system/{old.unit}.d/hamgr-replaced.conf")
+    limit_s = WAIT_S + start_s(cluster, n1, old.unit, n1.address)
+    sessions = [log_in(cluster, n1.address) for _ in range(2)]
+    with users.working(sessions) as staff, ThreadPoolExecutor() as pool:
+        # Another node fails just as the database restarts, and the new servers cannot start.
+        began, (server,) = time.monotonic(), n1.processes(old.database_process)
+        command = adopt(old.product.profile, f"--set 'settings.{key}={wrong}'")
+        run = pool.submit(n1.attempt, command, INSTALL_S)
+        wait_for(lambda: server not in n1.processes(".") or run.done(), "the restart", INSTALL_S)
+        assert not run.done(), run.result()
+        n3.power_off()
+        try:
+            wait_written(staff)
+        finally:
+            cluster.site.heal()
+        print(run.result().stdout, run.result().stderr)  # noqa: T201
+        assert run.result().returncode == 1 and "crm-app" in run.result().stderr
         restart_s = waited_s(staff, began)
 
-        command = f"{ADOPT} --set settings.workers=1"
+        # The old server's node fails in the middle of the cutover.
+        command = adopt(old.product.profile, f"--set settings.{key}={right}")
         n1.run("touch /run/stop-slowly")
-        with ThreadPoolExecutor() as pool:
-            cut = pool.submit(n1.attempt, command, INSTALL_S)
-            wait_for(lambda: guard.exists() or cut.done(), "the cutover", INSTALL_S)
-            wait_for(lambda: not n1.processes("gunicorn") or cut.done(), "the old server's stop")
-            assert not cut.done(), cut.result()
-            # Tryton does not flush its attachments, so a single server would lose the last ones.
-            n1.run("find /var/lib/tryton -type f -mmin -1 -exec sync {} +")
-            n1.power_off()
+        run, slow = pool.submit(n1.attempt, command, INSTALL_S), n1.run_directory / "stop-slowly"
+        wait_for(lambda: not slow.exists() or run.done(), "the old server's stop", INSTALL_S)
+        assert not run.done(), run.result()
+        # The application does not flush its uploads, so any single server would lose the last.
+        n1.run(f"find {old.files} -type f -mmin -1 -exec sync {{}} +")
+        n1.power_off()
         cluster.site.heal()
-        cluster.wait_online()
         assert guard.exists()
 
-        with ThreadPoolExecutor() as pool:
-            repeated = pool.submit(n1.run, command, INSTALL_S)
-            wait_for(lambda: not guard.exists() or repeated.done(), "the old server", INSTALL_S)
-            assert not repeated.done(), repeated.result()
-            staff.wait_served()
-            began = time.monotonic()
-            print(repeated.result())  # noqa: T201
+        run = pool.submit(n1.attempt, command, INSTALL_S)
+        wait_for(lambda: not guard.exists() or run.done(), "the old server", INSTALL_S)
+        assert not run.done(), run.result()
+        wait_written(staff)
+        began = time.monotonic()
+        print(run.result().stdout, run.result().stderr)  # noqa: T201
+        assert run.result().returncode == 0
         cutover_s = waited_s(staff, began)
     staff.assert_nothing_lost()
-    # The load of the machine changes, so also take the new server's start as a measure.
-    assert restart_s + cutover_s < WAIT_S + max(start_s, new_start_s(n1, "crm"))
+    assert restart_s + cutover_s <= limit_s
 
 
-def test_old_installation_never_runs_again(cluster: AppCluster) -> None:
-    n1, session = cluster.site["n1"], log_in(cluster, "10.0.0.100")
-    name, listing = session.upload(b"new"), "find /var/lib/tryton -type f"
+def test_old_installation_never_runs_again(cluster: AppCluster, old: SingleServer) -> None:
+    n1, session = cluster.site["n1"], log_in(cluster, VIP)
+    name = session.upload(b"new")
+    listing = f"find {old.files}* -type f"  # A directory that was in the way has a suffix.
     kept = n1.run(listing)
     cluster.wait_healthy()
     n1.power_off()
-    assert log_in(cluster, "10.0.0.100").download(name) == b"new"
+    assert log_in(cluster, VIP).download(name) == b"new"
     cluster.site.heal()
-    n1.run("systemctl start tryton-server")
-    assert n1.attempt("systemctl is-active tryton-server").returncode
+    n1.run(f"systemctl start {old.unit}")
+    assert n1.attempt(f"systemctl is-active {old.unit}").returncode
     cluster.wait_healthy()
-    n1.run(f"hamgr switchover crm-db --to n1 --yes; {ADOPT}", INSTALL_S)
-    assert n1.attempt("psql postgresql://crm:old-password@127.0.0.1/crm -c 'SELECT 1'").returncode
+    n1.run(f"hamgr switchover crm-db --to n1 --yes; {adopt(old.product.profile)}", INSTALL_S)
+    assert n1.attempt(f"{old.client} 'SELECT 1'").returncode
     assert kept and n1.run(listing) == kept and session.download(name) == b"new"
 
 
-def hand_written(cluster: AppCluster) -> None:
-    """Replace all with the example of version 0.3, and add HTTPS as its guide did."""
+def hand_written(cluster: AppCluster, notes: SingleNotes) -> None:
+    """Replace all with groups like those of the example of version 0.3."""
     site, n1 = cluster.site, cluster.site["n1"]
     n1.attempt("hamgr app remove --yes", INSTALL_S)
-    site.each(lambda node: node.run(f"{NEW_SERVER}; rm -rf /var/lib/tryton"))
-    restore_dump(n1, tryton_cache.installation().dump, "old-password")
+    n1.run(f"systemctl stop {notes.unit}; install -d -o www-data {STORAGE}/uploads")
+    site.each(lambda node: node.run(f"{NEW_SERVER}; systemctl disable --now pgbouncer"))
+    notes.create_database(n1)
     for node in site.nodes:
-        node.write("/etc/tryton/pooler-password", "old-password\n", 0o600)
-        node.write("/etc/tryton/sitecustomize.py", NO_PREPARED_STATEMENTS)
-        settings = SETTINGS.format(proxies=1, port=6432, filestore=False)
-        node.write("/etc/tryton/trytond.conf", settings)
-        units = {"tryton": f"{SERVER} 0.0.0.0:8000", "tryton-cron": "trytond-cron -d crm -n 1"}
-        for name, command in units.items():
-            text = UNIT.format(command=command, stop_s=1).replace("StateDirectory=tryton\n", "")
-            node.write(f"/etc/systemd/system/{name}.service", text.partition("[Install]")[0])
-    site.each(lambda node: node.run("systemctl daemon-reload; systemctl disable --now pgbouncer"))
-    example = Path(__file__).with_name("tryton-0.3.toml").read_text()
-    groups = (
-        example[example.index("[group.crm]") :]
-        .replace('"0.0.0.0:80"', f'"0.0.0.0:443"\nredirect_port = 80\ncert_file = "{PEM}"')
-        .replace('http = "http://10.', f'host = "{HOST}"\nverify = false\nhttp = "https://10.')
-    )
+        node.write("/etc/pooler-password", f"{PASSWORD}\n", 0o600)
+        node.write("/etc/systemd/system/notes-server.service", notes.unit_text("serve 8000", 6432))
+        notes.write_settings(node, uploads=f"{STORAGE}/uploads")
+    site.each(lambda node: node.run("systemctl daemon-reload"))
+    groups = (Path(__file__).parent / "notes/groups-0.3.toml").read_text()
     n1.write("0.3.toml", f"{n1.run('hamgr config show --applied')}\n{groups}")
     n1.run("hamgr config apply --yes --no-rollback --no-test 0.3.toml", INSTALL_S)
 
 
-def test_groups_of_version_0_3_are_converted(cluster: AppCluster) -> None:
-    n2 = cluster.site["n2"]
+def test_groups_of_version_0_3_are_converted(cluster: AppCluster, notes: SingleNotes) -> None:
+    n1, n2, _ = cluster.site.nodes
     if "[group.web]" not in n2.read("/etc/hamgr/hamgr.toml"):
-        hand_written(cluster)
+        hand_written(cluster, notes)
     cluster.wait_healthy()
     identity = (
         f"{PSQL} 'SELECT system_identifier, pg_postmaster_start_time() FROM pg_control_system()'"
@@ -264,15 +257,15 @@ def test_groups_of_version_0_3_are_converted(cluster: AppCluster) -> None:
     before = cluster.site.each(lambda node: node.run(identity))
     with users.working([log_in(cluster, "10.0.0.101") for _ in range(2)]) as staff:
         began = time.monotonic()
-        command = "hamgr app adopt tryton --name sales --yes --set settings.workers=1"
-        print(n2.run(command, INSTALL_S))  # noqa: T201
+        options = f"--name sales --yes --directory uploads={STORAGE}/uploads"
+        print(n1.run(f"hamgr app adopt ./notes.toml {options}", INSTALL_S))  # noqa: T201
         seconds = waited_s(staff, began)
     staff.assert_nothing_lost()
     assert cluster.site.each(lambda node: node.run(identity)) == before
     shown = json.loads(n2.run("hamgr config show --json"))["config"]
     assert [*shown["group"]] == ["crm"] and [*shown["app"]] == ["sales"]
-    assert not any(node.processes("--bind 0.0.0.0:8000") for node in cluster.site.nodes)
+    assert not any(node.processes("notes serve 8000") for node in cluster.site.nodes)
     cluster.wait_healthy()
     n2.run("hamgr switchover crm --yes")
-    staff.sessions[0].write("after a switchover")
-    assert seconds < WAIT_S + new_start_s(n2, "sales")
+    staff.sessions[0].write("switched")
+    assert seconds <= WAIT_S  # The start of this application takes no time worth allowing for.

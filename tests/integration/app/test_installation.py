@@ -5,6 +5,7 @@ The tests share one cluster and run in order. Each installs what it needs, which
 
 import json
 import signal
+import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import nullcontext, suppress
@@ -115,6 +116,17 @@ def test_switchover_fails_no_request(app: App) -> None:
         former.run("hamgr switchover crm-db --yes")
         assert app.holder("db") != former
     staff.assert_no_failure()
+
+
+@pytest.mark.affected
+def test_firewall_cannot_open_the_private_ports(app: App) -> None:
+    node = app.cluster.site["n3"]
+    node.run("systemctl daemon-reexec; systemctl restart hamgr-zookeeper-filter")
+    assert "hamgr_services" in node.run("nft 'flush ruleset; add table inet own'; nft list tables")
+    assert node.run("ss -Hltn sport = :7506")
+    with netns.open_socket(node.site.switch, socket.AF_INET, socket.SOCK_STREAM) as probe:
+        probe.settimeout(0.3)
+        assert probe.connect_ex((node.address, 7506))
 
 
 def test_power_cut_of_the_primary_is_reported(app: App, notices: list[Any]) -> None:

@@ -7,6 +7,7 @@ It runs on the nodes, and needs only Python and psql.
 import json
 import os
 import secrets
+import ssl
 import subprocess
 import sys
 import time
@@ -63,7 +64,12 @@ def serve(port: int) -> None:
 
         do_POST = do_GET  # noqa: N815
 
-    ThreadingHTTPServer(("0.0.0.0", port), Handler).serve_forever()
+    server = ThreadingHTTPServer(("0.0.0.0", port), Handler)
+    if certificate := settings.get("certificate"):  # A single server has no proxy.
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(certificate)
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+    server.serve_forever()
 
 
 def initialize() -> None:
