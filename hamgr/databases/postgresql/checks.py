@@ -21,12 +21,13 @@ from hamgr.databases.postgresql.layout import (
     unlogged_problem,
 )
 from hamgr.databases.postgresql.pgbackrest.repository import DECOMPRESSORS
-from hamgr.databases.postgresql.pgbackrest.settings import PROGRAM, BackupSettings
+from hamgr.databases.postgresql.pgbackrest.settings import PROGRAM
 from hamgr.databases.postgresql.settings import SAFE_COMMIT_LEVELS, PostgresqlSettings
 from hamgr.databases.promotion.model import CommitMode
 from hamgr.databases.runtime.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.units.definition import missing_systemd
+from hamgr.options.backup import BackupSettings
 from hamgr.options.secrets import SecretFileError, read_secret
 
 Service = ServiceConfig[PostgresqlSettings]

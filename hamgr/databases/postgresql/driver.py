@@ -1,26 +1,17 @@
 """The driver class, which connects the PostgreSQL modules to the agent and the CLI."""
 
-import dataclasses
 import signal
 from collections.abc import Hashable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
 
-from msgspec import to_builtins
-from msgspec.structs import replace
-
+from hamgr.databases.backup.driver import BackupDriver
 from hamgr.databases.postgresql import checks
 from hamgr.databases.postgresql import settings as keys
-from hamgr.databases.postgresql.backup import scheduling
 from hamgr.databases.postgresql.checks import Service
 from hamgr.databases.postgresql.layout import DISCOVERED_KEYS
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.databases.promotion.model import CommitMode, Policy
-from hamgr.databases.runtime.driver import ReplicatedDriver
-from hamgr.databases.runtime.messages import Configure, Status
-from hamgr.drivers.base import DriverContext
-from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import Diagnosis, JobConfig, Offer, Rehearsed, ServiceKey
+from hamgr.drivers.settings import Diagnosis, Offer, Rehearsed
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues
@@ -29,7 +20,7 @@ ASYNCHRONOUS_STOP_TIME: Duration = 3 * SECOND // 4
 """The time that a primary which can commit alone gets for an immediate shutdown."""
 
 
-class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
+class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
     """Runs a PostgreSQL primary and its streaming replicas."""
 
     settings_type = PostgresqlSettings
@@ -49,49 +40,11 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     rehearsal_modules = ("hamgr.databases.postgresql.rehearsal",)
     handler = "hamgr.databases.postgresql.worker:PostgresqlHandler"
 
-    def __init__(self, context: DriverContext) -> None:
-        super().__init__(context)
-        # Unlike a missing entry of `secrets`, a missing one of these must not prevent a promotion.
-        self._backup_secrets = ServiceSecrets()
-        self._extra_runs: dict[ServiceKey, scheduling.ExtraRuns] = {}
-
-    async def start(self) -> None:
-        """Read the secrets of the repositories, and start the workers."""
-        local = (each for each in self.services.values() if self.context.node in each.nodes)
-        await self._backup_secrets.load(map(_with_backup_secrets, local))
-        await super().start()
-
-    async def close(self) -> None:
-        """End the workers. The database servers keep running."""
-        self._backup_secrets.close()
-        await super().close()
-
-    def _configuration(self, service: Service, *, may_pause: bool) -> Configure:
-        secrets = self._backup_secrets.values(_with_backup_secrets(service))
-        return replace(super()._configuration(service, may_pause=may_pause), secrets=secrets)
-
-    def _on_status(self, key: ServiceKey, status: Status) -> None:
-        if status.is_primary and key in self.services and self.services[key].settings.backup:
-            runs = self._extra_runs.setdefault(key, scheduling.ExtraRuns(self.context, key))
-            members = tuple(
-                replace(each, details=each.details | runs.update(each.details))
-                if each.node == self.context.node
-                else each
-                for each in status.summary.members
-            )
-            status = replace(status, summary=replace(status.summary, members=members))
-        super()._on_status(key, status)
-
     @classmethod
-    def secret_files(cls, settings: PostgresqlSettings) -> dict[str, str]:
-        """Return the secrets of the `backup` table."""
-        files = settings.backup.secret_files if settings.backup else {}
-        return {f"backup.{key}": path for key, path in files.items()}
-
-    @classmethod
-    def jobs(cls, service: Service) -> Iterable[JobConfig]:
-        """Return the jobs of the `backup` table."""
-        return scheduling.jobs(service)
+    def backup_program(cls, service: Service) -> tuple[str, str]:
+        """Return the module of the jobs, and the directory of the generated files."""
+        directory = f"{service.settings.socket_directory}/hamgr-{'.'.join(service.key)}"
+        return "hamgr.databases.postgresql.backup.jobs", directory
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
@@ -186,18 +139,3 @@ class PostgresqlDriver(ReplicatedDriver[PostgresqlSettings]):
     def report_port(cls, settings: PostgresqlSettings) -> int:
         """Return the number of the server's TCP port."""
         return settings.port
-
-    @classmethod
-    def worker_settings(cls, settings: PostgresqlSettings) -> dict[str, Any]:
-        """Return the settings as plain values."""
-        values: dict[str, Any] = to_builtins(settings, enc_hook=_plain)
-        return values
-
-
-def _plain(value: int | str) -> int | str:
-    return int(value) if isinstance(value, int) else str(value)
-
-
-def _with_backup_secrets(service: Service) -> Service:
-    backup = service.settings.backup
-    return dataclasses.replace(service, secrets=backup.secret_files) if backup else service

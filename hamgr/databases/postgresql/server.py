@@ -10,6 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import interrupt, run_blocking
+from hamgr.databases.backup.monitor import AccessCheck
 from hamgr.databases.postgresql import (
     adoption,
     listeners,
@@ -21,7 +22,7 @@ from hamgr.databases.postgresql import (
     wal,
 )
 from hamgr.databases.postgresql.backup import scratch
-from hamgr.databases.postgresql.backup.access import AccessCheck
+from hamgr.databases.postgresql.backup.access import check_access
 from hamgr.databases.postgresql.backup.monitor import BackupMonitor
 from hamgr.databases.postgresql.backup.tasks import PostgresBackups
 from hamgr.databases.postgresql.configuration import RoleSettings, ServerFiles
@@ -123,7 +124,9 @@ class PostgresServer:
         self._repairs = Repairs(files, self._periodic.archiver)
         self._archive_state = self._periodic.archiver.state
         self._monitor = BackupMonitor(files, self._periodic.archiver)
-        self._access = AccessCheck(files, self._monitor)
+        self._access = AccessCheck(
+            lambda: files.settings.backup, lambda: check_access(files, self._monitor)
+        )
         self.backups = PostgresBackups(files, self._archive_state, self._monitor, self._repairs)
         self._archive_task: asyncio.Task[None] | None = None
         self._periodic_task: asyncio.Task[None] | None = None

@@ -7,11 +7,12 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from hamgr.databases.postgresql.pgbackrest import settings as backup_keys
-from hamgr.databases.postgresql.pgbackrest.settings import ARCHIVE_PARAMETERS, BackupSettings
+from hamgr.databases.postgresql.pgbackrest.settings import ARCHIVE_PARAMETERS
 from hamgr.databases.promotion.model import CommitMode, Policy
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units.definition import validate_limits
 from hamgr.model.types import SECOND, NodeName
+from hamgr.options.backup import BackupSettings
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     UNPRIVILEGED_PORT,

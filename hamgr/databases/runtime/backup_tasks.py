@@ -3,7 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -20,6 +21,14 @@ from hamgr.model.database.state import NO_BALLOT, Ballot
 log = logging.getLogger(__name__)
 
 Progress = Callable[[str], None]
+Release = Callable[[], Awaitable[None]]
+"""Returns when staged data may be installed. Raises ServerError. It can run in any thread."""
+FOREIGN = "another cluster has written these backups; see --old-site-down"
+OLD_SITE_RUNS = "the old site still archives to the repository; shut it down"
+HOLD_S = 900.0
+"""How long staged data is kept without any message about its task."""
+LISTED_MAX = 200
+"""The number of backups or periods that fit into a reply."""
 RUNNING_MAX, REMEMBERED_MAX = 4, 32
 _POLL_S = 0.05
 
@@ -33,19 +42,18 @@ class Backups(Protocol):
     def staging_reserved(self) -> AbstractContextManager[None]:
         """Keep repairs from using the staging area."""
 
-    async def stage(self, task: Task, used_timeline: int, progress: Progress) -> int:
+    async def stage(
+        self, task: Task, used_timeline: int, progress: Progress, release: Release
+    ) -> int:
         """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
 
 
-class BackupTasks:
+class BackupTasks(ABC):
     """The running and the recently finished tasks of one member."""
 
-    def __init__(
-        self, backups: Backups, member: Member, thread: ServerThread, on_change: Callable[[], None]
-    ) -> None:
-        """`on_change` is called after a command to the member."""
-        self._backups, self._member, self._thread = backups, member, thread
-        self._on_change = on_change
+    def __init__(self) -> None:
+        self._is_held: dict[str, bool] = {}
+        self._asked_at: dict[str, float] = {}
         self._states: dict[str, TaskState] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
         self._restore_lock = asyncio.Lock()
@@ -63,17 +71,36 @@ class BackupTasks:
             for old in [each for each in self._states if each not in self._running][
                 :-REMEMBERED_MAX
             ]:
-                del self._states[old]
-            self._states[task.id] = TaskState()
+                del self._states[old], self._is_held[old], self._asked_at[old]
+            self._states[task.id], self._is_held[task.id] = TaskState(), task.is_held
             self._running[task.id] = running = asyncio.create_task(self._run(task))
             running.add_done_callback(lambda _: self._running.pop(task.id))
+        if task.id in self._states:
+            self._asked_at[task.id] = time.monotonic()
+            self._is_held[task.id] &= task.is_held or task.kind is not TaskKind.RESTORE
         unknown = TaskState(error="a restart of hamgr has interrupted the command; repeat it")
         return replace(self._states.get(task.id, unknown), origin=self._origin)
 
     @property
-    def _origin(self) -> Ballot:
-        record = self._member.stored.sync_set
-        return record.origin if record else NO_BALLOT
+    @abstractmethod
+    def _origin(self) -> Ballot | None:
+        """See `TaskState.origin`."""
+
+    @abstractmethod
+    async def _execute(self, task: Task, progress: Progress) -> TaskResult:
+        """Execute a task that leaves the database alone. Raises ServerError or OSError."""
+
+    @abstractmethod
+    async def _restore(self, task: Task, progress: Progress) -> None:
+        """Replace the database. Raises ServerError or OSError."""
+
+    async def _release(self, task: Task) -> None:
+        while self._is_held[task.id]:
+            self._states[task.id] = TaskState(progress="the restored data is ready", is_staged=True)
+            if time.monotonic() - self._asked_at[task.id] > HOLD_S:
+                raise ServerError("the restore was abandoned; repeat the command")
+            await asyncio.sleep(_POLL_S)
+        self._states[task.id] = TaskState(progress="archiving the latest commits")
 
     async def _run(self, task: Task) -> None:
         def progress(text: str) -> None:
@@ -82,11 +109,13 @@ class BackupTasks:
         state = TaskState(error="the command was cancelled")
         try:
             if task.kind is TaskKind.RESTORE:
-                await self._restore(task, progress)
+                if self._restore_lock.locked():
+                    raise ServerError("another restore is in progress; wait for it to end")
+                async with self._restore_lock:
+                    await self._restore(task, progress)
                 state = TaskState(result=TaskResult())
             else:
-                work = self._backups.execute(task, progress)
-                state = TaskState(result=await self._thread.run(work))
+                state = TaskState(result=await self._execute(task, progress))
         except Exception as error:  # Nothing in a repository may end the worker of a primary.
             if not isinstance(error, ServerError | OSError):
                 log.exception("the task %s has failed", task.kind)
@@ -94,23 +123,40 @@ class BackupTasks:
         finally:
             self._states[task.id] = state
 
+
+class PromotionTasks(BackupTasks):
+    """The tasks of a member of the replication protocol."""
+
+    def __init__(
+        self, backups: Backups, member: Member, thread: ServerThread, on_change: Callable[[], None]
+    ) -> None:
+        """`on_change` is called after a command to the member."""
+        super().__init__()
+        self._backups, self._member, self._thread = backups, member, thread
+        self._on_change = on_change
+
+    @property
+    def _origin(self) -> Ballot:
+        record = self._member.stored.sync_set
+        return record.origin if record else NO_BALLOT
+
+    async def _execute(self, task: Task, progress: Progress) -> TaskResult:
+        return await self._thread.run(self._backups.execute(task, progress))
+
     async def _restore(self, task: Task, progress: Progress) -> None:
         member = self._member
-        if self._restore_lock.locked():
-            raise ServerError("another restore is in progress; wait for it to end")
-        async with self._restore_lock:
-            with self._backups.staging_reserved():
-                timeline = await self._stage(task, progress)
-                if refusal := member.restore(timeline, time.monotonic_ns()):
-                    raise ServerError(refusal)
-                log.warning("replacing the database with a backup, at an operator's request")
-                self._installing = task.id
-                self._on_change()
-                progress("replacing the data")
-                is_needed = True
-                while is_needed or isinstance(member.action, Install):
-                    await asyncio.sleep(_POLL_S)
-                    is_needed = member.awaits_restore(time.monotonic_ns())
+        with self._backups.staging_reserved():
+            timeline = await self._stage(task, progress)
+            if refusal := member.restore(timeline, time.monotonic_ns()):
+                raise ServerError(refusal)
+            log.warning("replacing the database with a backup, at an operator's request")
+            self._installing = task.id
+            self._on_change()
+            progress("replacing the data")
+            is_needed = True
+            while is_needed or isinstance(member.action, Install):
+                await asyncio.sleep(_POLL_S)
+                is_needed = member.awaits_restore(time.monotonic_ns())
         if not member.is_primary or self._origin == task.origin:
             raise ServerError(member.failure or "the node was not promoted; see `hamgr status`")
 
@@ -120,7 +166,8 @@ class BackupTasks:
         used = restore.newest_timeline(local, time.monotonic_ns())
         if refusal := restore.obstacle(local, used + 1, time.monotonic_ns()):
             raise ServerError(refusal)
-        staging = asyncio.create_task(self._thread.run(self._backups.stage(task, used, progress)))
+        work = self._backups.stage(task, used, progress, lambda: self._release(task))
+        staging = asyncio.create_task(self._thread.run(work))
         try:
             while self._origin == task.origin:
                 if primary := local.primary(time.monotonic_ns()):

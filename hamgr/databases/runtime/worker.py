@@ -26,7 +26,7 @@ from hamgr.databases.promotion.model import (
 )
 from hamgr.databases.promotion.stages import Goal
 from hamgr.databases.promotion.summarize import summarize
-from hamgr.databases.runtime.backup_tasks import Backups, BackupTasks
+from hamgr.databases.runtime.backup_tasks import Backups, PromotionTasks
 from hamgr.databases.runtime.disk_check import DiskCheck
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.databases.runtime.runtime import BaseRuntime, RuntimeHandler, exit_worker
@@ -153,7 +153,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             else:
                 member.error = None
                 if (backups := self._opener.backups) is not None:
-                    tasks = BackupTasks(backups, member, self._thread, self._note_command)
+                    tasks = PromotionTasks(backups, member, self._thread, self._note_command)
                     self._handle_task = tasks.handle
                 self._spawn(self._control(server))
                 self._spawn(self._check_disk(server.disk_check))

@@ -71,6 +71,10 @@ class Task(Struct, frozen=True, kw_only=True):
     directory: str = ""
     port: int = 0
     timeline: int = 0
+    is_held: bool = False
+    """A restore waits with its data beside the database, until it is sent again without this."""
+    serves_app: bool = False
+    """A copy also admits logins with a password on 127.0.0.1, and writes only to `directory`."""
 
     def as_operation(self) -> str:
         """Return the value for `DatabaseCommand.operation`."""
@@ -98,5 +102,7 @@ class TaskState(Struct, frozen=True, kw_only=True):
     progress: str = ""
     error: str = ""
     result: TaskResult | None = None
+    is_staged: bool = False
+    """A held restore is ready to replace the data."""
     origin: Ballot | None = None
     """The origin that the member knows (rule R14), or None if it could not accept the task."""

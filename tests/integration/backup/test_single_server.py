@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from hamgr.admin.backups import new_task
 from hamgr.databases.postgresql.pgbackrest import settings
-from hamgr.databases.postgresql.pgbackrest.settings import DAY, LOCK_FILE
+from hamgr.databases.postgresql.pgbackrest.settings import LOCK_FILE
 from hamgr.databases.runtime.messages import Configure, RunTask
 from hamgr.databases.runtime.system import run
 from hamgr.model.database.backups import (
@@ -36,6 +36,7 @@ from hamgr.model.database.backups import (
 )
 from hamgr.model.database.summary import ARCHIVE_ERROR, WARNING
 from hamgr.model.types import SECOND
+from hamgr.options.backup import DAY
 from hamgr.options.times import format_time
 from tests.integration.install.disks import LoopMount
 from tests.integration.install.nodes import wait_for

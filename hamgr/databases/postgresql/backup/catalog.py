@@ -18,6 +18,7 @@ from typing import Annotated, NamedTuple
 from msgspec import DecodeError, Meta, json
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup import periods
 from hamgr.databases.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
 from hamgr.databases.postgresql.pgbackrest.repository import (
     BackupInfo,
@@ -30,7 +31,7 @@ from hamgr.databases.postgresql.programs import format_lsn, parse_lsn
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Backup, Period
-from hamgr.options.times import format_period, format_time
+from hamgr.options.times import format_time
 
 _SEGMENT = re.compile(r"(?m)\b([0-9A-F]{24})-[0-9a-f]{40}(\.(zst|gz|lz4|bz2))?$")
 _HISTORY = re.compile(r"(?m)^([0-9A-F]{8})\.history$")
@@ -84,29 +85,20 @@ class Chain(NamedTuple):
 
 def merge_periods(chains: Iterable[Chain]) -> tuple[Period, ...]:
     """Return the union of the periods, oldest first."""
-    merged: list[Period] = []
-    for period in sorted(each.period for each in chains if each.period):
-        if merged and period.start <= merged[-1].end:
-            merged[-1] = Period(merged[-1].start, max(period.end, merged[-1].end))
-        else:
-            merged.append(period)
-    return tuple(merged)
+    return periods.merge(each.period for each in chains if each.period)
 
 
 def _choose(chains: Iterable[Chain], target: float | None, label: str) -> Chain:
     usable = [each for each in chains if each.period]
-    if not (periods := merge_periods(usable)):
+    if not (known := merge_periods(usable)):
         raise ServerError(
             f"the repository has no backup {label}".strip()
             + " with the WAL that it needs; see `hamgr database backups`"
         )
-    at = periods[-1].end if target is None else target
+    at = known[-1].end if target is None else target
     if found := [c for c in usable if c.period and c.period.start <= at <= c.period.end]:
         return max(found, key=lambda each: (each.lineage.timeline, each.backup.timestamp.stop))
-    raise ServerError(
-        f"{format_time(at)} cannot be restored; choose a time from "
-        + ", or from ".join(format_period(each.start, each.end) for each in periods[-8:])
-    )
+    raise periods.outside(at, known)
 
 
 def describe(backup: BackupInfo) -> Backup:

@@ -11,12 +11,12 @@ from ipaddress import ip_address
 
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest.repository import (
-    Progress,
     execute,
     first_error,
     percentage,
 )
 from hamgr.databases.postgresql.pgbackrest.settings import PROGRAM, TLS_PORT
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
 
 START_S = 60.0

@@ -5,18 +5,17 @@ Usage: python -m hamgr.databases.postgresql.backup.jobs DIRECTORY (backup [full]
 
 import asyncio
 import math
-import os
-import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
+from hamgr.databases.backup import job
 from hamgr.databases.postgresql.archive_state import GAP, ArchiveState
 from hamgr.databases.postgresql.backup import host, scratch
 from hamgr.databases.postgresql.backup.catalog import Catalog
-from hamgr.databases.postgresql.backup.monitor import FINISHED_FILE, archive_commit
+from hamgr.databases.postgresql.backup.monitor import archive_commit
 from hamgr.databases.postgresql.backup.recovery import BackupRecovery
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import LayoutError
@@ -24,7 +23,6 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     WRONG_HOST,
     BackupInfo,
     ProgramError,
-    Progress,
     execute,
     percentage,
 )
@@ -32,13 +30,10 @@ from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.databases.postgresql.volumes import WAL
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
-from hamgr.files import write_file
-from hamgr.model.database.backups import REPEATED
 from hamgr.model.types import SECOND
-from hamgr.options.times import format_time
 
-WORKER_WAIT_S = 60.0
 ARCHIVE_WAIT_S = 300.0
 FULL_MARGIN_S = 600
 """A full backup is due this much early, so that the jitter of a schedule does not postpone it."""
@@ -51,11 +46,9 @@ async def back_up(
     repository, gap = files.repository(), state[GAP]
     stanza = await repository.read_stanza()
     if stanza is None:
-        # An empty mount point must not silently become the repository.
-        if os.environ.get("HAMGR_TRIGGER") != "request" or REPEATED in arguments:
-            raise ServerError("the repository is empty; mount it, or run `hamgr database backup`")
+        job.require_request(arguments)
         await repository.create_stanza()
-    if not await _wait((files.directory / PERMIT_FILE).exists):
+    if not await job.wait((files.directory / PERMIT_FILE).exists):
         raise ServerError("the primary does not archive its WAL; see `hamgr status`")
     fulls = [each for each in (stanza.backup if stanza else ()) if each.type == "full"]
     damaged = await repository.incomplete_backups(fulls) if fulls else set()
@@ -82,11 +75,7 @@ async def back_up(
     stanza = await repository.read_stanza()
     if stanza is None or not stanza.backup:
         raise ServerError("the repository has lost the new backup; check its storage")
-    await asyncio.sleep(1 - time.time() % 1)  # The backup's period begins at a whole second.
-    finished = files.directory / FINISHED_FILE
-    write_file(finished, str(gap).encode(), durable=False)
-    await _wait(lambda: not finished.exists())
-    return f"backup {stanza.backup[-1].label} is complete"
+    return await job.finish_backup(files.directory, stanza.backup[-1].label, str(gap))
 
 
 async def _is_outdated(files: ServerFiles, full: BackupInfo) -> bool:
@@ -118,46 +107,24 @@ async def drill(files: ServerFiles, state: ArchiveState, progress: Progress) -> 
     chain = await catalog.choose(state, target)
     with scratch.directory(files) as directory:
         await BackupRecovery(files, catalog, chain, target).run_within(directory, progress, examine)
-    return (
-        f"restored the commit of {format_time(target)} from backup {chain.backup.label} in "
-        f"{time.monotonic() - began:.0f} s"
-    )
-
-
-async def _wait(condition: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + WORKER_WAIT_S
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(0.1)
-    return True
+    return job.describe_drill(target, chain.backup.label, began)
 
 
 async def main(directory: str, command: str, *arguments: str) -> int:
-    """Run a job, and return its exit status. The last line of the output is the result."""
-    shown, task = "", asyncio.current_task()
-    assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    os.nice(10)
+    """Run a job, and return its exit status."""
 
-    def show(line: str) -> None:
-        nonlocal shown
-        if line != shown:
-            os.write(1, f"{line}\n".encode())
-            shown = line
-
-    try:
-        files = ServerFiles.load(Path(directory))
+    async def work(progress: Progress) -> str:
+        try:
+            files = ServerFiles.load(Path(directory))
+        except LayoutError as error:
+            raise ServerError(str(error)) from None
         state = ArchiveState(files.layout, files.service.name)
         state.load()
         if command == "drill":
-            show(await drill(files, state, show))
-        else:
-            show(await back_up(files, state, arguments, show))
-    except (ServerError, OSError, LayoutError, asyncio.CancelledError) as error:
-        show(str(error) or "the job was interrupted")
-        return 1
-    return 0
+            return await drill(files, state, progress)
+        return await back_up(files, state, arguments, progress)
+
+    return await job.run(work)
 
 
 if __name__ == "__main__":

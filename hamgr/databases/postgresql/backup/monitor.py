@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup.monitor import DISAPPEARED, NO_BACKUP, RecoveryMonitor, describe_foreign
 from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
@@ -26,22 +27,13 @@ from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
-from hamgr.model.database import backups, remedies
-from hamgr.model.database.backups import Period
-from hamgr.model.types import SECOND
-from hamgr.options.times import format_time
 
 log = logging.getLogger(__name__)
 
-FINISHED_FILE = "backup-finished"
-"""A backup writes the number of the gap that it closes into this file. The monitor removes it."""
-RETRY_S = 10.0
 ARCHIVE_WAIT_S = 20.0
 FULL_LISTING_S = 900.0
 REPLICA_WAIT_S = 20.0
 """How long a new timeline is not archived while another promotion could reuse its number."""
-DELAY_MAX_S = 90.0
-"""By how much the period's end may be older than `archive_interval` before that is reported."""
 _POLL_S = 0.1
 _HAS_DATA = (
     f"SELECT 1 FROM pg_database WHERE oid >= {FIRST_USER_OID} UNION ALL "
@@ -73,84 +65,41 @@ async def archive_commit(session: PostgresqlSession, wal: Path, within_s: float)
     return True
 
 
-class BackupMonitor:
+class BackupMonitor(RecoveryMonitor):
     """Runs while the server is the primary."""
 
     def __init__(self, files: ServerFiles, archiver: Archiver) -> None:
         self._files, self._spool, self._state = files, archiver.spool, archiver.state
         self._wal = files.layout.data / "pg_wal"
-        self._task: asyncio.Task[None] | None = None
-        self._settings = files.settings.backup
-        self._reset()
+        super().__init__(files.service.name, files.directory, lambda: files.settings.backup)
 
     def _reset(self) -> None:
+        super()._reset()
         self._catalog: Catalog | None = None
-        self._period: Period | None = None
         self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
-        self._error, self._needs_backup, self._last_backup = "", False, 0
         self._verified_file, self._listed_at = "", 0.0
         self._step = "waits for a replica"
-        self._began = self._advanced_at = time.monotonic()
+        self._began = time.monotonic()
         self._state.own.pop(keys.HAS_COPIED, None)
-
-    def update(self, *, is_primary: bool) -> None:
-        """Start or stop the rounds. This never waits for the repository."""
-        wanted = self._files.settings.backup if is_primary else None
-        if self._task is not None and wanted != self._settings:
-            self._task.cancel()
-            self._task = None
-            self._reset()
-        if self._task is None and wanted is not None:
-            self._reset()
-            self._settings, self._task = wanted, asyncio.create_task(self._run())
 
     def forbid_archiving(self) -> None:
         """Make `archive_command` wait for the next successful round."""
         with suppress(OSError):
             (self._files.directory / PERMIT_FILE).unlink()
 
-    def details(self) -> dict[str, str]:
-        """Return the values for `hamgr status`. Another thread calls this."""
-        period, error, settings = self._period, self._error, self._settings
-        if self._task is None or settings is None:
-            return {}
-        limit_s = settings.archive_interval / SECOND + DELAY_MAX_S
-        is_late = period is not None and time.time() - period.end > limit_s
-        if not error and (is_late or time.monotonic() - self._advanced_at > limit_s):
-            error = f"no commit of the last {limit_s:g} s is in the repository; check it"
-        return {
-            backups.RECOVERABLE_FROM: format_time(period.start) if period else "",
-            backups.RECOVERABLE_UNTIL: format_time(period.end) if period else "",
-            backups.LAST_BACKUP: format_time(self._last_backup) if self._last_backup else "",
-            backups.BACKUP_ERROR: error,
-            backups.BACKUP_CHECK: "" if period or error else self._step,
-            backups.BACKUP_NEEDED: "yes" if self._needs_backup else "",
-        }
+    async def _verify(self, note: str) -> None:
+        try:
+            if note:  # The number of the gap that the backup closes
+                self._state.merge({keys.CLOSED_GAP: int(note)})
+            with closing(PostgresqlSession(self._files.local_conninfo)) as session:
+                await self._round(session)
+        except Exception:
+            self._verified_file = ""
+            self._state.own.pop(keys.HAS_COPIED, None)
+            raise
 
-    async def _run(self) -> None:
-        finished, settings = self._files.directory / FINISHED_FILE, self._settings
-        assert settings is not None
-        while self._task is asyncio.current_task():  # A library may ignore the cancellation.
-            pause_s, began = settings.archive_interval / SECOND, time.monotonic()
-            has_finished, before = finished.exists(), self._error
-            try:
-                if has_finished:
-                    self._state.merge({keys.CLOSED_GAP: int(finished.read_text())})
-                with closing(PostgresqlSession(self._files.local_conninfo)) as session:
-                    await self._round(session)
-            except Exception as error:  # Nothing in a repository may end the worker of a primary.
-                self._error, self._needs_backup = str(error) or repr(error), False
-                self._verified_file, pause_s = "", min(pause_s, RETRY_S)
-                self._state.own.pop(keys.HAS_COPIED, None)
-            if self._error and self._error != before:
-                log.warning("%s: %s", self._files.service.name, self._error)
-            if has_finished:
-                finished.unlink(missing_ok=True)
-            gap = self._state[keys.GAP]
-            while time.monotonic() - began < pause_s and gap == self._state[keys.GAP]:
-                if finished.exists():
-                    break
-                await asyncio.sleep(5 * _POLL_S)
+    def _gap_count(self) -> int:
+        return self._state[keys.GAP]
 
     async def _round(self, session: PostgresqlSession) -> None:
         files, repository = self._files, self._files.repository()
@@ -202,27 +151,18 @@ class BackupMonitor:
                 f"has later commits; {ignore_advice(newest)}; if another site has taken over, send "
                 "all clients there"
             )
-        remedy = remedies.restore(
-            "run {} to take them over, or set another backup.stanza",
-            is_served=has_used or bool(await session.query(_HAS_DATA)),
-            otherwise="set another backup.stanza, or see docs/how-to/backups.md",
-        )
-        return (
-            f"the repository has the backups of another cluster, so nothing is archived; {remedy}"
-        )
+        return describe_foreign(is_served=has_used or bool(await session.query(_HAS_DATA)))
 
     def _conclude(self, chains: list[Chain], primary: Primary, archived: int) -> None:
         """Decide whether a backup reaches the offset up to which the server has archived."""
         current = [c for c in chains if c.lineage == primary.lineage and c.end >= archived]
         periods = merge_periods(current or chains)
-        period = periods[-1] if periods else None
-        if period != self._period:
-            self._period, self._advanced_at = period, time.monotonic()
+        self._set_period(periods[-1] if periods else None)
         self._last_backup = chains[-1].backup.timestamp.stop if chains else 0
         self._needs_backup = all(c.limit < math.inf for c in current) or self._state.has_gap
         self._error = self._verified_file = ""
         if not chains:
-            self._error = "the repository has no usable backup yet; hamgr takes one"
+            self._error = NO_BACKUP
         elif self._needs_backup:
             self._error = (
                 "no backup reaches the latest commits, because of a gap in the WAL archive, a "
@@ -263,10 +203,7 @@ class BackupMonitor:
         if stanza is None:
             self._period, self._last_backup = None, 0
             if self.has_used(repository):
-                raise ServerError(
-                    f"the backups in {repository.settings.repository} have disappeared; mount the "
-                    "repository, or run `hamgr database backup` to begin a new one"
-                )
+                raise ServerError(DISAPPEARED.format(repository.settings.repository))
             await repository.create_stanza()
         if stanza is None or catalog is None:
             self._catalog = await Catalog.read(repository, self._files.layout.bin)

@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.postgresql import volumes
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain
 from hamgr.databases.postgresql.configuration import ServerFiles, parameter_lines
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
     ProgramError,
-    Progress,
     execute,
     percentage,
 )
@@ -33,6 +33,7 @@ from hamgr.databases.postgresql.programs import LIMITS, ControlData, format_lsn
 from hamgr.databases.postgresql.session import SUPERUSER_OPTIONS, PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.postgresql.volumes import MB, WAL
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.drivers.units.processes import children, send_signal
 from hamgr.files import write_file
@@ -44,8 +45,6 @@ WAL_BYTES = 256 * MB
 """The space that a recovery is expected to need for WAL."""
 FREE_BYTES_MIN = 2 * volumes.RESERVE
 """A recovery ends if a disk has less space, because the database may be using the same disk."""
-COPY_RESERVE_MAX = 4096 * MB
-"""A copy beside the working database leaves a tenth of the disk free, up to this size."""
 AUTO_FILE, SAVED_AUTO_FILE = "postgresql.auto.conf", "postgresql.auto.conf.restored"
 ISOLATED = {
     "listen_addresses": "",
@@ -109,8 +108,7 @@ class BackupRecovery:
     ) -> Path:
         """Restore with all tablespaces below one directory. Return the data directory."""
         links = {link: directory / link.replace("/", "-") for link in await self.tablespaces()}
-        disk = await run_blocking(lambda: shutil.disk_usage(directory))
-        reserve = max(FREE_BYTES_MIN, min(disk.total // 10, COPY_RESERVE_MAX))
+        reserve = max(FREE_BYTES_MIN, await run_blocking(lambda: copy_reserve(directory)))
         needs = [(directory, self.needed_bytes + reserve - FREE_BYTES_MIN)]
         await run_blocking(lambda: volumes.require_space("the restore", needs))
         await self.run(directory / "data", links, progress, examine=examine, reserve=reserve)
@@ -151,16 +149,7 @@ class BackupRecovery:
                     "the recovery cannot stop before DROP DATABASE; choose an earlier time"
                 )
 
-        task = asyncio.create_task(work())
-        try:
-            while not (await asyncio.wait([task], timeout=2 * _POLL_S))[0]:
-                for path in filter(Path.exists, (data, *links.values())):
-                    if shutil.disk_usage(path).free < reserve:
-                        raise ServerError(f"the disk of {path} is almost full; free some space")
-            task.result()
-        finally:
-            if task.cancel():
-                await asyncio.wait([task])
+        await keeping_free(reserve, (data, *links.values()), work())
 
     async def _recover(
         self,

@@ -1,10 +1,9 @@
 """The directory of the restore drill. The functions block."""
 
-import fcntl
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
+from hamgr.databases.backup.scratch import scratch_directory
 from hamgr.databases.postgresql.backup.recovery import remove_tree
 from hamgr.databases.postgresql.configuration import ServerFiles
 
@@ -16,18 +15,9 @@ def _path(files: ServerFiles) -> Path:
     return files.layout.sibling("hamgr-drill")
 
 
-@contextmanager
-def directory(files: ServerFiles, *, wait: bool = True) -> Iterator[Path]:
+def directory(files: ServerFiles, *, wait: bool = True) -> AbstractContextManager[Path]:
     """Yield the empty directory, and remove it afterwards. Raises OSError."""
-    path = _path(files)
-    with open(files.directory / "drill-lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        remove_tree(path)
-        path.mkdir(0o700)
-        try:
-            yield path
-        finally:
-            remove_tree(path)
+    return scratch_directory(_path(files), files.directory / "drill-lock", remove_tree, wait=wait)
 
 
 def discard_leftover(files: ServerFiles) -> None:

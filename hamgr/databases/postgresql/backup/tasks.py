@@ -1,12 +1,12 @@
 """Lists, checks and restores backups for `replicated.backup_tasks`."""
 
 import asyncio
-import os
 import time
 from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup.scratch import claim_directory
 from hamgr.databases.postgresql import programs, rebuild, volumes
 from hamgr.databases.postgresql.archive_state import HAS_COPIED, ArchiveState
 from hamgr.databases.postgresql.backup import recovery as recoveries
@@ -14,18 +14,22 @@ from hamgr.databases.postgresql.backup.catalog import Catalog, describe, merge_p
 from hamgr.databases.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
 from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, BackupRecovery
 from hamgr.databases.postgresql.configuration import ServerFiles
-from hamgr.databases.postgresql.pgbackrest.repository import Progress
 from hamgr.databases.postgresql.repairs import Repairs
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.databases.postgresql.volumes import WAL, Inventory
+from hamgr.databases.runtime.backup_tasks import (
+    FOREIGN,
+    LISTED_MAX,
+    OLD_SITE_RUNS,
+    Progress,
+    Release,
+)
 from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import make_directory, sync_directory, write_file
 from hamgr.model.database.backups import Task, TaskKind, TaskResult
 
-LISTED_MAX = 200
-"""The number of backups or periods that fit into a reply."""
 _CONFIG_FILES = ("postgresql.conf", "pg_hba.conf", "pg_ident.conf", AUTO_FILE)
 
 
@@ -66,12 +70,14 @@ class PostgresBackups:
             is_foreign=await self._is_foreign(catalog),
         )
 
-    async def stage(self, task: Task, used_timeline: int, progress: Progress) -> int:
+    async def stage(
+        self, task: Task, used_timeline: int, progress: Progress, release: Release
+    ) -> int:
         """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
         layout, recovery = self._layout, await self._prepare(task)
         catalog, is_foreign = recovery.catalog, await self._is_foreign(recovery.catalog)
         if is_foreign and not task.is_old_site_down:
-            raise ServerError("another cluster has written these backups; see --old-site-down")
+            raise ServerError(FOREIGN)
         async with self._repairs.lock:
             locations = await self._plan(recovery)
             links = {link: path / rebuild.STAGED for link, path in locations.items()}
@@ -81,6 +87,7 @@ class PostgresBackups:
                 await run_blocking(lambda: make_directory(layout.staging))
                 await recovery.run(layout.staging, links, progress, used_timeline=used_timeline)
                 await run_blocking(lambda: self._complete_staging(is_foreign))
+                await release()
                 if is_foreign:
                     await self._require_unchanged(catalog)
                 await self._archive_latest()  # A later restore can then undo this one.
@@ -146,7 +153,7 @@ class PostgresBackups:
         before = catalog.segments
         await catalog.refresh()
         if catalog.segments.keys() - before.keys():
-            raise ServerError("the old site still archives to the repository; shut it down")
+            raise ServerError(OLD_SITE_RUNS)
 
     async def _plan(self, recovery: BackupRecovery) -> dict[str, Path]:
         """Return the location of each link, and check the space."""
@@ -185,13 +192,7 @@ class PostgresBackups:
         if any(map(directory.is_relative_to, used)) or str(directory).startswith(f"{layout.data}."):
             raise ServerError(f"{directory} belongs to the database; choose another directory")
         recovery = await self._prepare(task)
-        try:
-            directory.mkdir(0o700, exist_ok=True)
-            if os.listdir(directory):
-                raise ServerError(f"{directory} is not empty; choose a new directory")
-            directory.chmod(0o700)
-        except OSError as error:
-            raise ServerError(f"{error}; run `install -d -o {user} {directory}`") from None
+        claim_directory(directory, user)
         try:
             data = await recovery.run_within(directory, progress)
         except BaseException:

@@ -1,30 +1,25 @@
 """Runs pgBackRest. All coroutines raise ServerError or OSError."""
 
-import asyncio
 import os
 import re
 import shutil
-import signal
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, field, json
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup import programs
+from hamgr.databases.backup.programs import INFO_TIMEOUT_S, TIMEOUT_S
 from hamgr.databases.postgresql.pgbackrest import settings
-from hamgr.databases.postgresql.pgbackrest.settings import BackupSettings
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
+from hamgr.options.backup import BackupSettings
 
-Progress = Callable[[str], None]
-TIMEOUT_S = 300.0
-"""The limit of every command but a backup and a restore."""
-INFO_TIMEOUT_S = 45.0
-"""The limit of the first command of any work, which is how soon an outage is reported."""
-OUTPUT_BYTES_MAX = 512 << 20
-"""The limit of a program's output. It suffices for a list of five million WAL files."""
 FILE_BYTES_MAX = 1100 << 20
 """The largest WAL file that PostgreSQL supports, with a margin for its compressed form."""
 _INFO_FILES = ("archive.info", "archive.info.copy")
@@ -39,8 +34,6 @@ DECOMPRESSORS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lz4": "lz4 -dc", ".bz2
 _CONTROL = re.compile(r"[\x00-\x1f]")
 """With a wrong passphrase, pgBackRest quotes random bytes, and does not escape them in JSON."""
 _QUIET = ("--log-level-console=off", "--log-level-stderr=error")
-_SUPERVISED = ("setpriv", "--pdeathsig", "INT", "--")
-"""Ends a program with its parent. For PostgreSQL, the signal means a fast shutdown."""
 
 
 class ProgramError(ServerError):
@@ -51,63 +44,7 @@ class ProgramError(ServerError):
         self.output, self.status = output, status
 
 
-async def execute(
-    *argv: object,
-    timeout_s: float | None = TIMEOUT_S,
-    on_line: Callable[[str], None] | None = None,
-    stdin: bytes = b"",
-) -> str:
-    """Run a program, and return all of its standard output, unless `on_line` takes the output.
-
-    A cancellation kills it without waiting, because it may be hung on a network file system.
-    """
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *_SUPERVISED,
-        *map(str, argv),
-        stdin=pipe,
-        stdout=pipe,
-        stderr=asyncio.subprocess.STDOUT if on_line else pipe,
-        env={"PATH": os.environ.get("PATH", os.defpath), "LC_ALL": "C", "TZ": "UTC"},
-        cwd="/",
-        start_new_session=True,
-        limit=1 << 24,
-    )
-    assert process.stdin is not None and process.stdout is not None
-    process.stdin.write(stdin)
-    process.stdin.close()
-    tail = b""
-    try:
-        async with asyncio.timeout(timeout_s):
-            while on_line and (line := await process.stdout.readline()):
-                tail = (tail + line)[-16384:]
-                on_line(line.decode(errors="replace"))
-            output, errors = await asyncio.gather(_read(process.stdout), _read(process.stderr))
-            await process.wait()
-    except TimeoutError:
-        raise ServerError(f"the repository did not answer in {timeout_s:g} s") from None
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-    if process.returncode:
-        text = (tail + output[-8192:] + errors).decode(errors="replace")
-        raise ProgramError(text, process.returncode)
-    if len(output) > OUTPUT_BYTES_MAX:
-        raise ServerError(
-            f"the repository's answer exceeds {OUTPUT_BYTES_MAX >> 20} MB; remove the files that "
-            "pgBackRest did not write"
-        )
-    return output.decode(errors="replace")
-
-
-async def _read(stream: asyncio.StreamReader | None) -> bytearray:
-    """Read to the end, so that the pipe closes, but keep little more than OUTPUT_BYTES_MAX."""
-    content = bytearray()
-    while stream and (part := await stream.read(1 << 20)):
-        if len(content) <= OUTPUT_BYTES_MAX:
-            content += part
-    return content
+execute = partial(programs.execute, error=ProgramError)
 
 
 def _size_limit(directory: Path) -> tuple[str, ...]:

@@ -6,7 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.databases.postgresql.backup.scheduling import ExtraRuns
+from hamgr.databases.backup import programs
+from hamgr.databases.backup.driver import ExtraRuns
 from hamgr.databases.postgresql.pgbackrest import repository
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import LAST_PROVEN_RESTORE, RECOVERABLE_FROM
@@ -33,7 +34,7 @@ def test_drill_proves_only_the_period_in_which_it_began(start, is_proven):
 
 
 def test_long_listing_is_refused(monkeypatch):
-    monkeypatch.setattr(repository, "OUTPUT_BYTES_MAX", 1000)
+    monkeypatch.setattr(programs, "OUTPUT_BYTES_MAX", 1000)
     with pytest.raises(ServerError):
         asyncio.run(repository.execute("head", "-c", "50M", "/dev/zero"))
 
