@@ -41,8 +41,6 @@ nav:
       - how-to/monitoring.md
       - how-to/change-configuration.md
       - how-to/health-checks.md
-      - how-to/crm.md
-      - how-to/creme.md
       - how-to/load-balancing.md
       - how-to/network.md
       - how-to/fencing.md

@@ -1,12 +1,12 @@
 #!/bin/bash
-# Install hamgr with the configuration etc/examples/EXAMPLE.toml. The script can be repeated.
+# Install hamgr for the EXAMPLE crm or postgresql. The script can be repeated.
 #
 #   provision.sh EXAMPLE init TIMING    on the first machine, with the --timing of `hamgr init`
 #   provision.sh EXAMPLE join ADDRESS   on the others, with the address of the first machine
+#   provision.sh crm install            afterwards on the last one
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
 EXAMPLE=$1
-EXAMPLES=/usr/share/doc/hamgr/examples
 SOURCE=/usr/src/hamgr
 WORK=~root/hamgr-lab
 # With libvirt, the machines boot in parallel, and the first one has the most to do.
@@ -35,45 +35,30 @@ require() {
     apt-get install -qy --no-install-recommends "$@"
 }
 
-# example FILE: print one of the package's examples with the addresses of this lab.
-example() {
-    sed -e 's/10\.0\.0\./192.168.56./g' -e 's/10\.1\.0\./192.168.57./g' "$EXAMPLES/$1"
+# Print the package's example for PostgreSQL with the addresses of this lab. The CRM needs only
+# its nodes. Without the key `zookeeper`, `hamgr init` sets up ZooKeeper on the nodes.
+configuration() {
+    local script='s/10\.0\.0\./192.168.56./g; s/10\.1\.0\./192.168.57./g; /^zookeeper =/d; /^#/d'
+    [[ $EXAMPLE != crm ]] || script+='; /^\[group\./,$d'
+    sed "$script" /usr/share/doc/hamgr/examples/postgresql.toml
 }
 
 install_services() {
     require postgresql
-    [[ $EXAMPLE == crm ]] || return 0
+    [[ $EXAMPLE == crm && ! -e /opt/tryton/web/node_modules/tryton-sao ]] || return 0
     require haproxy pgbouncer npm python3-venv
-    systemctl disable --now pgbouncer
     python3 -m venv /opt/tryton
-    /opt/tryton/bin/pip install -q -r "$EXAMPLES/tryton/requirements.txt"
+    /opt/tryton/bin/pip install -q \
+        'trytond-sale-opportunity==8.0.*' 'psycopg[binary,pool]==3.*' 'gunicorn==27.*'
     npm install --prefix /opt/tryton/web --install-strategy=shallow --ignore-scripts tryton-sao@8.0
-    install -m 0644 "$EXAMPLES"/tryton/*.service /etc/systemd/system/
-    install -m 0644 -D -t /etc/tryton "$EXAMPLES/tryton/gunicorn.conf.py"
-    example tryton/trytond.conf >/etc/tryton/trytond.conf
 }
 
-# Fill the server that Debian has started. hamgr adopts it, because the other machines' are unused.
-initialize_tryton() {
-    local password
-    password=$(openssl rand -hex 16)
-    echo "PGPASSWORD=$password" >database.password
-    openssl rand -hex 16 >admin.password
-    runuser -u postgres -- env -C / psql -q -v ON_ERROR_STOP=1 <<END
-DROP DATABASE IF EXISTS crm;
-DROP ROLE IF EXISTS crm;
-CREATE ROLE crm LOGIN PASSWORD '$password';
-CREATE DATABASE crm OWNER crm TEMPLATE template0 ENCODING 'UTF8';
-END
-    echo "Initializing Tryton's database, which takes a few minutes."
-    PGPASSWORD=$password TRYTONPASSFILE=admin.password \
-        TRYTOND_DATABASE__URI=postgresql://crm@127.0.0.1/ /opt/tryton/bin/trytond-admin \
-        -d crm -u sale_opportunity --activate-dependencies --email admin@example.com --password
-}
+has_crm() { grep -qs '^\[app\.crm\]' /etc/hamgr/hamgr.toml; }
 
-install_password() {
-    install -m 0600 database.password /etc/tryton/password
-    cut -d= -f2 database.password | install -m 0600 /dev/stdin /etc/tryton/pooler-password
+install_crm() {
+    # The first installation needs all machines, and names one that is still missing.
+    has_crm || hamgr status --wait "$WAIT_S" || true
+    hamgr app install tryton --address 192.168.56.100/24 --yes | tee "$WORK/install.log"
 }
 
 # fetch ADDRESS FILE: copy a file from the first machine as soon as it exists there.
@@ -89,6 +74,11 @@ fetch() {
     done
 }
 
+if [[ $2 == install ]]; then
+    install_crm
+    exit
+fi
+
 install -d -m 0700 "$WORK" /root/.ssh
 cd "$WORK"
 install -m 0600 /tmp/lab_key lab_key
@@ -100,23 +90,13 @@ if [[ $2 == init ]]; then
     ssh-keygen -y -f lab_key >>/root/.ssh/authorized_keys
     install_package
     install_services
-    if [[ $EXAMPLE == crm ]]; then
-        # Once the cluster exists, the database belongs to hamgr and must not be replaced.
-        [[ -e /etc/hamgr/hamgr.toml ]] || initialize_tryton
-        install_password
-    fi
-    # Without this key, `hamgr init` sets up ZooKeeper on the nodes.
-    example "$EXAMPLE.toml" | sed '/^zookeeper =/d' >cluster.toml
-    hamgr init --from-file cluster.toml --timing "$3"
+    configuration >cluster.toml
+    has_crm || hamgr init --from-file cluster.toml --timing "$3"
 else
     fetch "$3" hamgr.deb
     install_package
     install_services
     fetch "$3" hamgr.bundle
-    if [[ $EXAMPLE == crm ]]; then
-        fetch "$3" database.password
-        install_password
-    fi
     hamgr join hamgr.bundle
     rm hamgr.bundle
 fi

@@ -23,7 +23,7 @@ _CACHE_TIMEOUT_S = 5
 
 
 class Crm(Postgresql):
-    """etc/examples/crm.toml. Tryton has a company, but no opportunities."""
+    """handwritten/crm.toml. Tryton has a company, but no opportunities."""
 
     packages: ClassVar[tuple[str, ...]] = crm_site.PACKAGES
     groups, clone_groups = (GROUP, WEB_GROUP, "scheduler"), ("tryton", "lb")

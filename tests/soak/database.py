@@ -221,19 +221,21 @@ class Database(Cluster, ABC):
             raise LabError(f"{node}: {error}") from error
 
 
-def member_of(node: str, status: dict[str, Any] | None) -> dict[str, Any]:
+def member_of(node: str, status: dict[str, Any] | None, group: str = GROUP) -> dict[str, Any]:
     """Return a member's entry in an agent's status, or {}."""
-    return next((dict(each) for each in _summary(status)["members"] if each["node"] == node), {})
+    members = _summary(status, group)["members"]
+    return next((dict(each) for each in members if each["node"] == node), {})
 
 
-def _summary(status: dict[str, Any] | None) -> dict[str, Any]:
-    summary = (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE)
+def _summary(status: dict[str, Any] | None, group: str = GROUP) -> dict[str, Any]:
+    summary = (status or {}).get("databases", {}).get(group, {}).get(SERVICE)
     return {"members": [], "traffic": {}, **(summary or {})}
 
 
 def example(name: str, parameters: Mapping[str, object] | None = None) -> str:
-    """Return the groups of a shipped example, with `parameters` for its last service."""
-    text = (ROOT / f"etc/examples/{name}.toml").read_text()
+    """Return the groups of an example or hand-written CRM, with `parameters` at their end."""
+    directory = "tests/integration/handwritten" if name in ("crm", "creme") else "etc/examples"
+    text = (ROOT / directory / f"{name}.toml").read_text()
     lines = (f"parameters.{k} = {json.dumps(v)}\n" for k, v in (parameters or {}).items())
     return text[text.index("\n[group.") :] + "".join(lines)
 

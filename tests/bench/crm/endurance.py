@@ -1,6 +1,6 @@
 """Measure whether hamgr's processes grow during an hour of faults in the whole CRM stack.
 
-Installed nodes run etc/examples/crm.toml at the default interval, and `hamgr web`. Clients write
+Installed nodes run handwritten/crm.toml at the default interval, and `hamgr web`. Clients write
 through Tryton and directly to PostgreSQL. The faults come from tests.soak, and after every third
 the database and the users' address are switched over.
 

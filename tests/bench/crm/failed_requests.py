@@ -1,6 +1,6 @@
 """Count the requests that Tryton's users lose in planned moves and power cuts.
 
-hamgr runs etc/examples/crm.toml on installed nodes. Example: `make users-bench ROWS=vip RUNS=3`
+hamgr runs handwritten/crm.toml on installed nodes. Example: `make users-bench ROWS=vip RUNS=3`
 """
 
 import json

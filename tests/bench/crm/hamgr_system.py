@@ -39,7 +39,7 @@ class Hamgr(System):
 
 @contextmanager
 def running_hamgr(with_tryton: bool, keys: str = "", **options: Any) -> Iterator[Hamgr]:
-    """Run etc/examples/crm.toml, or only its database group, which is postgresql.toml.
+    """Run handwritten/crm.toml, or only its database group, which is postgresql.toml.
 
     `keys` is appended to the latter. `options` are those of `prepared_cluster`.
     """

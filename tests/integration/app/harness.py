@@ -10,7 +10,7 @@ For a cluster that stays until you remove it:
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 
@@ -132,10 +132,12 @@ class AppCluster(Cluster):
 
 
 @contextmanager
-def formed_cluster(product: Product, count: int = 3) -> Iterator[AppCluster]:
+def formed_cluster(
+    product: Product, count: int = 3, volumes: Mapping[str, int] | None = None
+) -> Iterator[AppCluster]:
     """Yield a cluster whose nodes have the product's software, on HAMGR_SITE if that is set."""
     with ExitStack() as stack:
-        nodes = fresh_nodes(count, product.packages, shared=product.shared())
+        nodes = fresh_nodes(count, product.packages, volumes, product.shared())
         site = Site(KEPT_SITE) if KEPT_SITE else stack.enter_context(nodes)
         cluster = AppCluster(site, product, stack)
         cluster.form()

@@ -1,8 +1,10 @@
 """What the suite needs to know about each profile. To test another one, add it to PRODUCTS."""
 
 import base64
+import csv
 import http.client
 import json
+import re
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -14,6 +16,7 @@ from urllib.parse import urlencode, urlsplit
 import pytest
 
 from tests.integration.app.users import Browser, Session
+from tests.integration.crm import creme_cache
 from tests.integration.install.nodes import Node
 from tests.integration.postgresql import tryton, tryton_cache
 
@@ -87,15 +90,101 @@ class TrytonSession(tryton.Api):
 
 
 class Tryton(Product):
-    """The shipped profile, with the programs from the cache."""
+    """The shipped profile, with the programs and the initialized database from the cache.
+
+    The tutorial's test runs Tryton's own initialization.
+    """
 
     profile = "tryton"
 
     def shared(self) -> list[Path]:
-        return [Path(f"{tryton_cache.installation().environment}:{tryton_cache.PREFIX}")]
+        cached, program = tryton_cache.installation(), "bin/trytond-admin"
+        mounts = {
+            cached.environment: tryton_cache.PREFIX,
+            cached.environment / program: "/srv/cached/trytond-admin",
+            cached.dump: "/srv/cached/crm.dump",
+            Path(__file__).with_name("trytond-admin"): tryton_cache.PREFIX / program,
+        }
+        return [Path(f"{source}:{target}") for source, target in mounts.items()]
 
     def log_in(self, browser: Browser, password: str) -> Session:
         return TrytonSession(browser, password)
+
+
+class CremeSession:
+    """Creates organisations and documents with the forms of Creme's pages."""
+
+    def __init__(self, browser: Browser, password: str) -> None:
+        self._browser, self._download_path = browser, ""
+        browser.request("/creme_login")
+        self._post("/creme_login", username="root", password=password)
+        page = browser.request("/").decode()
+        self._type = self._find(r"quickforms/(\d+)/add[^>]*>\s*Organisation", page)
+
+    @staticmethod
+    def _find(pattern: str, text: str) -> str:
+        """Creme answers with a redirect if the login is lost, and with a form after an error."""
+        if not (match := re.search(pattern, text)):
+            raise OSError(f"the answer lacks {pattern}: {text[:200]!r}")
+        return match[1]
+
+    def _post(self, path: str, **fields: str | bytes) -> str:
+        boundary, body = secrets.token_hex(16), b""
+        for name, value in fields.items():
+            file = f'; filename="{boundary}.txt"' if isinstance(value, bytes) else ""
+            head = f'--{boundary}\r\nContent-Disposition: form-data; name="{name}"{file}\r\n\r\n'
+            body += head.encode() + (value if isinstance(value, bytes) else value.encode())
+            body += b"\r\n"
+        headers = {
+            "Content-Type": f"multipart/form-data; boundary={boundary}",
+            "Origin": f"https://{self._browser.hostname}",
+            "X-CSRFToken": self._browser.cookies.get("csrftoken", ""),
+        }
+        return self._browser.request(path, body + f"--{boundary}--\r\n".encode(), headers).decode()
+
+    def _create(self, path: str, **fields: str | bytes) -> str:
+        return self._find(r'"value": ?(\d+)', self._post(path, user="1", **fields))
+
+    def write(self, reference: str) -> None:
+        self._create(f"/creme_core/quickforms/{self._type}/add", name=reference)
+
+    def records(self) -> set[str]:
+        query = f"ct_id={self._type}&type=csv&hfilter=persons-hf_organisation"
+        table = self._browser.request(f"/creme_core/mass_export?{query}").decode()
+        self._find("(Name)", table)
+        return {row[0] for row in csv.reader(table.splitlines()[1:])}
+
+    def upload(self, content: bytes) -> str:
+        return self._create("/documents/quickforms/from_widget/document/csv/add", filedata=content)
+
+    def download(self, name: str) -> bytes:
+        if not self._download_path:
+            page = self._browser.request(f"/documents/document/{name}").decode()
+            self._download_path = self._find(r"(/creme_core/download/\d+)", page)
+        return self._browser.request(f"{self._download_path}/{name}/filedata")
+
+    def start_job(self) -> Callable[[], bool]:
+        page = self._post("/creme_core/entity/trash/empty", confirm="1")
+        job, succeeded = self._find(r"cleaner/finish/(\d+)", page), 20
+        path = f"/creme_core/job/info?id={job}"
+        return lambda: json.loads(self._browser.request(path))[job]["status"] == succeeded
+
+
+class Creme(Product):
+    """The shipped profile, with the programs from the cache."""
+
+    profile = "creme"
+
+    def shared(self) -> list[Path]:
+        programs = creme_cache.installation(database=False).environment
+        return [Path(f"{programs}:{creme_cache.PREFIX}")]
+
+    def assert_closed(self, node: Node, browser: Browser) -> None:
+        with pytest.raises(OSError, match="lacks"):
+            self.log_in(browser, creme_cache.PASSWORD)
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        return CremeSession(browser, password)
 
 
 class NotesSession:
@@ -224,4 +313,9 @@ class Wordpress(Product):
         return WordpressSession(browser, password)
 
 
-PRODUCTS: dict[str, Product] = {"tryton": Tryton(), "notes": Notes(), "wordpress": Wordpress()}
+PRODUCTS: dict[str, Product] = {
+    "tryton": Tryton(),
+    "creme": Creme(),
+    "notes": Notes(),
+    "wordpress": Wordpress(),
+}

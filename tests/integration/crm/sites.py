@@ -1,6 +1,7 @@
-"""The two shipped CRMs on installed nodes."""
+"""The two hand-written CRMs on installed nodes."""
 
 import re
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import permutations
@@ -9,7 +10,6 @@ from typing import ClassVar
 
 from tests.integration.crm import creme_cache
 from tests.integration.drills.crm_site import restore_dump
-from tests.integration.install import guide
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql import tryton_cache
@@ -22,7 +22,7 @@ _PROXY = 'driver = "haproxy"\n'
 
 
 class CrmSite(OperatedCluster):
-    """A shipped example, to which only an access log is added."""
+    """A hand-written CRM, to which only an access log is added."""
 
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "nftables", "python3-venv", "curl"),
@@ -73,7 +73,7 @@ class CrmSite(OperatedCluster):
 
 
 class TrytonSite(CrmSite, Crm):
-    """etc/examples/crm.toml with the web client."""
+    """handwritten/crm.toml with the web client."""
 
     example_name, job_group, job_pattern = "crm", "scheduler", r"trytond-cron"
 
@@ -83,7 +83,7 @@ class TrytonSite(CrmSite, Crm):
 
 
 class CremeSite(CrmSite):
-    """etc/examples/creme.toml. The cache replaces the slow steps of its guide."""
+    """handwritten/creme.toml. Its static files and database come from the cache."""
 
     example_name, job_group, job_pattern = "creme", "jobs", r"creme_job_manager|job_type_registry"
     more_volumes = {FILES_DISK: 512}
@@ -93,6 +93,6 @@ class CremeSite(CrmSite):
         return [Path(f"{creme_cache.installation().environment}:{creme_cache.PREFIX}")]
 
     def prepare_site(self) -> None:
-        self.follow(guide.section("creme.md", "Configure Creme"))
-        password = self.nodes[0].read("/etc/creme/pooler-password").strip()
+        password = secrets.token_hex(16)
+        self.site.each(lambda node: creme_cache.configure(node, password))
         restore_dump(self.nodes[0], creme_cache.installation().dump, password)

@@ -92,13 +92,12 @@ def install_software(node: Node) -> None:
 
 
 def install_tryton(node: Node, password: str) -> None:
-    """Install the package's example units and settings. `create_database` provides the programs."""
-    examples = "/usr/share/doc/hamgr/examples/tryton"
+    """Install the hand-written units and settings. `create_database` provides the programs."""
+    for pattern, directory in (("*.service", "/etc/systemd/system"), ("*.conf*", "/etc/tryton")):
+        for file in tryton_cache.FILES.glob(pattern):
+            node.write(f"{directory}/{file.name}", file.read_text())
     node.run(
-        "systemctl disable --now pgbouncer; "
-        f"install -m 0644 {examples}/*.service /etc/systemd/system/; "
-        f"install -m 0644 -D -t /etc/tryton {examples}/*.conf*; "
-        f"ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
+        f"systemctl disable --now pgbouncer; ln -sfn {REPOSITORY}/tryton {tryton_cache.PREFIX}"
     )
     node.write("/etc/tryton/password", f"PGPASSWORD={password}\n", 0o600)
     node.write(POOLER_PASSWORD, password, 0o600)

@@ -11,12 +11,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.integration.install.images import CACHE, HOST_RELEASE
+from tests.integration.install.images import CACHE, HOST_RELEASE, ROOT
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, programs
 from tests.integration.postgresql.writer import DATABASE, USER
 from tests.lab.lab import Progress
 from tests.lab.netns import run
 
+HANDWRITTEN = ROOT / "tests/integration/handwritten"
+"""Tryton and Creme with hand-written groups and units, as version 0.3 ran them."""
 READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
 """Prefix for a command whose files the server's user must be able to read."""
 _EXPECT_FOREIGN_KEYS = f"""
@@ -95,7 +97,7 @@ def dumped_database(cached: Installation) -> Iterator[Path]:
         run(str(binaries / "createdb"), *server, f"--owner={USER}", DATABASE)
         run(str(binaries / "psql"), *server, "-X", f"--command={_EXPECT_FOREIGN_KEYS}", DATABASE)
         yield sockets
-        run(str(binaries / "pg_dump"), *server, "-Fc", f"--file={unfinished}", DATABASE)
+        run(*READABLE, str(binaries / "pg_dump"), *server, "-Fc", f"-f{unfinished}", DATABASE)
     unfinished.rename(cached.dump)
 
 

@@ -1,4 +1,4 @@
-"""A lab that runs the shipped CRM example: PostgreSQL, PgBouncer, Tryton and HAProxy.
+"""A lab that runs the hand-written CRM: PostgreSQL, PgBouncer, Tryton and HAProxy.
 
 with running_crm("crm") as crm:
     client = crm.write()
@@ -18,10 +18,9 @@ from typing import Any
 
 from tests.integration.balancers.cluster import wait_pool
 from tests.integration.field.support import active_nodes
-from tests.integration.install.images import ROOT
 from tests.integration.postgresql import tryton, tryton_cache
 from tests.integration.postgresql import writer as sql_client
-from tests.integration.postgresql.application_cache import Installation
+from tests.integration.postgresql.application_cache import HANDWRITTEN, Installation
 from tests.integration.postgresql.cluster import AS_POSTGRES, Cluster, prepared_cluster
 from tests.integration.postgresql.tryton_cache import FILES, PREFIX
 from tests.integration.postgresql.writer import Commit, Writer
@@ -29,7 +28,7 @@ from tests.lab import netns
 from tests.lab.lab import Progress
 from tests.lab.spec import CLIENT, namespace
 
-SAMPLE = (ROOT / "etc/examples/crm.toml").read_text()
+SAMPLE = (HANDWRITTEN / "crm.toml").read_text()
 WEB_GROUP, WEB_VIP, WEB_PORT = "web", "10.77.1.101", 80
 UNIT = "tryton.service"
 SETTINGS = "/etc/tryton"
@@ -41,7 +40,7 @@ def with_lab_addresses(text: str) -> str:
 
 
 def example() -> str:
-    """Return the groups and checks of the shipped example, with the lab's addresses."""
+    """Return the groups and checks of the hand-written CRM, with the lab's addresses."""
     return with_lab_addresses(SAMPLE[SAMPLE.index("\n[group.") :])
 
 
@@ -124,12 +123,12 @@ def running_crm(
         secret = Path(stack.enter_context(tempfile.TemporaryDirectory()), "password")
         secret.touch(0o600)
         secret.write_text(sql_client.PASSWORD)
-        shipped = {file.name: file.read_text() for file in FILES.glob("*.service")}
+        own = {file.name: file.read_text() for file in FILES.glob("*.service")}
         cluster = stack.enter_context(
             prepared_cluster(
                 purpose,
                 (groups or example()).replace(POOLER_PASSWORD, str(secret)),
-                units=shipped | (units or {}),
+                units=own | (units or {}),
                 container_mounts={str(cached.environment): str(PREFIX)},
                 private_paths=[SETTINGS],
                 **options,

@@ -9,22 +9,22 @@ from pathlib import Path
 
 import click
 
-from tests.integration.install.images import ROOT
 from tests.integration.postgresql import application_cache as cache
 from tests.integration.postgresql import tryton
-from tests.integration.postgresql.application_cache import Installation
+from tests.integration.postgresql.application_cache import HANDWRITTEN, Installation
 from tests.lab.lab import Progress
 from tests.lab.netns import run
 
-FILES = ROOT / "etc/examples/tryton"
+FILES = HANDWRITTEN / "tryton"
 REQUIREMENTS = FILES / "requirements.txt"
 PREFIX = Path("/opt/tryton")
-"""Where tryton.service expects the virtual environment."""
+"""Where the profile expects the virtual environment."""
 WEB_CLIENT = "tryton-sao@8.0"
+_WEB_ROOT = "node_modules/tryton-sao"
 
 
 def installation(
-    progress: Progress = lambda text: None, *, web_client: bool = False
+    progress: Progress = lambda text: None, *, database: bool = True, web_client: bool = False
 ) -> Installation:
     """Return the cached files, after building those that are missing. Raises LabError.
 
@@ -33,13 +33,15 @@ def installation(
     cached = cache.locate("tryton", REQUIREMENTS.read_bytes() + tryton.PASSWORD.encode())
     install = partial(cache.install, cached, REQUIREMENTS, PREFIX)
     initialize, web = partial(_initialize, cached), cached.environment / "web"
-    steps: list[cache.Step] = [
-        (cached.environment, "installing Tryton", install),
-        (cached.dump, "initializing Tryton's database (only once)", initialize),
-    ]
+    steps: list[cache.Step] = [(cached.environment, "installing Tryton", install)]
+    if database:
+        steps.append((cached.dump, "initializing Tryton's database (only once)", initialize))
     if web_client:
-        steps.append((web, "installing Tryton's web client", partial(_install_web_client, web)))
+        page = web / _WEB_ROOT / "index.html"
+        steps.append((page, "installing Tryton's web client", partial(_install_web_client, web)))
     cache.complete(cached, steps, progress)
+    # The profile requires the directory, but only a browser needs its files.
+    run(*cache.READABLE, "mkdir", "-p", str(web / _WEB_ROOT))
     return cached
 
 
@@ -48,6 +50,7 @@ def _install_web_client(directory: Path) -> None:
     shutil.rmtree(unfinished, ignore_errors=True)
     options = (f"--prefix={unfinished}", "--install-strategy=shallow", "--ignore-scripts")
     run(*cache.READABLE, "npm", "install", *options, "--no-audit", WEB_CLIENT)
+    shutil.rmtree(directory, ignore_errors=True)
     unfinished.rename(directory)
 
 

@@ -114,12 +114,12 @@ def by_former_primaries(commits: Iterable[Commit]) -> list[Commit]:
 
 def main(address: str, record: Path, per_second: float, row_count: int) -> None:
     statement = (_UPDATE.format(row_count) if row_count else "") + _INSERT
-    numbers = itertools.count(1)
+    numbers, port = itertools.count(1), int(os.environ.get("PGPORT", "5432"))
     with open(record, "a", buffering=1) as output:
         while True:
             try:
                 # libpq would wait a second for a lost SYN, which would count as an outage.
-                socket.create_connection((address, 5432), timeout=0.05).close()
+                socket.create_connection((address, port), timeout=0.05).close()
                 with psycopg.connect(conninfo(address), autocommit=True) as connection:
                     while connection.execute("SELECT pg_is_in_recovery()").fetchone() == (True,):
                         time.sleep(1 / per_second)

@@ -34,7 +34,7 @@ from hamgr.ports import BackendState, BackendStatus, DetailValue, KernelAddress,
 from tests.unit.status import cluster
 
 VIEWER = "n2"
-CRM = (Path(__file__).parents[3] / "etc/examples/crm.toml").read_text() + (
+CRM = (Path(__file__).parents[2] / "integration/handwritten/crm.toml").read_text() + (
     '[group.crm.service.backup]\nrepository = "/mnt/backups"\n'
 )
 PROFILE = """

@@ -10,7 +10,7 @@ from hamgr.config.specs import group_specs
 pytestmark = pytest.mark.quick
 
 
-EXAMPLES = Path(__file__).parents[3] / "etc/examples"
+EXAMPLES = Path(__file__).parents[2] / "integration/handwritten"
 TEXT = (EXAMPLES / "crm.toml").read_text()
 KEY = 'database_group = "crm"'
 

@@ -9,7 +9,7 @@ from hamgr.config.load import parse
 pytestmark = pytest.mark.quick
 
 
-SAMPLE = (Path(__file__).parents[3] / "etc/examples/creme.toml").read_text()
+SAMPLE = (Path(__file__).parents[2] / "integration/handwritten/creme.toml").read_text()
 
 
 def test_example_is_valid():

@@ -30,7 +30,7 @@ from tests.unit.status import cluster
 pytestmark = pytest.mark.quick
 
 
-SAMPLE = (Path(__file__).parents[3] / "etc/examples/crm.toml").read_text()
+SAMPLE = (Path(__file__).parents[2] / "integration/handwritten/crm.toml").read_text()
 CONFIG = parse(SAMPLE + '[alerts]\ncommand = "/bin/true"\n').config
 SPEC, PLAN = cluster_spec(CONFIG), probe_plan(CONFIG)
 NODES = ("n1", "n2", "n3")

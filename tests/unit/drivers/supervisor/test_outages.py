@@ -23,7 +23,7 @@ from hamgr.options.values import TimeSpan
 
 pytestmark = pytest.mark.quick
 
-EXAMPLE = (Path(__file__).parents[4] / "etc/examples/crm.toml").read_text()
+EXAMPLE = (Path(__file__).parents[3] / "integration/handwritten/crm.toml").read_text()
 OTHERS = """
 [group.wiki]
 nodes = ["n1"]

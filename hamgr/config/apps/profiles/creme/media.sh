@@ -1,0 +1,10 @@
+# Generates this node's scripts and pictures, unless they match the version and the apps.
+set -e
+wanted="$(sh {{directory}}/version.sh) {{settings.apps}}"
+[ "$(cat media.version 2>/dev/null)" != "$wanted" ] || exit 0
+rm -f media.version
+sync -f .
+creme generatemedia
+# Otherwise a power cut could keep the note and lose the files.
+sync -f .
+echo "$wanted" >media.version
