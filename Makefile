@@ -40,12 +40,14 @@ DATABASE ?= postgresql
 crm-soak: DATABASE = $(if $(filter synchronous,$(MODE)),crm,postgresql)
 MODE ?= synchronous
 SOAK ?=
+ARCHITECTURE ?=
+KEY ?=
 OSV_URL ?= https://api.osv.dev/v1/query
-# The Debian release of the package and the installed nodes. The default is this machine's.
+# The Debian release of the installed nodes. The default is this machine's.
 export RELEASE ?=
 
 .PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
-	test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
+	release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
 	fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
@@ -114,9 +116,16 @@ docs: $(VENV) ## regenerate the reference pages and build the manual in build/si
 	@$(BIN)/python docs/generate_troubleshooting.py
 	@$(BIN)/mkdocs build --strict --quiet
 
-deb: $(VENV) ## build the Debian package in build/; RELEASE=trixie for another release (needs root)
-	@$(if $(RELEASE),.ci/setup --chroot)
-	@$(BIN)/python -m tests.integration.install build
+deb: $(VENV) ## build the Debian package in build/; ARCHITECTURE=arm64 builds in build/arm64
+	@$(if $(ARCHITECTURE),.ci/setup --release)
+	@$(BIN)/python packaging/build_deb.py $(if $(ARCHITECTURE),--architecture=$(ARCHITECTURE) --output=build/$(ARCHITECTURE))
+
+release: $(VENV) ## build the packages, a repository signed with KEY=fingerprint, and the manual in build/release
+	@.ci/setup --release
+	@$(BIN)/python packaging/release.py --key="$(KEY)"
+
+test-installation: ## install the package from build/ on this machine, which must be disposable
+	@packaging/check_installation.sh build/hamgr_*.deb
 
 audit: ## look up known vulnerabilities of the pinned libraries at OSV_URL
 	@.ci/setup --audit

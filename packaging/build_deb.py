@@ -1,14 +1,14 @@
 """Build the Debian package. Run `make deb`, or: .venv/bin/python packaging/build_deb.py
 
-The package contains a virtual environment for Debian's Python, with the same layout as an
-installation with pip. The units in systemd/ therefore need only a different prefix.
+The package contains a virtual environment for the system's Python, in any of the versions in
+libraries.PYTHONS. Its programs have the same places as in an installation with pip, so the units in
+systemd/ need only a different prefix.
 """
 
 import email.utils
 import gzip
 import hashlib
 import os
-import platform
 import shutil
 import subprocess
 import sys
@@ -17,6 +17,7 @@ import time
 import tomllib
 from pathlib import Path
 from string import Template
+from typing import Any
 
 import click
 import libraries
@@ -30,6 +31,7 @@ PIP_PREFIX = "/opt/hamgr"
 PREFIX = "/usr/lib/hamgr/current"
 """A link that postinst points to a copy of DIST."""
 DIST = "usr/lib/hamgr/dist"
+MODULES = f"{DIST}/modules"
 DOC = "usr/share/doc/hamgr"
 COMPLETIONS = {
     "bash": "usr/share/bash-completion/completions/hamgr",
@@ -73,6 +75,10 @@ class Tree:
                 mode = 0o755 if file.stat().st_mode & 0o100 else 0o644
                 self.write(f"{name}/{file.relative_to(source)}", file.read_bytes(), mode)
 
+    def share(self, name: str, cache: Path) -> None:
+        """Add the files below `cache`, as hard links if possible. They must not be changed."""
+        shutil.copytree(cache, self.root / name, copy_function=_link_or_copy, dirs_exist_ok=True)
+
     def files(self) -> list[Path]:
         """Return all regular files."""
         return sorted(p for p in self.root.rglob("*") if p.is_file() and not p.is_symlink())
@@ -83,12 +89,24 @@ class Tree:
         return path
 
 
-def add_program(tree: Tree, bundled: Path) -> None:
+def _link_or_copy(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy(source, target)
+
+
+def add_program(tree: Tree, bundled: Path, architecture: str) -> None:
     """Add the virtual environment with hamgr and the bundled libraries."""
-    site = f"{DIST}/lib/python3.{sys.version_info.minor}/site-packages"
-    tree.copy(f"{site}/hamgr", ROOT / "hamgr")
-    libraries.byte_compile(tree.root / site)
-    shutil.copytree(bundled, tree.root / site, dirs_exist_ok=True)
+    tree.copy(f"{MODULES}/hamgr", ROOT / "hamgr")
+    libraries.byte_compile(tree.root / MODULES)
+    tree.share(MODULES, bundled)
+    tree.share(MODULES, libraries.compiled_modules(bundled, architecture))
+    # postinst byte-compiles the modules on a system with another Python.
+    tree.write(f"{DIST}/compiled-{sys.implementation.cache_tag}", "")
+    for python in libraries.PYTHONS:
+        # A link would not do: dpkg never replaces a directory, here that of version 0.3, with one.
+        tree.write(f"{DIST}/lib/python{python}/site-packages/hamgr.pth", "../../../modules\n")
     tree.write(f"{DIST}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
     tree.write(f"{DIST}/bin/hamgr", _PROGRAM, 0o755)
     tree.write(f"{DIST}/libexec/hamgr/deadman.py", (ROOT / "hamgr/deadman.py").read_text(), 0o755)
@@ -110,23 +128,22 @@ def add_system_files(tree: Tree) -> None:
     (tree.root / "etc/hamgr").mkdir()
 
 
-def add_command_help(tree: Tree, bundled: Path, version: str, timestamp: int) -> None:
+def add_command_help(tree: Tree, version: str, timestamp: int) -> None:
     """Add the manual pages and the shell completion scripts."""
-    sys.path[:0] = [str(ROOT), str(bundled)]
-    from hamgr.cli.main import main
+    sys.path.insert(0, str(ROOT))
+    from hamgr.cli.main import main as program
 
     date = time.strftime("%Y-%m-%d", time.gmtime(timestamp))
-    for name, text in manpages.pages(main, version, date).items():
+    for name, text in manpages.pages(program, version, date).items():
         tree.write(f"usr/share/man/man{manpages.SECTION}/{name}.gz", text)
     for shell, name in COMPLETIONS.items():
         completion = get_completion_class(shell)
         assert completion is not None, f"click cannot complete for {shell}"
-        tree.write(name, completion(main, {}, "hamgr", "_HAMGR_COMPLETE").source())
+        tree.write(name, completion(program, {}, "hamgr", "_HAMGR_COMPLETE").source())
 
 
 def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -> None:
     """Add the manual, the samples, the change log and the licences."""
-    release = platform.freedesktop_os_release().get("VERSION_CODENAME", "unstable")
     tree.copy(f"{DOC}/manual", ROOT / "docs", "*.md")
     tree.write(f"{DOC}/examples/hamgr.toml", (ROOT / "etc/hamgr.toml").read_text())
     tree.copy(f"{DOC}/examples", ROOT / "etc/examples")
@@ -135,7 +152,7 @@ def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -
     tree.write(f"{DOC}/NEWS.gz", (ROOT / "CHANGELOG.md").read_text())
     tree.write(
         f"{DOC}/changelog.gz",
-        f"hamgr ({version}) {release}; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
+        f"hamgr ({version}) stable; urgency=medium\n\n  * See NEWS.gz for the changes.\n\n"
         f" -- {MAINTAINER}  {email.utils.formatdate(timestamp).replace('-0000', '+0000')}\n",
     )
     notice = (
@@ -150,20 +167,22 @@ def add_documentation(tree: Tree, bundled: Path, version: str, timestamp: int) -
 def add_control(tree: Tree, version: str, architecture: str, depends: list[str]) -> None:
     """Add the package's metadata and maintainer scripts. Call this last."""
     files = {str(path.relative_to(tree.root)): path.read_bytes() for path in tree.files()}
-    minor = sys.version_info.minor
+    oldest, unsupported = libraries.PYTHONS[0], f"3.{int(libraries.PYTHONS[-1][2:]) + 1}"
     control = Template((DEBIAN / "control").read_text()).substitute(
         version=version,
         architecture=architecture,
         maintainer=MAINTAINER,
         size=sum(len(data) // 1024 + 1 for data in files.values()),
         python_depends=", ".join(
-            [f"python3 (>= 3.{minor})", f"python3 (<< 3.{minor + 1})", *depends]
+            [f"python3 (>= {oldest})", f"python3 (<< {unsupported})", *depends]
         ),
+        glibc=f"2.{libraries.GLIBC_MINOR}",
     )
     tree.write("DEBIAN/control", control)
     tree.write("DEBIAN/conffiles", "".join(f"/{n}\n" for n in files if n.startswith("etc/")))
     sums = (f"{hashlib.md5(data).hexdigest()}  {name}\n" for name, data in files.items())
     tree.write("DEBIAN/md5sums", "".join(sums))
+    tree.write("DEBIAN/triggers", (DEBIAN / "triggers").read_text())
     for script in ("preinst", "postinst", "prerm", "postrm"):
         tree.write(f"DEBIAN/{script}", (DEBIAN / script).read_text(), 0o755)
 
@@ -175,38 +194,61 @@ def is_current(package: Path) -> bool:
     return package.exists() and all(p.stat().st_mtime < package.stat().st_mtime for p in paths)
 
 
+def project() -> dict[str, Any]:
+    """Return the table [project] of pyproject.toml."""
+    return tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+
+def bundled_libraries() -> Path:
+    """Return the result of `libraries.download` for this checkout."""
+    return libraries.download(libraries.split(project())[1], ROOT / "constraints.txt")
+
+
+def build(output: Path, architecture: str, suffix: str = "") -> Path:
+    """Build the package in `output` unless it is up to date, and return its path."""
+    version = project()["version"] + suffix
+    package = output / f"hamgr_{version}_{architecture}.deb"
+    if is_current(package):
+        return package
+    os.umask(0o022)
+    timestamp = int(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
+    bundled = bundled_libraries()
+    output.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=output) as scratch:
+        tree, unfinished = Tree(Path(scratch, "tree")), Path(scratch, package.name)
+        add_program(tree, bundled, architecture)
+        add_system_files(tree)
+        add_command_help(tree, version, timestamp)
+        add_documentation(tree, bundled, version, timestamp)
+        add_control(tree, version, architecture, libraries.split(project())[0])
+        pack = ["dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build"]
+        subprocess.run([*pack, tree.root, unfinished], check=True, stdout=subprocess.DEVNULL)
+        unfinished.replace(package)
+    return package
+
+
 @click.command(help=__doc__)
 @click.option("--suffix", default="", help="Append this to the version, such as +local1.")
 @click.option("--output", type=click.Path(path_type=Path), default=ROOT / "build")
-def build(suffix: str, output: Path) -> None:
-    """Build the package unless it is up to date, and print its path."""
-    if Path(sys.base_prefix) != Path("/usr") or not shutil.which("dpkg-deb"):
+@click.option(
+    "--architecture",
+    type=click.Choice(list(libraries.MACHINES)),
+    help="The default is this machine's.",
+)
+def main(suffix: str, output: Path, architecture: str | None) -> None:
+    """Build the package, and print its path."""
+    if not shutil.which("dpkg-deb"):
         raise click.ClickException(
-            "the package must be built on Debian with /usr/bin/python3; on other systems, "
+            "the package must be built on Debian or Ubuntu; on other systems, "
             "follow docs/how-to/install-with-pip.md"
         )
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    version = project["version"] + suffix
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    package = output / f"hamgr_{version}_{architecture}.deb"
-    if not is_current(package):
-        os.umask(0o022)
-        timestamp = int(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
-        depends, requirements = libraries.split(project)
-        bundled = libraries.download(requirements, ROOT / "constraints.txt")
-        output.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=output) as scratch:
-            tree, unfinished = Tree(Path(scratch, "tree")), Path(scratch, package.name)
-            add_program(tree, bundled)
-            add_system_files(tree)
-            add_command_help(tree, bundled, version, timestamp)
-            add_documentation(tree, bundled, version, timestamp)
-            add_control(tree, version, architecture, depends)
-            pack = ["dpkg-deb", "--root-owner-group", "-Zgzip", "-z3", "--build"]
-            subprocess.run([*pack, tree.root, unfinished], check=True, stdout=subprocess.DEVNULL)
-            unfinished.replace(package)
-    click.echo(package)
+    own = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    if (architecture := architecture or own) not in libraries.MACHINES:
+        raise click.ClickException(
+            f"there is no package for {architecture}; follow docs/how-to/install-with-pip.md"
+        )
+    click.echo(build(output, architecture, suffix))
 
 
 if __name__ == "__main__":
-    build()
+    main()

@@ -1,4 +1,8 @@
-"""Decides which Python libraries the Debian package bundles, and downloads them."""
+"""Decides which Python libraries the Debian package bundles, and downloads them.
+
+All versions of Python share one directory. The file name of a compiled module contains its version
+of Python (PEP 3149), so the modules for each version lie side by side.
+"""
 
 import fcntl
 import hashlib
@@ -6,9 +10,11 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
-from collections.abc import Iterator
+import zipfile
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import Any
@@ -16,6 +22,12 @@ from typing import Any
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+"""Those of Debian 12, Ubuntu 24.04, Debian 13 and Ubuntu 26.04."""
+MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
+"""The name of each Debian architecture in wheels and binutils."""
+GLIBC_MINOR = 36
+"""Debian 12 has glibc 2.36, the oldest of the supported systems."""
 FROM_DEBIAN = {
     "psycopg": ("python3-psycopg", "3.1.7"),
     "scapy": ("python3-scapy", "2.5.0"),
@@ -28,6 +40,11 @@ All others are bundled in the versions that constraints.txt pins and the tests u
 cryptography with its own OpenSSL, because Debian 12's version is too old; the manual says so.
 """
 _DEVELOPMENT_EXTRAS = ("dev", "test")
+_UNUSED = ("faker", "polyfactory")
+"""Litestar requires these 25 MB only to invent examples for an API's description."""
+_UNCOMPILED = ("pyyaml",)
+"""PyYAML works without its copy of libyaml, which Debian's security updates would not cover."""
+_PIP = (sys.executable, "-m", "pip", "--quiet")
 _LICENCE_NAMES = ("LICEN", "COPYING", "NOTICE")
 _API_MODELS = {
     "boto3/data": (),
@@ -64,40 +81,98 @@ def split(project: dict[str, Any]) -> tuple[list[str], list[str]]:
 
 
 def download(requirements: list[str], constraints: Path) -> Path:
-    """Return a cached directory with the byte-compiled libraries.
+    """Return a cached directory with the libraries, without their compiled modules.
 
-    Raises CalledProcessError, or ValueError if one of them requires a library in FROM_DEBIAN.
+    They are byte-compiled for this Python. Raises CalledProcessError, or ValueError if they require
+    a library in FROM_DEBIAN, or another library with another version of Python.
     """
-    inputs = [*requirements, constraints.read_text(), sysconfig.get_config_var("SOABI")]
+
+    def build(target: Path) -> None:
+        options = ["--no-compile", "--use-pep517", "--root-user-action=ignore"]
+        options += ["--no-warn-conflicts", f"--target={target}", f"--constraint={constraints}"]
+        subprocess.run([*_PIP, "install", *options, *requirements], check=True)
+        _refuse_debian_libraries(target)
+        _refuse_missing_libraries(target)
+        _trim(target)
+        byte_compile(target)
+
+    inputs = [*requirements, constraints.read_text(), sys.implementation.cache_tag]
+    return _cached("libraries", inputs, build)
+
+
+def compiled_modules(bundled: Path, architecture: str) -> Path:
+    """Return a cached directory with what the result of `download` lacks for each of PYTHONS.
+
+    Raises CalledProcessError, as when a library has no wheel for one of them.
+    """
+    machine, for_each, for_all = MACHINES[architecture], [], []
+    for library in _libraries(bundled):
+        tags = library.read_text("WHEEL") or ""
+        if "linux" in tags and canonicalize_name(library.name) not in _UNCOMPILED:
+            # A module for the stable ABI also works with all later versions of Python (PEP 384).
+            pins = for_all if "-abi3-" in tags else for_each
+            pins.append(f"{library.name}=={library.version}")
+
+    def build(target: Path) -> None:
+        wanted = [[*for_each, *for_all], *[for_each] * len(PYTHONS[1:])]
+        fetch = partial(_download_wheels, target.parent, machine)
+        with ThreadPoolExecutor() as pool:
+            wheels = [wheel for each in pool.map(fetch, PYTHONS, wanted) for wheel in each]
+        for wheel in wheels:
+            with zipfile.ZipFile(wheel) as archive:
+                names = [name for name in archive.namelist() if ".so" in Path(name).suffixes]
+                archive.extractall(target, [n for n in names if not (target / n).exists()])
+        strip = f"{machine}-linux-gnu-strip"
+        subprocess.run([strip, "--strip-unneeded", *target.rglob("*.so")], check=True)
+
+    return _cached(f"modules-{architecture}", [*for_each, *for_all], build)
+
+
+def _download_wheels(scratch: Path, machine: str, python: str, pins: list[str]) -> list[Path]:
+    platforms = [f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 4, -1)] + ["manylinux2014"]
+    options = [f"--python-version={python}", *(f"--platform={p}_{machine}" for p in platforms)]
+    options += ["--no-deps", "--only-binary=:all:", f"--dest={scratch / python}"]
+    subprocess.run([*_PIP, "download", *options, *pins], check=True)
+    return sorted((scratch / python).iterdir())
+
+
+def _cached(name: str, inputs: list[str], build: Callable[[Path], None]) -> Path:
     digest = hashlib.sha256("\n".join([*inputs, Path(__file__).read_text()]).encode()).hexdigest()
-    cached = _CACHE / f"libraries-{digest[:16]}"
+    cached = _CACHE / f"{name}-{digest[:16]}"
     _CACHE.mkdir(parents=True, exist_ok=True)
     with cached.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if cached.exists():
-            return cached
-        with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
-            target = Path(scratch, "libraries")
-            pip = [
-                sys.executable,
-                "-m",
-                "pip",
-                "install",
-                "--quiet",
-                "--no-compile",
-                "--use-pep517",
-            ]
-            options = ["--root-user-action=ignore", "--no-warn-conflicts", f"--target={target}"]
-            subprocess.run([*pip, *options, "-c", constraints, *requirements], check=True)
-            _refuse_debian_libraries(target)
-            _trim(target)
-            byte_compile(target)
-            target.rename(cached)
+        if not cached.exists():
+            with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
+                build(Path(scratch, name))
+                Path(scratch, name).rename(cached)
     return cached
 
 
+def _libraries(directory: Path) -> list[Distribution]:
+    return sorted(distributions(path=[str(directory)]), key=lambda each: each.name.lower())
+
+
+def _refuse_missing_libraries(target: Path) -> None:
+    """pip has chosen the libraries for this machine and this Python alone."""
+    present = {canonicalize_name(library.name) for library in _libraries(target)}
+    systems = [
+        {"python_version": p, "python_full_version": f"{p}.2", "platform_machine": m, "extra": ""}
+        for p in PYTHONS
+        for m in MACHINES.values()
+    ]
+    for library in _libraries(target):
+        for needed in map(Requirement, library.requires or ()):
+            is_missing = canonicalize_name(needed.name) not in present
+            if is_missing and needed.marker and any(map(needed.marker.evaluate, systems)):
+                raise ValueError(
+                    f"{library.name} requires {needed}, which this Python does not need; "
+                    f"add {needed.name} to pyproject.toml and constraints.txt"
+                )
+
+
 def _refuse_debian_libraries(target: Path) -> None:
-    for library in distributions(path=[str(target)]):
+    for library in _libraries(target):
         if canonicalize_name(library.name) in FROM_DEBIAN:
             raise ValueError(
                 f"a bundled library requires {library.name}, which would hide Debian's version; "
@@ -106,7 +181,10 @@ def _refuse_debian_libraries(target: Path) -> None:
 
 
 def _trim(target: Path) -> None:
-    """Remove programs, tests, unused API descriptions and debugging symbols."""
+    """Remove programs, tests, compiled modules, and unused libraries and API descriptions."""
+    for name in _UNUSED:
+        for directory in (target / name, *target.glob(f"{name}-*.dist-info")):
+            shutil.rmtree(directory)
     for unused in ("bin", "kazoo/tests", "kazoo/testing"):
         shutil.rmtree(target / unused, ignore_errors=True)
     for directory, needed in _API_MODELS.items():
@@ -115,13 +193,11 @@ def _trim(target: Path) -> None:
                 shutil.rmtree(path)
             elif path.name not in needed and directory != "botocore/data":
                 path.unlink()
-    # PyYAML works without its copy of libyaml, which Debian's security updates would not cover.
-    for extension in target.glob("yaml/_yaml.*.so"):
-        extension.unlink()
-    for path in target.rglob("*"):
-        if path.is_file():
+    for path in list(target.rglob("*")):
+        if path.is_file() and ".so" in path.suffixes:
+            path.unlink()
+        elif path.is_file():
             path.chmod(0o644)
-    subprocess.run(["strip", "--strip-unneeded", *target.rglob("*.so")], check=True)
 
 
 def byte_compile(directory: Path) -> None:
@@ -132,8 +208,23 @@ def byte_compile(directory: Path) -> None:
 
 def licences(directory: Path) -> Iterator[str]:
     """Yield a section of the copyright file for each library. Raises LookupError."""
-    for library in sorted(distributions(path=[str(directory)]), key=lambda d: d.name.lower()):
+    for library in _libraries(directory):
         yield f"{'=' * 79}\n{library.name} {library.version}\n\n{_licence(library)}\n"
+
+
+def inventory(directory: Path) -> list[tuple[str, str, str]]:
+    """Return the name, the version and the declared licence of each library."""
+    return [(each.name, each.version, _declared_licence(each)) for each in _libraries(directory)]
+
+
+def _declared_licence(library: Distribution) -> str:
+    metadata = library.metadata
+    classifiers = metadata.get_all("Classifier", ())
+    classified = [each.split(" :: ")[-1] for each in classifiers if each.startswith("License ::")]
+    # The field License can hold a whole text.
+    field = metadata.get("License", "").strip()
+    name = "" if "\n" in field and classified else field.partition("\n")[0]
+    return metadata.get("License-Expression") or name or ", ".join(classified)
 
 
 def _licence(library: Distribution) -> str:
@@ -144,12 +235,12 @@ def _licence(library: Distribution) -> str:
         if file.name.upper().startswith(_LICENCE_NAMES) and file.is_file()
     ]
     metadata = library.metadata
-    declared = metadata.get("License-Expression") or metadata.get("License") or ""
+    declared = _declared_licence(library)
     if not texts and not declared:
         raise LookupError(f"{library.name} declares no licence, so it cannot be bundled")
     summary = {
         "Author": metadata.get("Author") or metadata.get("Author-email"),
-        "License": declared.partition("\n")[0],
+        "License": declared,
     }
     heading = "\n".join(f"{key}: {value}" for key, value in summary.items() if value)
     return "\n\n".join(filter(None, [heading, *texts]))

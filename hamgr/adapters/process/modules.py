@@ -7,10 +7,21 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from itertools import takewhile
 
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 
 EXIT_S = 2.0
+
+
+def child_environment() -> dict[str, str]:
+    """Return the variables with which a child process finds the same modules as this one.
+
+    The child adds the standard library and site-packages itself. After a distribution upgrade it
+    runs a newer Python than this process, and could not start with this one's standard library.
+    """
+    added = takewhile(lambda path: path != os.path.dirname(os.__file__), sys.path)
+    return {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, added))}
 
 
 async def run_module(
@@ -39,7 +50,7 @@ async def run_program(
         await runner.open()
         command = runner.start(
             argv,
-            {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+            child_environment(),
             timeout_s,
             results.put_nowait,
             kill_children=True,

@@ -17,7 +17,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import os
 import socket
 import sys
 import time
@@ -28,6 +27,7 @@ from msgspec import DecodeError, Raw, Struct, msgpack
 
 from hamgr.adapters.process import worker_protocol as protocol
 from hamgr.adapters.process.client import CommandResult, CommandRunner
+from hamgr.adapters.process.modules import child_environment
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import CRASH_WINDOW, SECOND, Instant
 
@@ -241,7 +241,7 @@ class Worker:
             reader, writer = await asyncio.open_unix_connection(sock=ours)
             command = self._runner.start(
                 [sys.executable, "-P", "-m", SERVER_MODULE, self._handler],
-                {"PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                child_environment(),
                 math.inf,
                 exited.set_result,
                 kill_children=True,

@@ -132,8 +132,11 @@ def install(directory: Path, names: Iterable[str]) -> None:
 
 
 def _program() -> bytes:
-    """Return the shim. A shebang with the virtual environment would double the time of a call."""
-    return f"#!{os.path.realpath(sys.executable)} -IS\n{_SOURCE}".encode()
+    """Return the shim. -S skips the virtual environment, which would double the time of a call.
+
+    The interpreter's links are not resolved, because a distribution upgrade removes their target.
+    """
+    return f"#!{sys.executable} -IS\n{_SOURCE}".encode()
 
 
 @functools.cache

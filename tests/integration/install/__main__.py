@@ -55,7 +55,7 @@ def up(site: Site, nodes: int, package: tuple[str, ...], volume: tuple[str, ...]
 
 @main.command()
 def build() -> None:
-    """Build the package for the Debian release in $RELEASE, and print its path."""
+    """Build the package, and print its path."""
     click.echo(images.build_package())
 
 

@@ -3,17 +3,15 @@
 The environment variable RELEASE selects the Debian release. The default is this machine's.
 """
 
-import ast
 import fcntl
 import hashlib
 import os
 import platform
 import re
-import shlex
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from tests.lab.netns import run
@@ -33,43 +31,17 @@ _ONLY_FOR_BUILDING = (_APT_SETTINGS, _SOURCES, _RESOLVER, _POLICY)
 _PRIVATE_MOUNTS = ("unshare", "--mount")
 """If a build is killed, its mounts disappear with the namespace."""
 _PRIVATE_PROCESSES = (*_PRIVATE_MOUNTS, "--pid", "--fork", "--kill-child")
-_BUILD_PACKAGES = ("binutils", "ca-certificates", "python3-systemd", "python3-venv")
-_BUILD_LIBRARIES = ("click", "packaging")
-_PIP_SETTINGS = ("index-url", "proxy", "trusted-host", "default-timeout", "timeout")
 _KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
-_AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
-_ENTER_BUILDER = f"""
-tree=$1 source=$2 output=$3 cache=$4 authorities=$5
-shift 5
-mount -t proc proc "$tree/proc"
-mount -t tmpfs tmpfs "$tree/mnt"
-cd "$tree/mnt"
-mkdir -p source output cache/hamgr
-mount --bind -o ro "$source" source
-mount --bind "$output" output
-mount --bind "$cache" cache/hamgr
-cp "$authorities" authorities
-touch "$tree/{_RESOLVER}"
-mount --bind -o ro /{_RESOLVER} "$tree/{_RESOLVER}"
-exec chroot "$tree" env -i PATH=/usr/bin:/usr/sbin LANG=C.UTF-8 TMPDIR=/mnt \
-    XDG_CACHE_HOME=/mnt/cache PIP_CERT=/mnt/authorities "$@"
-"""
 
 
 def build_package(suffix: str = "") -> Path:
     """Return the package for this checkout, with `suffix` appended to its version.
 
-    The package depends on the minor version of Python, so that of another release than this
-    machine's is built in a chroot, which needs root. Raises LabError.
+    Raises LabError.
     """
-    native, script = RELEASE == HOST_RELEASE, "packaging/build_deb.py"
-    output = ROOT / "build" / ("" if native else RELEASE) / ("upgrade" if suffix else "")
-    if native:
-        built = run(sys.executable, str(ROOT / script), f"--suffix={suffix}", f"--output={output}")
-    else:
-        command = ("/opt/build/bin/python", f"/mnt/source/{script}", f"--suffix={suffix}")
-        built = _run_in_builder(_builder(), output, *command, "--output=/mnt/output")
-    return output / Path(built.splitlines()[-1]).name
+    script, output = ROOT / "packaging/build_deb.py", ROOT / "build" / ("upgrade" if suffix else "")
+    built = run(sys.executable, str(script), f"--suffix={suffix}", f"--output={output}")
+    return Path(built.splitlines()[-1])
 
 
 def build_release(commit: str) -> Path:
@@ -104,12 +76,18 @@ def root_file_system(packages: Iterable[str], extra: Iterable[str] = ()) -> Path
     return _cached([*names, *more], lambda tree: _extend(base, tree, more))
 
 
-def private_apt(scratch: Path, release: str, *arguments: str) -> None:
-    """Run `apt-get source` or `download` in `scratch`, with its own lists. Raises LabError."""
+def private_apt(
+    scratch: Path, release: str, *arguments: str, options: Mapping[str, object] | None = None
+) -> str:
+    """Run apt-get in `scratch`, with its own lists and cache, and return its output.
+
+    The command must only download. Raises LabError.
+    """
     kind = "deb-src" if arguments[0] == "source" else "deb"
     selection = ("Origin: Debian", f"Release: {HOST_RELEASE}")
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *selection).split()[0]
-    (scratch / "lists/partial").mkdir(parents=True)
+    for directory in ("lists", "archives"):
+        (scratch / directory / "partial").mkdir(parents=True)
     (scratch / "sources.list").write_text(
         f"{kind} [signed-by={_KEYRING}] {mirror} {release} main\n"
     )
@@ -118,48 +96,11 @@ def private_apt(scratch: Path, release: str, *arguments: str) -> None:
         "Dir::Etc::SourceParts": "/dev/null",
         "Dir::State::Lists": scratch / "lists",
         "Dir::Cache": scratch,
+        **(options or {}),
     }
     apt = ["env", "-C", str(scratch), "apt-get", *(f"-o{k}={v}" for k, v in settings.items())]
     run(*apt, "update")
-    run(*apt, *arguments)
-
-
-def _builder() -> Path:
-    """Return a cached Debian system whose environment /opt/build can run build_deb.py."""
-    pins = (ROOT / "constraints.txt").read_text().splitlines()
-    libraries = [pin for pin in pins if pin.partition("==")[0] in _BUILD_LIBRARIES]
-    install = 'python3 -m venv --system-site-packages /opt/build; /opt/build/bin/pip install "$@"'
-
-    def build(tree: Path) -> None:
-        _bootstrap(tree, list(_BUILD_PACKAGES))
-        _run_in_builder(tree, ROOT / "build", "sh", "-ec", install, "sh", *libraries)
-
-    return _cached([*_BUILD_PACKAGES, *libraries], build)
-
-
-def _run_in_builder(tree: Path, output: Path, *command: str) -> str:
-    """Run a command that sees the checkout as /mnt/source and `output` as /mnt/output."""
-    output.mkdir(parents=True, exist_ok=True)
-    pip = _pip_settings()
-    variables = {f"PIP_{k.upper().replace('-', '_')}": pip[k] for k in _PIP_SETTINGS if k in pip}
-    for name, value in os.environ.items():
-        if name.lower().endswith("_proxy") or name == "SOURCE_DATE_EPOCH":
-            variables[name] = value
-    paths = map(str, (tree, ROOT, output, CACHE, pip.get("cert", _AUTHORITIES)))
-    arguments = (*paths, *(f"{name}={value}" for name, value in variables.items()), *command)
-    # The arguments are passed on standard input, because a URL can contain a password.
-    script = f"set -- {shlex.join(arguments)}{_ENTER_BUILDER}"
-    return run(*_PRIVATE_PROCESSES, "sh", "-e", script=script)
-
-
-def _pip_settings() -> dict[str, str]:
-    """Return this machine's settings for pip. The environment overrides the files."""
-    listed = run(sys.executable, "-m", "pip", "config", "list")
-    return {
-        name: ast.literal_eval(value)
-        for section in ("global", "install", ":env:")
-        for name, value in re.findall(rf"^{section}\.([\w-]+)=(.*)", listed, re.MULTILINE)
-    }
+    return run(*apt, *arguments)
 
 
 def _cached(names: list[str], build: Callable[[Path], None]) -> Path:

@@ -63,14 +63,11 @@ def test_installation_sets_up_the_system_and_starts_nothing(node):
 
 
 def test_modules_are_complete_and_byte_compiled(node):
-    node.write(
-        "imports.py",
-        "import importlib, pkgutil, hamgr\n"
-        "for module in pkgutil.walk_packages(hamgr.__path__, 'hamgr.'):\n"
-        "    importlib.import_module(module.name)\n",
-    )
+    node.write("imports.py", (images.ROOT / "packaging/check_imports.py").read_text())
+    listing = "find /usr/lib/hamgr/current/ -name '*.pyc' -printf '%p %i\\n' | sort"
+    before = node.run(listing)
     node.run("/usr/lib/hamgr/current/bin/python3 -I imports.py")
-    assert node.run("find /usr/lib/hamgr/current/ -name '*.pyc' -links 1") == ""
+    assert node.run(listing) == before
 
 
 @pytest.mark.parametrize("node", [("man-db", "zsh", "fish")], indirect=True, ids=["shells"])

@@ -1,0 +1,97 @@
+"""A running node goes from Debian 12 to 13, which replaces Python under the agent."""
+
+import signal
+
+import pytest
+
+from tests.integration.install import images
+from tests.integration.install.cluster import VIP, install_package, status
+from tests.integration.install.nodes import fresh_nodes, wait_for
+from tests.integration.install.system_upgrade import upgrade_debian
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(2400)]
+
+VERSION_0_3 = "2dc3b526"
+CONFIGURATION = f"""
+[cluster]
+name = "crm"
+[node.n1]
+addresses = ["10.0.0.11"]
+[upgrades]
+restart = "never"
+[group.crm]
+nodes = ["n1"]
+vips = ["{VIP}/24"]
+[[group.crm.service]]
+name = "app"
+driver = "systemd"
+unit = "app.service"
+[[group.crm.service]]
+name = "agent"
+driver = "ocf"
+agent = "ocf:test:State"
+"""
+HOOK = """
+[[group.crm.service]]
+name = "hook"
+start = "/bin/touch /run/hamgr/hook"
+stop = "/bin/rm -f /run/hamgr/hook"
+"""
+# The emulated commands of Pacemaker are Python programs.
+RESOURCE_AGENT = """#!/bin/sh -e
+case $1 in
+start) crm_node -n >"/run/hamgr/state" ;;
+stop) rm -f "/run/hamgr/state" ;;
+monitor) [ -s "/run/hamgr/state" ] || exit 7 ;;
+esac
+"""
+
+
+def agent(node):
+    return node.run("systemctl show -P MainPID hamgr")
+
+
+def problems(node):
+    return {problem["code"] for problem in status(node)["problems"]}
+
+
+def test_agent_keeps_working_and_restarts_with_the_new_python(monkeypatch):
+    monkeypatch.setattr(images, "RELEASE", "bookworm")
+    with fresh_nodes(1) as site:
+        node = site["n1"]
+        node.write("/usr/lib/ocf/resource.d/test/State", RESOURCE_AGENT, 0o755)
+        install_package(node)
+        node.write("crm.toml", CONFIGURATION)
+        node.run("hamgr init --from-file crm.toml --timing 2s; hamgr status --wait", 400)
+        before = agent(node)
+
+        # The agent's release is then no longer the current one.
+        node.run("dpkg --force-unsafe-io --install /srv/repository/hamgr_*.deb")
+        upgrade_debian(node)
+        node.run("apt-get purge -y 'python3.11*' 'libpython3.11*'; test ! -e /usr/bin/python3.11")
+        node.run("for each in /usr/lib/hamgr/releases/*; do test -e $each/compiled-*-313; done")
+        wait_for(lambda: problems(node) == {"pending_restart"}, "only the pending restart")
+        assert node.has_address(VIP)
+
+        node.signal(node.processes(r"process/runner\.py"), signal.SIGKILL)
+        node.write("/etc/hamgr/hamgr.toml", node.read("/etc/hamgr/hamgr.toml") + HOOK)
+        node.run("hamgr config apply --yes --no-rollback")
+        node.run("rm /run/hamgr/state; hamgr group restart crm --yes")
+        node.run("test -s /run/hamgr/state; test -e /run/hamgr/hook")
+        assert agent(node) == before
+
+        node.reboot()
+        node.run("hamgr status --wait", 400)
+        assert node.has_address(VIP)
+        assert "Traceback" not in node.journal("-t", "hamgr")
+
+
+@pytest.mark.skipif(images.HOST_RELEASE != "bookworm", reason="0.3 is built for this machine")
+def test_upgrade_from_0_3_leaves_its_agent_a_working_release():
+    with fresh_nodes(1) as site:
+        node, old = site["n1"], images.build_release(VERSION_0_3)
+        node.file("old.deb").write_bytes(old.read_bytes())
+        release = node.run("dpkg --install old.deb >&2; readlink /usr/lib/hamgr/current").strip()
+        install_package(node)
+        node.run("dpkg --verify hamgr; hamgr app --help")
+        node.run(f"ln -sf false /usr/bin/python3; {release}/bin/hamgr --version")

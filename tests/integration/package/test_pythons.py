@@ -1,0 +1,69 @@
+"""The package's modules load with each supported Python, and on arm64."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.install import images
+from tests.lab.netns import run
+from tests.support import conda
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
+
+CHECK_IMPORTS = str(images.ROOT / "packaging/check_imports.py")
+CHECK_SAMPLE = ("-m", "hamgr", "config", "check", "--no-files", f"{images.ROOT}/etc/hamgr.toml")
+PINNED = (f"--constraint={images.ROOT}/constraints.txt", "psycopg", "scapy", "systemd-python")
+SYSTEM_LIBRARIES = {
+    "3.11": PINNED,
+    "3.12": ("psycopg==3.1.17", "scapy==2.5.0", "systemd-python==235"),  # As in Ubuntu 24.04.
+    "3.13": PINNED,
+    "3.14": PINNED,
+}
+"""The libraries that the package takes from the distribution."""
+
+
+def unpack(package: Path, root: Path) -> Path:
+    """Return the package's virtual environment."""
+    run("dpkg-deb", "--extract", str(package), str(root))
+    return root / "usr/lib/hamgr/dist"
+
+
+@pytest.mark.parametrize(
+    "version", ["3.11", "3.12", "3.13", pytest.param("3.14", marks=pytest.mark.affected)]
+)
+def test_all_modules_load(version, tmp_path):
+    prefix = Path(f"/opt/hamgr-test/python-{version}")
+    if not prefix.exists():
+        conda.install(prefix, f"python={version}")
+    run(f"{prefix}/bin/python3", "-Im", "pip", "install", *SYSTEM_LIBRARIES[version])
+    environment = unpack(images.build_package(), tmp_path)
+    settings, python = environment / "pyvenv.cfg", environment / "bin/python3"
+    settings.write_text(settings.read_text().replace("/usr/bin", f"{prefix}/bin"))
+    python.symlink_to(prefix / "bin/python3")
+    run(str(python), "-I", CHECK_IMPORTS)
+    run(str(python), "-I", *CHECK_SAMPLE)
+
+
+def test_package_for_arm64_runs_under_emulation(tmp_path):
+    build = (f"{images.ROOT}/packaging/build_deb.py", f"--output={images.ROOT}/build/arm64")
+    package = run(sys.executable, *build, "--architecture=arm64").splitlines()[-1]
+    options = {
+        "APT::Architecture": "arm64",
+        "APT::Architectures": "arm64",
+        "APT::Install-Recommends": "false",
+        "Dir::State::status": "/dev/null",
+    }
+    images.private_apt(tmp_path, images.RELEASE, "install", "-dy", "python3", options=options)
+    root = tmp_path / "root"
+    for each in tmp_path.glob("archives/*.deb"):
+        run("dpkg-deb", "--extract", str(each), str(root))
+    if not (root / "lib").exists():  # Debian 13 has the dynamic linker only below /usr.
+        (root / "lib").symlink_to("usr/lib")
+    environment = unpack(Path(package), tmp_path / "package")
+    settings, python = environment / "pyvenv.cfg", environment / "bin/python3"
+    settings.write_text(settings.read_text().replace("/usr/bin", f"{root}/usr/bin"))
+    python.symlink_to(root / "usr/bin/python3")
+    emulated = ("qemu-aarch64", "-L", str(root), str(python), "-I")
+    run(*emulated, CHECK_IMPORTS, "--compiled")
+    run(*emulated, *CHECK_SAMPLE)
