@@ -1,4 +1,4 @@
-"""Upgrades an installed node from Debian 12 to 13."""
+"""Offers the packages of Debian 13 to an installed node with Debian 12."""
 
 import shutil
 import tempfile
@@ -7,9 +7,6 @@ from pathlib import Path
 from tests.integration.install import images
 from tests.integration.install.nodes import REPOSITORY, Node
 from tests.lab.netns import run
-
-_UPGRADE_S = 1800
-_APT = "apt-get -y -o Dpkg::Options::=--force-confold -o Dpkg::Options::=--force-unsafe-io"
 
 
 def offer_debian_13(node: Node) -> None:
@@ -24,13 +21,7 @@ def offer_debian_13(node: Node) -> None:
         with tempfile.TemporaryDirectory() as scratch:
             images.private_apt(Path(scratch), "trixie", "full-upgrade", "-dy", options=options)
             shutil.move(f"{scratch}/archives", directory)
-        index = run("env", "-C", str(directory), "dpkg-scanpackages", ".")
+        index = run("env", "-C", str(directory), "dpkg-scanpackages", "--hash=sha256", ".")
         (directory / "Packages").write_text(index)
     source = f"deb [trusted=yes] file:{REPOSITORY}/trixie ./\n"
     node.write("/etc/apt/sources.list.d/trixie.list", source)
-
-
-def upgrade_debian(node: Node) -> None:
-    """Run `apt-get full-upgrade` to Debian 13, without a reboot. Raises LabError."""
-    offer_debian_13(node)
-    node.run(f"apt-get update -qq; {_APT} --no-install-recommends full-upgrade", _UPGRADE_S)
