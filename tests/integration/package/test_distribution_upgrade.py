@@ -42,9 +42,10 @@ stop = "/bin/rm -f /run/hamgr/hook"
 # The emulated commands of Pacemaker are Python programs.
 RESOURCE_AGENT = """#!/bin/sh -e
 case $1 in
-start) crm_node -n >"/run/hamgr/state" ;;
-stop) rm -f "/run/hamgr/state" ;;
-monitor) [ -s "/run/hamgr/state" ] || exit 7 ;;
+start) crm_node -n >/run/hamgr/resource ;;
+stop) rm -f /run/hamgr/resource ;;
+monitor) [ -s /run/hamgr/resource ] || exit 7 ;;
+meta-data) echo '<resource-agent name="State"><parameters/><actions/></resource-agent>' ;;
 esac
 """
 
@@ -79,8 +80,8 @@ def test_agent_keeps_working_and_restarts_with_the_new_python(monkeypatch):
         node.signal(node.processes(r"process/runner\.py"), signal.SIGKILL)
         node.write("/etc/hamgr/hamgr.toml", node.read("/etc/hamgr/hamgr.toml") + HOOK)
         node.run("hamgr config apply --yes --no-rollback")
-        node.run("rm /run/hamgr/state; hamgr group restart crm --yes")
-        node.run("test -s /run/hamgr/state; test -e /run/hamgr/hook")
+        node.run("hamgr group restart crm --yes")
+        node.run("test -s /run/hamgr/resource; test -e /run/hamgr/hook")
         assert agent(node) == before
 
         node.run("systemctl restart hamgr")

@@ -54,7 +54,8 @@ def test_package_for_arm64_runs_under_emulation(tmp_path):
         "APT::Install-Recommends": "false",
         "Dir::State::status": "/dev/null",
     }
-    images.private_apt(tmp_path, images.RELEASE, "install", "-dy", "python3", options=options)
+    needed = ("python3", "libstdc++6")  # On a node, Java depends on the second.
+    images.private_apt(tmp_path, images.RELEASE, "install", "-dy", *needed, options=options)
     root = tmp_path / "root"
     for each in tmp_path.glob("archives/*.deb"):
         run("dpkg-deb", "--extract", str(each), str(root))
