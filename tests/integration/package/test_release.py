@@ -70,7 +70,7 @@ def test_guide_installs_from_the_repository_unless_a_file_was_changed(release):
             shutil.copytree(release / "apt", served, dirs_exist_ok=True)
             for file, content in changed.items():
                 (served / file).write_bytes(content)
-            result = node.attempt(f"rm -rf /var/lib/apt/lists/*\n{script}")
+            result = node.attempt(f"rm -rf /var/lib/apt/lists/*\n{script}", 600)
             print(result.stdout, result.stderr)  # noqa: T201 - shown only for a failed test
             return node.attempt("hamgr --version").returncode == 0
 
