@@ -61,7 +61,7 @@ class Storage(Protocol):
         """The certificate of a private authority, or ""."""
 
 
-class Snapshot(Struct, frozen=True):
+class ResticSnapshot(Struct, frozen=True):
     """An entry of `restic snapshots`."""
 
     id: str
@@ -153,16 +153,16 @@ class Restic:
             raise ResticError(f"the repository {path} does not exist; mount it")
         self.run("init")
 
-    def snapshots(self, timeout_s: float = TIMEOUT_S) -> list[Snapshot]:
+    def snapshots(self, timeout_s: float = TIMEOUT_S) -> list[ResticSnapshot]:
         """Return all readable snapshots, oldest first. Raises MissingRepository."""
         text = self.run("snapshots", "--no-lock", "--json", timeout_s=timeout_s)
-        return sorted(decoded(text, list[Snapshot]), key=lambda each: each.time)
+        return sorted(decoded(text, list[ResticSnapshot]), key=lambda each: each.time)
 
-    def remove(self, ids: Sequence[str]) -> None:
+    def remove(self, ids: Sequence[str], *prune_options: str) -> None:
         """Delete snapshots, and then the data that no other one needs. Raises LockedRepository."""
         for start in range(0, len(ids), 1000):
             self.run("forget", "--quiet", *ids[start : start + 1000], timeout_s=None)
-        self.run("prune", "--quiet", timeout_s=None)
+        self.run("prune", "--quiet", *prune_options, timeout_s=None)
 
     def remove_stale_locks(self) -> None:
         """Remove the locks of processes that were killed, or whose machine has failed."""

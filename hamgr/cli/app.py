@@ -2,8 +2,7 @@
 
 import os
 import sys
-import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -12,22 +11,28 @@ import click
 
 from hamgr.admin.apps.adopt import AppAdoption, exclusive, starting_point
 from hamgr.admin.apps.certificate import expiry
-from hamgr.admin.apps.install import ALERTS_FILE, AppDraft, backup_key_file
+from hamgr.admin.apps.install import ALERTS_FILE, AppDraft
 from hamgr.admin.apps.old_installation import OldFacts
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
-from hamgr.cli import completion, screen
+from hamgr.cli import app_backup, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
-from hamgr.cli.options import run_dir_option, with_options, yes_option
+from hamgr.cli.options import (
+    assignments,
+    run_dir_option,
+    with_options,
+    yes_option,
+)
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application
+from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application, backup_file
 from hamgr.config.apps.profile import shipped_profiles
 from hamgr.config.apps.table import REMOVED
 from hamgr.config.schema import Config
+from hamgr.files import write_file
 from hamgr.model.jobs import job_unit_name
 
 DEFAULT_NAME = "crm"
@@ -54,16 +59,8 @@ def app() -> None:
     """
 
 
-def _assignments(_: click.Context, __: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
-    values = {}
-    for key, separator, value in (text.partition("=") for text in texts):
-        if not key or not separator:
-            raise click.BadParameter("write KEY=VALUE, such as settings.workers=4")
-        try:
-            values[key] = tomllib.loads(f"value = {value}")["value"]
-        except ValueError:
-            values[key] = value
-    return values
+app.add_command(app_backup.backup)
+app.add_command(app_backup.list_backups)
 
 
 def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
@@ -83,7 +80,7 @@ _table_options = with_options(
     click.option("--hostname", help="The host name in the users' URL."),
     _certificate_options,
     click.option("--database", help="postgresql or mariadb, if the profile supports both."),
-    click.option("--backup", metavar="REPOSITORY", help="Where to back up a PostgreSQL database."),
+    click.option("--backup", metavar="REPOSITORY", help="A mounted path, or s3://BUCKET/PATH."),
     click.option(
         "--alerts",
         type=click.File(),
@@ -94,7 +91,7 @@ _table_options = with_options(
         "further",
         multiple=True,
         metavar="KEY=VALUE",
-        callback=_assignments,
+        callback=assignments,
         help="Set another key of the [app] table, such as settings.workers=4. Repeatable.",
     ),
     yes_option,
@@ -130,6 +127,8 @@ def install(
         state = config.stored.app.get(name)
         if state and state.adoption.node and not state.profile:
             raise AppError(f"{name} is being adopted; repeat `hamgr app adopt`, or give a --name")
+        if name in config.app and config.application(name).is_recovering:
+            raise AppError(f"{name} is being recovered; repeat `hamgr init --from-backup`")
         draft = cluster.draft(name, *_answers(config, name, given, further, alerts, asks=not yes))
         screen.echo(
             f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
@@ -140,8 +139,9 @@ def install(
             _confirm(draft.app, yes)
             draft = cluster.prepare(draft)
             cluster.initialize(draft)
+        _have_passphrase_saved(draft, yes)
         problems = cluster.open(draft)
-    screen.echo("\n".join(_summary(draft, problems)))
+    screen.echo("\n".join(summary(draft, problems)))
 
 
 @app.command(epilog=EXIT_HELP, short_help="Take over a running installation with its data.")
@@ -153,7 +153,7 @@ def install(
     "directories",
     multiple=True,
     metavar="NAME=PATH",
-    callback=_assignments,
+    callback=assignments,
     help="Where it has a directory of the profile.",
 )
 @click.option(
@@ -161,7 +161,7 @@ def install(
     "secret_files",
     multiple=True,
     metavar="NAME=FILE",
-    callback=_assignments,
+    callback=assignments,
     help="A file with its value for a secret of the profile.",
 )
 @click.option("--database-name", default="", help="Its database, if the server has several.")
@@ -209,7 +209,8 @@ def adopt(
                 screen.confirm("")
             draft = cluster.take_over(draft)
         problems = cluster.open(draft)
-    screen.echo("\n".join(_summary(draft, problems)))
+        _have_passphrase_saved(draft, yes)  # Users must not wait for the answer.
+    screen.echo("\n".join(summary(draft, problems)))
 
 
 def _adoption_plan(draft: AppDraft) -> Iterator[str]:
@@ -248,7 +249,11 @@ def _answers(
     if is_other and config.application(name).is_installed:
         raise AppError(f"{name} has another profile; give a second application a --name")
     if "backup.repository" in keys and not (known and known.backup):
-        keys.setdefault("backup.encryption_key_file", backup_key_file(name))
+        keys.setdefault("backup.encryption_key_file", backup_file(name, "encryption_key_file"))
+    if screen.is_interactive() and asks and not (known and known.backup):
+        for key, text in ask_s3_keys(keys).items():
+            write_file(path := Path(backup_file(name, key)), text.encode())
+            keys[f"backup.{key}"] = str(path)
     if receivers and config.alerts.urls_file not in ("", ALERTS_FILE):
         raise AppError(f"the receivers are in {config.alerts.urls_file}; omit --alerts")
     return keys, f"{receivers.strip()}\n" if receivers.strip() else ""
@@ -280,16 +285,41 @@ def _asked_receiver(config: Config) -> str:
     return str(click.prompt(question, default="", show_default=False, hide_input=True))
 
 
+def ask_s3_keys(keys: Mapping[str, object]) -> dict[str, str]:
+    """Return the texts of the files `s3_key_file` and `s3_secret_file`, if the table needs them."""
+    is_s3 = str(keys.get("backup.repository")).startswith("s3://")
+    question = "S3 access key (empty: the role of this EC2 instance)"
+    if not is_s3 or "backup.s3_key_file" in keys:
+        return {}
+    if not (key := click.prompt(question, default="", show_default=False).strip()):
+        return {}
+    secret = click.prompt("S3 secret key (hidden)", hide_input=True).strip()
+    return {"s3_key_file": f"{key}\n", "s3_secret_file": f"{secret}\n"}
+
+
+def _have_passphrase_saved(draft: AppDraft, yes: bool) -> None:
+    backup = draft.app.backup
+    if yes or not (backup and draft.has_new_repository and screen.is_interactive()):
+        return
+    passphrase = draft.secrets.copies[backup.encryption_key_file].strip()
+    screen.echo("If all nodes are lost, nobody can read the backups without this passphrase:")
+    screen.echo(f"  {passphrase}")
+    screen.echo(f"Save it outside this site, with {backup.repository} and any credentials.")
+    while click.prompt("Enter it from that copy", hide_input=True).strip() != passphrase:
+        screen.echo("That is not the passphrase.")
+
+
 def _confirm(application: Application, yes: bool) -> None:
     if application.replaced_units and application.state.stage == REMOVED and not yes:
         units = ", ".join(application.replaced_units)
         screen.confirm(f"{units} will be stopped and disabled on all nodes.")
 
 
-def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
+def summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
+    """Yield the last lines of an installation's output."""
     application, config, secrets = draft.app, draft.config, draft.secrets
     yield f"{draft.name} is installed at {application.url}"
-    if not application.adoption.node:
+    if not (application.adoption.node or application.state.site):
         password = secrets.value(ADMIN_PASSWORD)
         yield f"  first login: {application.profile.login}, password {password}"
     if application.table.hostname:
@@ -297,14 +327,13 @@ def _summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
         yield f"  DNS: point {application.hostname} to {targets}"
     if not application.table.certificate:
         yield f"  certificate: issued by hamgr; have browsers trust {application.authority_file}"
+    if backup := application.backup:
+        file = backup.encryption_key_file
+        yield f"  backups: in {backup.repository}; keep the passphrase in {file} off site"
+    else:
+        yield "  backups: none; repeat this command with --backup"
     if group := application.adoption.database_group:
-        yield f"  backups: those of the group {group}, which cover only the database"
-    elif not application.has_backup:
-        yield "  backups: none"
-    elif application.profile.directory:
-        yield f"  backups: only of the database; back up {application.files} yourself"
-    if key_file := application.table.backup.get("encryption_key_file"):
-        yield f"  backups: keep a copy of {key_file} off site, or they cannot be restored"
+        yield f"  backups: the database has only those of the group {group}"
     if not (ALERTS_FILE in secrets.copies or config.alerts.urls_file or config.alerts.command):
         yield "  alerts: nobody receives them; repeat this command with --alerts"
     yield from (f"warning: {problem}" for problem in problems)
@@ -417,8 +446,8 @@ def logs(name: str, node: str | None, lines: int, follow: bool, run_dir: Path) -
         _, config, _ = cluster.applied()
         if not (found := select(config, name)).texts:
             raise AppError(f"{found.name} is not installed; run `hamgr app install`")
-        jobs = (job_unit_name(found.group(group), "*") for group in ("db", "jobs"))
-        units = (f"--unit={unit}" for unit in (*found.units.values(), *jobs, UNIT))
+        runs = (job_unit_name(found.group(group), "*") for group in ("db", "jobs", "backup"))
+        units = (f"--unit={unit}" for unit in (*found.units.values(), *runs, UNIT))
         argv = ["journalctl", "--no-pager", "--quiet", f"--lines={lines}", *units]
         if node is None or node == host.local_node(config, None):
             sys.stdout.flush()

@@ -13,6 +13,7 @@ from hamgr.admin.provision.files import ProvisionError
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN
 from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import DatabaseError
 from hamgr.config.apps.application import Application
 from hamgr.config.schema import Config
 
@@ -29,6 +30,7 @@ def app_changes(run_dir: Path, timeout_s: float = STEP_S) -> Iterator[AppChanges
         AppError,
         ChangeRefused,
         AgentRefused,
+        DatabaseError,
         ProvisionError,
         OSError,
         screen.Cancelled,

@@ -1,7 +1,9 @@
 """Options and exit statuses shared by several commands."""
 
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -67,3 +69,16 @@ timeout_option = click.option(
 file_argument = click.argument(
     "file", type=click.Path(path_type=Path, readable=False), default=CONFIG, envvar="HAMGR_CONFIG"
 )
+
+
+def assignments(_: click.Context, __: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+    """Convert the values of an option such as --set. Raises click.BadParameter."""
+    values = {}
+    for key, separator, value in (text.partition("=") for text in texts):
+        if not key or not separator:
+            raise click.BadParameter("write KEY=VALUE, such as settings.workers=4")
+        try:
+            values[key] = tomllib.loads(f"value = {value}")["value"]
+        except ValueError:
+            values[key] = value
+    return values

@@ -132,6 +132,8 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
             if app.vip
             else None
         ),
+        # Its only job is in `config.jobs`. It also runs while the application is stopped.
+        "backup": {"colocate_with": data} if app.backup else None,
     }
     if app.adoption.database_group and (clone := tables["data"]):
         # Other clients may use the hand-written database.
@@ -153,6 +155,7 @@ def _database(app: Application) -> Table:
         "private_ports": app.internal_ports,
         "parameters": dict(app.profile.database.parameters),
     }
+    service |= {"backup": app.database_backup} if app.database_backup else {}
     instance = app.adoption.cluster or f"app-{app.name}"
     if app.product != POSTGRESQL and app.old_server:  # The server of Debian's package
         # Its accounts may need host names.
@@ -173,8 +176,7 @@ def _database(app: Application) -> Table:
         for addresses in app.nodes.values()
         for address in addresses
     ]
-    optional = {"version": app.state.database_version, "backup": dict(app.table.backup)}
-    return service | {key: value for key, value in optional.items() if value}
+    return service | ({"version": app.state.database_version} if app.state.database_version else {})
 
 
 def _data(app: Application) -> Iterator[Table]:
@@ -359,7 +361,8 @@ def _add(
 
 
 def _merged(generated: Any, own: Any, path: KeyPath, origin: KeyPath, issues: Issues) -> Any:
-    if not (isinstance(generated, dict) and isinstance(own, dict)):
+    # The credentials of one repository do not apply to another.
+    if not (isinstance(generated, dict) and isinstance(own, dict)) or "repository" in own:
         return own
     merged = generated | {
         key: _merged(generated.get(key), value, (), origin, issues) for key, value in own.items()

@@ -4,12 +4,12 @@ import re
 import sys
 from collections.abc import Iterator
 
-from hamgr.config.apps.application import SETUP
+from hamgr.config.apps.application import FILES_JOB, SETUP
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
 from hamgr.drivers.settings import JobConfig
-from hamgr.model.types import GroupName
+from hamgr.model.types import SECOND, GroupName
 from hamgr.options.issues import Issues, KeyPath
 from hamgr.options.schedule import next_time
 from hamgr.options.secrets import is_secret
@@ -17,6 +17,7 @@ from hamgr.options.secrets import is_secret
 JOBS_MAX = 64
 """Every status contains the latest runs of all jobs."""
 _SETUP_PROGRAM = "hamgr.admin.apps.database"
+_BACKUP_PROGRAM = "hamgr.admin.apps.backup"
 _USER = re.compile(r"[A-Za-z_][\w.@-]*", re.ASCII)
 
 
@@ -89,6 +90,18 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
     for service in config.group[group].service:
         yield from service.driver_class.jobs(service_config(config, group, service))
     for app in config.applications.values():
+        if group == app.group("backup") and (backup := app.backup):
+            yield JobConfig(
+                group=group,
+                name=FILES_JOB,
+                command=(sys.executable, "-I", "-m", _BACKUP_PROGRAM, app.name),
+                schedule=f"every {backup.files_interval}",
+                timeout=int(backup.timeout),
+                catch_up=True,
+                runs_at_once=True,
+                retry_after=60 * SECOND,
+                is_from_driver=True,
+            )
         if group == app.group("db") and not (app.is_installed or app.is_adopting):
             yield JobConfig(
                 group=group,

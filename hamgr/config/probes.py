@@ -5,6 +5,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import chain, product
 
+from hamgr.config.apps.application import FILES_JOB
 from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
 from hamgr.drivers.checks.settings import ProbePlan
@@ -39,6 +40,7 @@ def probe_plan(config: Config) -> ProbePlan:
     }
     alerts = config.alerts.urls_file or config.alerts.command
     hosts = {str(each) for name, node in config.node.items() for each in (name, *node.addresses)}
+    own = {"", *(app.files for app in config.applications.values())}
     return ProbePlan(
         expected=Expectations(
             targets=tuple(each for each in targets if each.name not in disabled),
@@ -50,6 +52,7 @@ def probe_plan(config: Config) -> ProbePlan:
             backups=tuple(key for key, offer in offers.items() if offer.has_backups),
             balancers=tuple(key for key, offer in offers.items() if offer.is_balancer),
             replicated_files=tuple(key for key, offer in offers.items() if offer.has_copies),
+            unsaved_files=tuple(key for key, each in offers.items() if each.mount_point not in own),
             needs=_needs(config),
             applications=tuple(_applications(config)),
             needs_web=bool(
@@ -104,11 +107,16 @@ def _applications(config: Config) -> Iterator[ExpectedApplication]:
     checks = {name: group.status_checks for name, group in config.group.items()}
     for app in config.applications.values():
         groups = (each.partition("/")[0] for each in chain(*app.parts.values()))
+        backup = [app.group("backup")] if app.backup else []
         yield ExpectedApplication(
             name=app.name,
             url=app.url,
             is_installed=app.is_installed,
-            groups=tuple(dict.fromkeys(groups)),
+            groups=tuple(dict.fromkeys((*groups, *backup))),
+            backup_group="".join(backup),
+            backup_job=FILES_JOB,
+            backup_interval_s=app.backup.files_interval / SECOND if app.backup else 0,
+            has_saved_files=bool(app.saved_directories),
             parts={
                 part: (*subjects, *checks.get(subjects[0], ()))
                 for part, subjects in app.parts.items()

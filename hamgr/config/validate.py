@@ -567,7 +567,9 @@ def _group(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
         _named_secrets(job.secrets, here, issues)
     if group.mode == "clone":
         _clone(group, path, issues)
-    if not (group.vips or group.service or group.job) and not issues.rejected_below(path):
+    backup_groups = [f"{name}-backup" for name, app in config.app.items() if app.backup]
+    has_job = group.job or path[-1] in backup_groups
+    if not (group.vips or group.service or has_job) and not issues.rejected_below(path):
         issues.error(
             path,
             "has neither vips nor a service, so there is nothing to move; "

@@ -242,6 +242,8 @@ class Offer(Struct, frozen=True, kw_only=True):
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
     has_backups: bool = False
     """The primary reports the details of `model.database.backups`."""
+    mount_point: str = ""
+    """The path of a shared directory."""
     has_copies: bool = False
     """The driver reports a problem or warning unless all copies of the files are current."""
     copy_hosts: int = 0

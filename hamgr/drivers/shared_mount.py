@@ -259,7 +259,7 @@ class SharedMountDriver(MountDriver[SharedMountSettings], ChangeTest[SharedMount
     @classmethod
     def offer(cls, settings: SharedMountSettings) -> Offer:
         """Return whether the copies are checked."""
-        return Offer(has_copies=bool(settings.copies_command))
+        return Offer(mount_point=settings.path, has_copies=bool(settings.copies_command))
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:

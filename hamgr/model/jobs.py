@@ -56,6 +56,8 @@ class Run(Struct, frozen=True, kw_only=True):
     """The last line of output of other jobs. Only a `JobReply` has this field and `values`."""
     values: dict[str, str] = {}
     """What the command has printed as `hamgr-value NAME=VALUE`."""
+    details: dict[str, str] = {}
+    """A driver's job has its `values` here, where the status can read them."""
 
     @property
     def is_finished(self) -> bool:

@@ -102,6 +102,11 @@ class ExpectedApplication(Struct, frozen=True, kw_only=True):
     parts: dict[str, tuple[str, ...]]
     """For each part, in the order of display: its groups, its services as "GROUP/SERVICE", and its
     checks. The first of them says where the part runs."""
+    backup_group: GroupName = ""
+    backup_job: str = ""
+    """They save the configuration and the directories. The group is "" without a `backup` table."""
+    backup_interval_s: float = 0.0
+    has_saved_files: bool = False
 
 
 class Expectations(Struct, frozen=True, kw_only=True):
@@ -118,6 +123,8 @@ class Expectations(Struct, frozen=True, kw_only=True):
     backups: tuple[tuple[GroupName, ServiceName], ...] = ()
     balancers: tuple[tuple[GroupName, ServiceName], ...] = ()
     replicated_files: tuple[tuple[GroupName, ServiceName], ...] = ()
+    unsaved_files: tuple[tuple[GroupName, ServiceName], ...] = ()
+    """The shared directories that do not belong to an application, so that no backup has them."""
     needs: dict[GroupName, tuple[GroupName, ...]] = {}
     """The groups without which a group cannot serve, including those that they need in turn."""
     applications: tuple[ExpectedApplication, ...] = ()

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import chain
 
-from hamgr.model.database.backups import LAST_BACKUP
+from hamgr.model.database.backups import LAST_BACKUP, RECOVERABLE_FROM, RECOVERABLE_UNTIL
 from hamgr.model.probes import Expectations, ExpectedApplication
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration, listed
@@ -59,7 +59,8 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
     """Return what users experience. Only evidence makes an application count as served."""
     names = {application.name, *application.groups, *chain(*application.parts.values())}
     own = [each for each in status.problems if each.about.group in names]
-    for_users = set(application.groups).difference(application.parts.get("scheduler", ()))
+    schedulers = application.parts.get("scheduler", ())
+    for_users = {*application.groups} - {*schedulers, application.backup_group}
     outages = {each.code for each in own if each.is_outage and each.about.group in for_users}
     served = f"served at {application.url}"
     if not can_judge(status):
@@ -74,7 +75,7 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
         return Health.FAILED, f"not {served}"
     if for_users.intersection(unverified_groups(status)):
         return Health.UNKNOWN, f"nothing confirms that it is {served}"
-    if any(each.is_outage for each in own):
+    if any(each.is_outage and each.about.group != application.backup_group for each in own):
         return Health.FAILED, f"{served}, but its scheduled tasks do not run"
     if overall_health(own) is Health.FAILED:
         return Health.FAILED, f"{served}, but users or their data are at risk"
@@ -137,18 +138,24 @@ def _backups(
         return PartRow(name="backups", group=database.name, health=health, text=text)
 
     if all(group != database.name for group, _ in expected.backups):
-        return row(None, "hamgr takes no backups, so deleted data cannot be restored")
-    scope = "database only, not the files" if "files" in application.parts else "database"
+        what = " of the database" if application.backup_group else ""
+        return row(None, f"hamgr takes no backups{what}, so deleted data cannot be restored")
+    if not application.backup_group and "files" in application.parts:
+        return row(None, "the files have none; run `hamgr app install --backup REPOSITORY`")
+    scope = "database and files" if application.has_saved_files else "database"
     findings = [
         each
         for each in (*status.problems, *status.met)
-        if each.code in _ABOUT_BACKUPS + _ABOUT_JOBS and each.about.group == database.name
+        if each.about.group == application.backup_group != ""
+        or (each.code in _ABOUT_BACKUPS + _ABOUT_JOBS and each.about.group == database.name)
     ]
     if any(p.code in _ABOUT_BACKUPS and p.state is RequirementState.VIOLATED for p in findings):
-        return row(overall_health(findings), f"{scope}; the latest changes cannot be restored")
-    times = [str(at) for each in database.services if (at := each.details.get(LAST_BACKUP))]
-    if not (times and can_judge(status)):
-        return row(Health.UNKNOWN, f"{scope}; no primary reports a backup")
-    age = datetime.fromisoformat(now) - max(map(datetime.fromisoformat, times))
-    last = format_duration(max(0, age.total_seconds()))
-    return row(overall_health(findings), f"{scope}; last backup {last} ago")
+        return row(overall_health(findings), "the latest changes cannot be restored")
+    reports = [each.details for each in database.services if each.details.get(LAST_BACKUP)]
+    if not (reports and can_judge(status)):
+        return row(Health.UNKNOWN, "no primary reports a backup")
+    if not reports[0].get(RECOVERABLE_UNTIL):
+        return row(overall_health(findings), f"{scope}; the period begins with the next backup")
+    start, end = (str(reports[0].get(key)) for key in (RECOVERABLE_FROM, RECOVERABLE_UNTIL))
+    age_s = max(0, (datetime.fromisoformat(now) - datetime.fromisoformat(end)).total_seconds())
+    return row(overall_health(findings), f"{scope} from {start} to {format_duration(age_s)} ago")

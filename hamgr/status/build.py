@@ -28,6 +28,7 @@ from hamgr.ports import WatchdogStatus
 from hamgr.status import peers
 from hamgr.status.applications import application_rows
 from hamgr.status.causes import with_causes
+from hamgr.status.file_backups import with_common_periods
 from hamgr.status.inputs import ClusterRecords, StatusInputs
 from hamgr.status.jobs import job_rows
 from hamgr.status.model import (
@@ -71,7 +72,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         cluster=spec.name if spec is not None else None,
         node=agent.node if agent is not None else local.node if local is not None else None,
         nodes=nodes,
-        groups=groups,
+        groups=with_common_periods(inputs, groups),
         jobs=job_rows(inputs),
         notes=tuple(find_notes(inputs, nodes, groups)),
         counters=agent.counters if agent is not None else {},

@@ -24,6 +24,7 @@ from hamgr.status.checks import check_notes, check_problems
 from hamgr.status.codes import DESCRIPTIONS
 from hamgr.status.databases import database_notes
 from hamgr.status.datagrams import drop_notes, heartbeat_port_problems
+from hamgr.status.file_backups import file_backup_notes
 from hamgr.status.formatting import format_duration
 from hamgr.status.group_problems import group_notes, group_problems
 from hamgr.status.identity import identity_notes, identity_problems
@@ -92,6 +93,7 @@ def find_notes(
         for group in groups:
             yield from group_notes(inputs, group)
             yield from database_notes(group)
+        yield from file_backup_notes(inputs)
         yield from agent_notes(inputs)
         yield from restart_notes(inputs)
         yield from check_notes(inputs)

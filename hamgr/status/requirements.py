@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from hamgr.model.spec import GroupSpec
 from hamgr.model.types import NodeName
 from hamgr.status.codes import DESCRIPTIONS
+from hamgr.status.file_backups import file_backup_findings
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.jobs import job_findings
 from hamgr.status.model import (
@@ -38,6 +39,7 @@ def evaluate(
         *find_problems(inputs, nodes, groups),
         *probe_findings(inputs, groups),
         *job_findings(inputs, groups),
+        *file_backup_findings(inputs),
         *rehearsal_problems(inputs, groups),
     ):
         key = finding.code, finding.subject

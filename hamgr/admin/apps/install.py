@@ -5,6 +5,7 @@ wherever the command ends. A repeated command finds its place from `StoredApp.st
 """
 
 import re
+import shutil
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -16,7 +17,9 @@ from typing import Any
 import tomlkit
 from msgspec import structs
 
+from hamgr.adapters import restic
 from hamgr.admin.apps.certificate import with_certificate
+from hamgr.admin.apps.repository import AppRepository, database_key, prepare_directory
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
 from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
 from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
@@ -28,7 +31,7 @@ from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application
+from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application, backup_file
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
 from hamgr.config.apps.table import (
     INITIALIZING,
@@ -46,6 +49,7 @@ from hamgr.config.schema import Config
 from hamgr.model.jobs import RunState, job_unit_name
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, InstanceState, RequestKind
+from hamgr.options.backup import SECRET_KEYS
 from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
@@ -60,7 +64,9 @@ _UNFINISHED = (
     "the installation is not finished: {}\n"
     "see `hamgr status` and `hamgr app logs`, remove the cause, and repeat this command"
 )
-_COPIED_BACKUP_KEYS = ("encryption_key_file", "s3_key_file", "s3_secret_file", "ca_file")
+BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
+PASSPHRASE_CHARS_MIN = 20
+"""The database's user has a hash of the passphrase, and must be unable to guess it."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,8 @@ class AppDraft:
     """The revision on which it is based."""
     adds_backup: bool = False
     """The database already runs, without archiving its changes."""
+    has_new_repository: bool = False
+    """The application has not used the repository with these credentials before."""
 
     @property
     def app(self) -> Application:
@@ -142,14 +150,14 @@ class AppChanges:
         if name not in old.applications:
             _require_unused_groups(old, name)
         if name not in old.app:
-            keys = {"profile": "", "nodes": _hosts(old), **_free_ports(old), **keys}
+            keys = {"profile": "", "nodes": hosts_of(old), **_free_ports(old), **keys}
         stored = structs.replace(old.stored, app=old.stored.app | ({name: state} if state else {}))
-        text = with_stored(_with_keys(text, ("app", name), keys), stored)
+        text = with_stored(with_keys(text, ("app", name), keys), stored)
         if not renew:
             text, errors = with_current_profiles(text)
             if name in errors:
                 raise AppError(errors[name])
-        config = _validated(text)
+        config = validated(text)
         app, key = config.application(name), secrets_key(old)
         if app.state.stage == REMOVED and app.state.profile not in ("", app.table.profile):
             raise AppError(
@@ -171,8 +179,14 @@ class AppChanges:
             config.stored, key=sealed_key(old, key), app=config.stored.app | {name: state}
         )
         text = with_stored(text, stored)
-        adds_backup = app.has_backup and name in old.applications and not old.app[name].backup
-        return AppDraft(name, text, _validated(text), secrets, revision, adds_backup)
+        former = old.applications.get(name)
+        adds_backup = bool(app.database_backup and former and not former.backup)
+        is_same = former and former.is_installed and former.backup == app.backup
+        is_new = bool(app.backup) and not (is_same and secrets.copies == before.copies)
+        if is_new and app.backup and shutil.which(restic.PROGRAM):  # Else `check` names it.
+            with suppress(restic.MissingRepository):
+                AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
+        return AppDraft(name, text, validated(text), secrets, revision, adds_backup, is_new)
 
     def share_files(self, draft: AppDraft) -> AppDraft:
         """Give the nodes of a known application the operator's new files.
@@ -206,6 +220,7 @@ class AppChanges:
             rehearse(self._client(), self._compare(draft.at_stage(stage), draft.revision))
         except ChangeRefused as error:
             raise ChangeRefused(_one_per_line(str(error))) from None
+        prepare_directory(draft.app)
 
     # ---- The installation
 
@@ -241,8 +256,12 @@ class AppChanges:
         """Start or update the servers, wait until users are served, and return what is amiss."""
         app, text = draft.app, draft.at_stage(RUNNING)
         if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
-            alerts = _with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE})
-            text = with_stored(alerts, _validated(text).stored)
+            alerts = with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE})
+            text = with_stored(alerts, validated(text).stored)
+        if app.backup and draft.has_new_repository:
+            # Only now is the passphrase in a revision, so that a repeated command has the same one.
+            prepare_directory(app)
+            AppRepository(app.backup, draft.secrets.copies).create()
         self.progress("updating the nodes" if app.is_installed else "starting the servers")
         self._apply(draft, text, rollback=app.is_installed)
         self._await(app, GROUP_SUFFIXES)
@@ -292,7 +311,7 @@ class AppChanges:
         if diff.result != "same":
             self._commit(diff, ApplyOptions(test=test, rollback=rollback, note="hamgr app"))
         revision = draft.revision + (not diff.is_stored)
-        return replace(draft, text=text, config=_validated(text), revision=revision)
+        return replace(draft, text=text, config=validated(text), revision=revision)
 
     def _commit(self, diff: ConfigDiff, options: ApplyOptions) -> None:
         result = apply_diff(self._client(), diff, self.timeout_s, lambda step: None, options)
@@ -370,25 +389,37 @@ def _obstacle(app: Application, groups: list[GroupName], inputs: StatusInputs) -
     return ""
 
 
-def backup_key_file(name: str) -> str:
-    """Return the file of the passphrase that hamgr generates for an application's backups."""
-    return f"/etc/hamgr/{name}-backup.key"
-
-
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
     """Return the operator's files as they are on this node, or else as they were stored."""
-    copies = {ALERTS_FILE: alerts or secrets.copies.get(ALERTS_FILE, "")}
-    known = {backup_key_file(app.name): f"{secrets.value('secret.backup')}\n"} | secrets.copies
-    for path in (str(app.table.backup[k]) for k in _COPIED_BACKUP_KEYS if k in app.table.backup):
+    generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value('backup')}\n"}
+    known = generated | secrets.copies
+    for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
         with suppress(OSError, UnicodeError):
             known[path] = Path(path).read_text()
-        if not known.get(path):
+    copies = secrets.copies if app.state.site else {}  # Those of a lost site exist nowhere else.
+    copies = copies | {ALERTS_FILE: alerts or known.get(ALERTS_FILE, "")}
+    return {path: text for path, text in (copies | backup_copies(app, known)).items() if text}
+
+
+def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
+    """Return those of `texts` that the `backup` table names, and the database's key, by path."""
+    copies = {}
+    for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
+        if not texts.get(path, "").strip():
             raise AppError(f"{path} is empty or cannot be read; create it on this node")
-        copies[path] = known[path]
-    return {path: text for path, text in copies.items() if text}
+        copies[path] = texts[path]
+    if app.backup and app.database_backup:
+        if len(passphrase := copies[app.backup.encryption_key_file].strip()) < PASSPHRASE_CHARS_MIN:
+            raise AppError(
+                f"the passphrase in {app.backup.encryption_key_file} is too short; write at least "
+                f"{PASSPHRASE_CHARS_MIN} random characters"
+            )
+        copies[backup_file(app.name, "database_key")] = f"{database_key(passphrase)}\n"
+    return copies
 
 
-def _hosts(config: Config) -> list[str]:
+def hosts_of(config: Config) -> list[str]:
+    """Return the nodes that can run an application."""
     return [name for name, node in config.node.items() if not node.witness]
 
 
@@ -408,7 +439,7 @@ def _require_unused_groups(config: Config, name: str) -> None:
             )
 
 
-def _with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
+def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
     """Return a configuration without its stored section, in which a table has these keys."""
     tree = tomlkit.parse(without_stored(text))
     target: Any = tree
@@ -427,7 +458,8 @@ def _with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) ->
     return tomlkit.dumps(tree)
 
 
-def _validated(text: str) -> Config:
+def validated(text: str) -> Config:
+    """Return the configuration in a text. Raises AppError with all of its errors."""
     parsed = parse(text)
     if parsed.config is None:
         raise AppError("\n".join(map(str, parsed.errors)))

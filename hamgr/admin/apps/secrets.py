@@ -41,6 +41,11 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     copies: dict[str, str] = {}
     """The operator's files that every node needs, by path."""
 
+    @property
+    def identity(self) -> str:
+        """What tells this installation's backups from those of another with the same passphrase."""
+        return self.value("backup.identity")
+
     def value(self, name: str) -> str:
         """Return the value of a secret variable."""
         derived = hmac.digest(bytes.fromhex(self.seed), name.encode(), "sha256").hex()

@@ -146,7 +146,8 @@ class JobExecution:
             return self._run
         run = replace(self._run, **report | {"state": RunState(report["state"])})
         if self._is_output_public:
-            return replace(run, message=supervisor.shortened(run.text), output="")
+            text = supervisor.shortened(run.text)
+            return replace(run, message=text, output="", values={}, details=run.values)
         return run
 
     def _result(self) -> Run:

@@ -27,13 +27,14 @@ from hamgr.config.apps.table import (
     POSTGRESQL,
     RUNNING,
     App,
+    AppBackup,
     StoredAdoption,
     StoredApp,
 )
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
-from hamgr.options.values import Address
+from hamgr.options.values import Address, Scalar
 
 ROOT = "/etc/hamgr/apps"
 KEY_FILE = f"{ROOT}/secrets.key"
@@ -45,7 +46,9 @@ RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
 """The names of the generated services, and of the job that initializes the data."""
-GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address")
+GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
+FILES_JOB = "files"
+"""The job of the group "backup", which saves the directories and the configuration."""
 DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
 POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
 """Positions within an application's ports. Galera needs three."""
@@ -110,9 +113,33 @@ class Application:
         return self.state.stage == RUNNING
 
     @property
-    def has_backup(self) -> bool:
-        """Whether the database is backed up. The files never are."""
-        return bool(self.table.backup)
+    def is_recovering(self) -> bool:
+        """Whether `hamgr init --from-backup` has begun, and has not restored the data yet."""
+        return bool(self.state.site) and not self.state.profile
+
+    @cached_property
+    def backup(self) -> AppBackup | None:
+        """The parsed `backup` table, if there is one."""
+        return convert(AppBackup, self.table.backup, Issues({})) if self.table.backup else None
+
+    @property
+    def database_backup(self) -> dict[str, Scalar]:
+        """The `backup` table of the generated database. A hand-written one keeps its own."""
+        if self.backup is None or self.adoption.database_group:
+            return {}
+        shared = {key: value for key, value in self.table.backup.items() if key != "files_interval"}
+        return {
+            "stanza": self.name,
+            **shared,
+            "repository": f"{self.backup.repository.rstrip('/')}/database",
+            "encryption_key_file": backup_file(self.name, "database_key"),
+        }
+
+    @property
+    def saved_directories(self) -> list[str]:
+        """The names of the directories that the backups contain."""
+        directories = self.profile.directory.items() if self.backup else ()
+        return [name for name, each in directories if each.backup]
 
     def group(self, suffix: str) -> GroupName:
         """Return the name of the group with one of GROUP_SUFFIXES, or of a check."""
@@ -380,6 +407,18 @@ class Application:
         links = (each.path for each in self.profile.directory.values() if each.path)
         files = (path for path in self.profile.templates if path.startswith("/"))
         return set() if self.image() else {*links, *files}
+
+
+def backup_file(app: str, key: str) -> str:
+    """Return where hamgr keeps a file for which the operator has not chosen a place."""
+    names = {
+        "encryption_key_file": "backup.key",
+        "database_key": "database-backup.key",
+        "s3_key_file": "s3.key",
+        "s3_secret_file": "s3.secret",
+        "ca_file": "s3-ca.pem",
+    }
+    return f"/etc/hamgr/{app}-{names[key]}"
 
 
 def bracketed(address: str) -> str:

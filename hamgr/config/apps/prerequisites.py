@@ -102,11 +102,11 @@ def used_database(app: Application) -> Iterator[str]:
 
 def missing_software(app: Application) -> Iterator[str]:
     """Yield what is not installed, with the command that installs it."""
-    packages = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
+    missing = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
     if shutil.which("dpkg-query", path=_PATH):
         wanted = map(app.render, app.profile.packages)
-        packages += (name for name in wanted if not package_version(name))
-    if names := " ".join(dict.fromkeys(packages)):
+        missing += (name for name in wanted if not package_version(name))
+    if names := " ".join(dict.fromkeys(missing)):
         yield f"packages are missing; run `apt-get install {names}`"
     elif _serves_php(app) and not _is_installed("/etc/apache2/mods-enabled/php*.load"):
         yield "Apache's PHP module is disabled; run `a2dismod mpm_event && a2enmod 'php*'`"
@@ -130,6 +130,11 @@ def missing_software(app: Application) -> Iterator[str]:
         yield f"user {app.user} does not exist; install the package that creates it"
 
 
+def packages(app: Application) -> list[str]:
+    """Return the Debian packages that each node needs."""
+    return [*map(app.render, app.profile.packages), *(name for name, _ in _programs(app))]
+
+
 def _programs(app: Application) -> Iterator[tuple[str, str]]:
     """Yield the package and a program of each server that hamgr runs for the application."""
     yield "haproxy", "haproxy"
@@ -140,7 +145,9 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
         yield "pgbouncer", "pgbouncer"
     else:
         yield from (("mariadb-server", "mariadbd"), ("mariadb-backup", "mariadb-backup"))
-    if app.has_backup:
+    if app.backup:
+        yield "restic", "restic"
+    if app.backup and app.product == POSTGRESQL:
         yield from (("pgbackrest", "pgbackrest"), ("zstd", "zstd"))
     if app.has_replicated_files:
         yield "glusterfs-client", "glusterfs"

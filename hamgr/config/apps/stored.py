@@ -97,7 +97,7 @@ def _lines(stored: StoredTables) -> Iterator[str]:
         values, header = to_builtins(state), f"stored.app.{_value(name)}"
         adoption = values.pop("adoption")
         yield from _table(header, values)
-        yield from _table(f"{header}.adoption", adoption) if state.adoption.node else ()
+        yield from _table(f"{header}.adoption", adoption) if any(adoption.values()) else ()
     for name, texts in sorted(stored.profile.items()):
         yield from _table(f"stored.profile.{_value(name)}", texts)
 

@@ -4,7 +4,8 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
 
-from hamgr.model.types import NodeName
+from hamgr.model.types import SECOND, NodeName
+from hamgr.options.backup import BackupSettings
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     PORT,
@@ -13,7 +14,7 @@ from hamgr.options.constraints import (
     Pattern,
     Range,
 )
-from hamgr.options.values import Scalar
+from hamgr.options.values import Scalar, TimeSpan
 
 POSTGRESQL, MARIADB = "postgresql", "mariadb"
 INITIALIZING, RUNNING, REMOVED = "initializing", "running", "removed"
@@ -53,6 +54,12 @@ class AppFiles(Struct, frozen=True, kw_only=True):
     creates a replicated directory at `/srv/hamgr/NAME`."""
 
 
+class AppBackup(BackupSettings, frozen=True, kw_only=True):
+    """The value of `App.backup`."""
+
+    files_interval: Annotated[TimeSpan, Range(TimeSpan(SECOND))] = TimeSpan(300 * SECOND)
+
+
 class App(Struct, frozen=True, kw_only=True):
     """An application, from which hamgr generates groups. `hamgr app install` writes the table. See
     [Protect your application](../how-to/application.md).
@@ -84,8 +91,10 @@ class App(Struct, frozen=True, kw_only=True):
     files: AppFiles = AppFiles()
     """See [Application files](#application-files)."""
     backup: dict[str, Scalar] = field(default_factory=dict)
-    """The `backup` table of the [PostgreSQL service](#driver-postgresql). It does not cover
-    files. `hamgr app install` copies the files that it names to all nodes."""
+    """[Backs up](../how-to/backups.md) the database, the directories and the configuration. It has
+    the keys of a [database's table](#driver-postgresql), and `files_interval`, the time between two
+    backups of the directories (default `"5m"`). Change it with `hamgr app install`, which copies
+    the files that it names to all nodes."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Values for the `[settings]` of the profile."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
@@ -126,6 +135,8 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """PostgreSQL's major version, so that installing another one does not hide the data."""
     secrets: str = ""
     """See `admin.apps.secrets`."""
+    site: int = 0
+    """The Unix time of `hamgr init --from-backup`. The site with the latest owns the backups."""
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
 
 

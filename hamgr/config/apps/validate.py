@@ -18,7 +18,9 @@ from hamgr.config.apps.profile import (
     is_inline,
     profile_path,
 )
-from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL
+from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL, AppBackup
+from hamgr.model.types import SECOND
+from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
 from hamgr.options.line_numbers import key_lines, syntax_issue
@@ -88,8 +90,8 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "database"), f"the profile does not support it; write {products}")
     if table.backup and app.product != POSTGRESQL:
         issues.error((*path, "backup"), "is possible only with PostgreSQL; remove it")
-    if table.backup and (group := app.adoption.database_group):
-        issues.error((*path, "backup"), f"has no effect; write it in the service of group {group}")
+    if table.backup:
+        _check_backup(app, (*path, "backup"), issues)
     found = (app.product, app.database_name, app.database_user, app.database_port)
     for key, value in zip(("product", "name", "user", "port"), found, strict=True):
         if getattr(table.database, key) not in ("", None, value):
@@ -104,6 +106,25 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
                 (*path, "database"),
                 f'the name "{name}" is reserved; write database = {{ name = "app", user = "app" }}',
             )
+
+
+def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
+    known = len(issues.errors)
+    backup = convert(AppBackup, app.table.backup, issues, path)
+    if backup is None or len(issues.errors) > known:
+        return
+    if backup.repository.startswith("tls://"):
+        issues.error(
+            (*path, "repository"),
+            "is a repository host, which cannot store files; run an S3 server on that host, or "
+            "mount a directory from it",
+        )
+        return
+    validate_backup(backup, path, issues)
+    if not backup.encryption_key_file:
+        issues.error(path, "has no encryption_key_file; `hamgr app install --backup` creates one")
+    if backup.files_interval % SECOND:
+        issues.error((*path, "files_interval"), "has a fraction; write whole seconds")
 
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:

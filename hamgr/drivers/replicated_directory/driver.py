@@ -140,7 +140,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     @classmethod
     def offer(cls, settings: ReplicatedDirectorySettings) -> Offer:
         """Return the copies and their port."""
-        return Offer(has_copies=True, copy_hosts=COPIES, private_ports=(settings.port,))
+        return Offer(
+            mount_point=settings.path,
+            has_copies=True,
+            copy_hosts=COPIES,
+            private_ports=(settings.port,),
+        )
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:

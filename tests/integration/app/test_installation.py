@@ -191,7 +191,7 @@ def test_superseded_primary_acknowledges_no_write(app: App, fault: str) -> None:
 
 def test_backups_are_added_by_repeating_the_command(app: App) -> None:
     n1 = app.cluster.site["n1"]
-    n1.run(f"install -d -o postgres -m 700 {STORAGE}/crm")
+    n1.run(f"mkdir -p {STORAGE}/crm")
     with app.judged() as staff:
         app.install(f"--backup {STORAGE}/crm")
     staff.assert_no_failure()
@@ -275,7 +275,7 @@ def test_second_application_has_its_own_data(app: App) -> None:
     refused = app.cluster.site["n1"].attempt(shop.install_command(), INSTALL_S)
     assert refused.returncode == 1
     shop.vip = "10.0.0.101"
-    app.cluster.site["n1"].run(f"install -d -o postgres -m 700 {STORAGE}/shop")
+    app.cluster.site["n1"].run(f"mkdir -p {STORAGE}/shop")
     with app.judged() as staff:
         shop.install(f"--backup {STORAGE}/shop")
         shop.log_in().write("only in shop")

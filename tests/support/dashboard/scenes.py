@@ -37,6 +37,7 @@ VIEWER = "n2"
 CRM = (Path(__file__).parents[2] / "integration/handwritten/crm.toml").read_text() + (
     '[group.crm.service.backup]\nrepository = "/mnt/backups"\n'
 )
+BACKUP = 'backup = { repository = "/mnt/backups", encryption_key_file = "/etc/hamgr/backup.key" }'
 PROFILE = """
 health = { path = "/health" }
 directory.uploads = {}
@@ -45,7 +46,7 @@ scheduler.cron.command = "/usr/bin/crm-cron"
 """
 
 
-def application_document(settings: str = 'backup = { repository = "/mnt/backups" }') -> str:
+def application_document(settings: str = BACKUP) -> str:
     """Return three nodes with an installed application that has a scheduler and files."""
     text = CRM[CRM.index("[cluster]") : CRM.index("# The primary database")].replace(
         '"crm"', '"acme"'
@@ -95,6 +96,9 @@ class Scene:
     commit_error: str = ""
     """The fault of a storage system that all members use."""
     backup_error: str = ""
+    files_age_s: float = 130
+    files_error: str = ""
+    """The age of an application's last backup of its files, and the failure of the next."""
     requests: tuple[Request, ...] = ()
 
     @cached_property
@@ -198,7 +202,10 @@ class Scene:
                 for vip in self.config.group[name].vips
             ),
             probes=tuple(self._results(node, lasted_s)),
-            jobs=(JobStatus(group=self.database, name="db-backup", runs=(run,), last_success=run),),
+            jobs=(
+                JobStatus(group=self.database, name="db-backup", runs=(run,), last_success=run),
+                *self._file_backups(now),
+            ),
             databases={
                 self.database: {
                     "db": Summary(
@@ -211,6 +218,25 @@ class Scene:
                 proxy: {balancer: self._pool(self._probes.expected.needs[proxy][0])},
             },
         )
+
+    def _file_backups(self, now: float) -> Iterator[JobStatus]:
+        began = now - self.files_age_s
+        period = {
+            backups.RECOVERABLE_FROM: format_time(int(now - 12 * 86400)),
+            backups.RECOVERABLE_UNTIL: format_time(int(began)),
+        }
+        run = Run(id=1, node="n2", trigger=Trigger.SCHEDULE, started_at=began, ended_at=began + 3)
+        last = replace(run, state=RunState.SUCCEEDED, details=period)
+        failure = replace(run, id=2, state=RunState.FAILED, message=self.files_error)
+        for each in self._probes.expected.applications:
+            if each.backup_group:
+                yield JobStatus(
+                    group=each.backup_group,
+                    name=each.backup_job,
+                    schedule="every 5m",
+                    last_success=last,
+                    failure=failure if self.files_error else None,
+                )
 
     def _views(self, node: str) -> tuple[GroupView, ...]:
         return tuple(self._view(each, node) for each in self.spec.groups if node in each.nodes)

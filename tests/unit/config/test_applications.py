@@ -13,6 +13,7 @@ from hamgr.config.apps.stored import with_current_profiles, with_state_of, witho
 from hamgr.config.apps.table import INITIALIZING, REMOVED, RUNNING
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import digest, parse, profile_errors, read
+from hamgr.options.schedule import next_time
 from tests.unit.config.applications import (
     CLUSTER,
     COMPLETE,
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.quick
 
 SHOP = TABLE.replace("crm", "shop").replace(".100", ".101")
 NFS = 'files.mount = "/srv/nfs"\n'
+BACKUP = 'backup.repository = "s3://b"\nbackup.encryption_key_file = "/key"\n'
 
 
 def line_of(text: str, part: str) -> int:
@@ -99,8 +101,29 @@ def test_overrides_change_single_keys_and_keep_their_lines() -> None:
 
 
 def test_error_in_a_generated_group_has_the_line_of_its_cause() -> None:
-    [error] = parse(text := stored_text(TABLE + 'backup.repository = "nowhere"\n')).errors
-    assert error.line == line_of(text, "backup.repository")
+    [error] = parse(text := stored_text(TABLE + BACKUP + "backup.options = 1\n")).errors
+    assert error.line == line_of(text, "backup.options")
+
+
+def test_one_backup_table_covers_all_parts_with_separate_keys() -> None:
+    config = valid(stored_text(TABLE + BACKUP, COMPLETE))
+    own = config.group["crm-db"].service[0].settings.backup
+    assert own.repository == "s3://b/database" and own.encryption_key_file not in ("", "/key")
+    [job] = (each for each in job_configs(config) if each.group == "crm-backup")
+    assert (job.user, next_time(job.schedule, "UTC", 0)) == ("root", 300)
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        BACKUP.replace("s3://b", "tls://host/path"),
+        BACKUP.partition("\n")[0],
+        f'{BACKUP}backup.files_interval = "1500ms"',
+    ],
+)
+def test_backup_table_that_would_not_protect_everything_is_refused(table: str) -> None:
+    [error] = parse(stored_text(f"{TABLE}{table}\n")).errors
+    assert error.key.startswith("app.crm.backup")
 
 
 def test_two_applications_need_their_own_ports_and_addresses() -> None:

@@ -149,7 +149,8 @@ VALUES: dict[str, list[str]] = {
     "Application": [
         'nodes = ["n1", "n2"]\ncertificate = "/etc/cert.pem"\ncertificate_key = "/etc/key.pem"',
         'database = "postgresql"\nfiles.mount = "/srv/nfs"',
-        'backup.repository = "/srv/backups"\nsettings.workers = 4',
+        'backup = { repository = "/srv/backups", encryption_key_file = "/etc/backup.key" }',
+        "settings.workers = 4",
     ],
     "Application database": ['product = "postgresql"\nname = "sales"\nuser = "sales"'],
     "Application files": ['mount = "/srv/nfs"'],

@@ -13,6 +13,7 @@ from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.reasons import Code
 from hamgr.model.records import StopOrder
 from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
 from hamgr.status.applications import application_rows
 from hamgr.status.build import build_status
 from hamgr.status.causes import by_cause
@@ -77,8 +78,35 @@ def test_application_is_served_only_with_evidence_and_the_faulty_part_is_named(
     assert row.text in headline.text or "down" in faults
 
 
+@pytest.mark.parametrize(
+    ("faults", "codes"),
+    [
+        ({"files_age_s": 800}, {"not_recoverable"}),
+        ({"files_error": "no space"}, {"not_recoverable", "job_failed"}),
+    ],
+)
+def test_files_without_a_recent_backup_raise_the_alert(faults, codes):
+    status = observe(**faults).status
+    assert {each.code for each in status.problems} == codes and len(by_cause(status.problems)) == 1
+    [row] = status.applications
+    assert row.text.startswith("served") and unhealthy_parts(row) == {"backups": "degraded"}
+
+
+@pytest.mark.parametrize(("files_age_s", "age_s"), [(5, 21), (200, 200)])
+def test_period_is_that_of_both_database_and_files(files_age_s, age_s):
+    [database] = (g for g in observe(files_age_s=files_age_s).status.groups if g.name == "crm-db")
+    details = database.services[0].details
+    period = [details["recoverable_from"], details["recoverable_until"]]
+    assert period == [format_time(NOW - 12 * 86400), format_time(NOW - age_s)]
+
+
 def test_missing_backups_and_files_without_a_backup_are_stated():
-    assert "not the files" in observe().status.applications[0].parts[-1].text
+    mount = (
+        '[group.mail]\nnodes = ["n1", "n2"]\n[[group.mail.service]]\nname = "spool"\n'
+        'driver = "shared-mount"\npath = "/srv/mail"\nuser = "mail"\n'
+    )
+    [note] = observe(document=application_document() + mount).status.notes
+    assert "mail/spool" in note
     [row] = observe(document=application_document("")).status.applications
     assert unhealthy_parts(row) == {"backups": None}
 

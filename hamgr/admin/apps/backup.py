@@ -1,0 +1,271 @@
+"""The job that saves an application's directories and configuration, and expires old backups.
+
+Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty]
+"""
+
+import hashlib
+import os
+import re
+import sys
+import time
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, json
+
+from hamgr import __version__
+from hamgr.adapters.restic import (
+    LockedRepository,
+    MissingRepository,
+    ResticError,
+    ResticSnapshot,
+    decoded,
+    tag_options,
+)
+from hamgr.adapters.store import load_configuration
+from hamgr.admin.apps import repository as stored
+from hamgr.admin.apps.repository import (
+    CONFIGURATION,
+    CONFIGURATION_FILE,
+    FILES,
+    AppRepository,
+    SavedConfiguration,
+    prepare_directory,
+)
+from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.admin.provision import bundle, files
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import KEY_FILE, REPORT, Application
+from hamgr.config.load import parse
+from hamgr.config.revisions import split_header
+from hamgr.config.schema import Config
+from hamgr.files import write_file
+from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
+from hamgr.ports import AppReport
+
+CREATE, ALLOW_EMPTY = "create", "allow-empty"
+"""The job's arguments, which only an operator's command gives."""
+HOUR_S, DAY_S = 3600, 86400
+REDUNDANT_MAX = 250
+"""A removal locks the repository, so the job collects about a day's snapshots for it."""
+_REPACK = "--max-repack-size=1G"
+"""Limits how long a removal delays the next backup."""
+_WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
+"""Otherwise the application could have root read any file, by replacing a directory with a link
+during the scan. The command fails unless the file system is mounted."""
+
+
+class _Summary(Struct):
+    snapshot_id: str
+    files_new: int = 0
+    files_changed: int = 0
+    files_unmodified: int = 0
+    total_files_processed: int = 0
+
+
+class _Error(Struct):
+    item: str
+
+
+class _Growth(Struct):
+    """What this node knows about its recent snapshots. Without it, fewer are thinned."""
+
+    last: str = ""
+    files: int = 0
+    has_only_added: bool = False
+    """`last` has all files of its predecessor, unchanged."""
+    redundant: list[str] = []
+    """The snapshots of which that is true, and also of their successors. No restore needs them."""
+
+
+class AppBackupRun:
+    """One run. The methods raise AppError or OSError."""
+
+    def __init__(self, app: Application, secrets: AppSecrets) -> None:
+        assert app.backup is not None
+        self._app, self._secrets, self._settings = app, secrets, app.backup
+        self._repository = AppRepository(app.backup, secrets.copies, app)
+        self._restic = self._repository.restic
+        self._growth_file, self._growth = stored.CACHE / app.name / "growth.json", _Growth()
+        with suppress(OSError, DecodeError):
+            self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
+
+    def run(self, saved: SavedConfiguration, arguments: Container[str]) -> Iterator[str]:
+        """Save and expire, and yield the lines of the job's output."""
+        if CREATE in arguments:
+            self._repository.create()
+        try:
+            self._repository.require_owner(self._app, self._secrets)
+        except MissingRepository as error:  # An empty mount point must not become the repository.
+            raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
+        try:
+            self._save_configuration(saved)
+            yield from self._save_files(ALLOW_EMPTY in arguments)
+        except ResticError:
+            with suppress(ResticError):  # The repository may be full.
+                self.remove_obsolete(time.time(), is_urgent=True)
+            raise
+        with suppress(LockedRepository):
+            self.remove_obsolete(time.time())
+
+    def _backup(self, **tags: object) -> list[str]:
+        own = tag_options(site=self._app.state.site, **tags)
+        return ["backup", "--quiet", "--json", f"--host={self._secrets.identity}", *own]
+
+    def _save_configuration(self, saved: SavedConfiguration) -> None:
+        content = json.encode(saved, order="sorted")
+        checksum = hashlib.sha256(content).hexdigest()
+        if checksum in (each.value("sum") for each in self._repository.part(CONFIGURATION)[-1:]):
+            return
+        command = self._backup(part=CONFIGURATION, sum=checksum, version=saved.version)
+        self._restic.run(
+            *command, "--stdin", f"--stdin-filename={CONFIGURATION_FILE}", stdin=content
+        )
+
+    def _save_files(self, may_be_empty: bool) -> Iterator[str]:
+        app, began = self._app, time.time()
+        if not app.saved_directories:
+            yield "the configuration is saved"
+            return
+        earlier = self._repository.part(FILES)
+        last, used = earlier[-1] if earlier else None, self._used_directories()
+        if last and not may_be_empty:
+            for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
+                raise AppError(
+                    f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
+                    "backup --allow-empty`"
+                )
+        since = str(int(began))
+        if last and 0 <= began - last.began <= 2 * self._settings.files_interval / SECOND:
+            since = last.value("since")
+        output = self._restic.run(
+            *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
+            *([f"--parent={last.id}"] if last else []),
+            *("--", *(n for n in app.saved_directories if os.path.lexists(f"{app.files}/{n}"))),
+            prefix=("unshare", "--mount", "sh", "-c", _WITHOUT_LINKS, app.files),
+            timeout_s=None,
+            on_error=_refuse_incomplete,
+        )
+        summary = decoded(output.strip().rpartition("\n")[2], _Summary)
+        self._note_growth(last, summary)
+        start = next((each.began for each in earlier if each.value("since") == since), began)
+        yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(start))}"
+        yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(began))}"
+        yield (
+            f"saved {summary.total_files_processed} files, of which "
+            f"{summary.files_new + summary.files_changed} are new or changed"
+        )
+
+    def _used_directories(self) -> set[str]:
+        """Return the directories that are not empty."""
+        mount, used = self._app.files, set[str]()
+        if not os.path.ismount(mount):
+            raise AppError(f"{mount} is not mounted; see `hamgr status`")
+        if not os.access(mount, os.W_OK):
+            raise AppError(f"root could not restore {mount}; export it with no_root_squash")
+        for name in self._app.saved_directories:
+            if os.path.islink(path := f"{mount}/{name}"):
+                raise AppError(f"{path} is a symbolic link; replace it with a directory")
+            with suppress(FileNotFoundError), os.scandir(path) as entries:
+                used.update([name] if next(entries, None) else [])
+        return used
+
+    def _note_growth(self, parent: ResticSnapshot | None, new: _Summary) -> None:
+        old = self._growth
+        is_next = parent is not None and parent.id[:8] == old.last
+        has_only_added = is_next and (new.files_changed, new.files_unmodified) == (0, old.files)
+        existing = {each.id[:8] for each in self._repository.snapshots}
+        redundant = [each for each in old.redundant if each in existing]
+        redundant += [old.last] if has_only_added and old.has_only_added else []
+        self._growth = _Growth(
+            new.snapshot_id[:8], new.total_files_processed, has_only_added, redundant
+        )
+        with suppress(OSError):
+            write_file(self._growth_file, json.encode(self._growth), durable=False)
+
+    def remove_obsolete(self, now: float, *, is_urgent: bool = False) -> None:
+        """Remove what no restore within the retention needs, if enough has accumulated."""
+        start, saved = now - self._settings.retention_days * DAY_S, self._repository.part(FILES)
+        expired: list[ResticSnapshot] = []
+        is_due = is_urgent
+        for part in (saved, self._repository.part(CONFIGURATION)):
+            # A restore to the retention's start needs two earlier snapshots.
+            old = [each for each in part if each.began < start]
+            expired += old[:-2]
+            is_due |= any(each.began < start - DAY_S for each in old[2:3])
+        # The ends of a period stay. So does one snapshot in each hour, which limits the files from
+        # later times that a restore adds.
+        redundant = [
+            each
+            for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
+            if each.id[:8] in self._growth.redundant
+            and before.value("since") == after.value("since")
+            and before.began // HOUR_S == each.began // HOUR_S
+        ]
+        if (is_due and expired) or len(redundant) > REDUNDANT_MAX:
+            self._restic.remove(sorted({each.id for each in (*expired, *redundant)}), _REPACK)
+
+
+def _refuse_incomplete(line: str) -> None:
+    """Raise before restic completes a snapshot that lacks a file which still exists."""
+    if "does not exist, skipping" in line:
+        raise AppError("a directory has disappeared during the backup; check the file system")
+    with suppress(DecodeError, FileNotFoundError):
+        item = json.decode(line, type=_Error).item
+        if not re.search(r'"Err":2\b|no such file', line):
+            os.lstat(item)
+            # The message reaches the status, and the name could be a user's data.
+            sys.stderr.write(line)
+            raise AppError("a file cannot be read; the job's journal names it")
+
+
+def saved_configuration(
+    text: str, config: Config, app: Application, secrets: AppSecrets
+) -> SavedConfiguration:
+    """Collect from this node what a recovery of the site needs."""
+    paths = bundle.shared_files(config).keys() - {*bundle.required_files(config), KEY_FILE}
+    paths |= {config.alerts.urls_file} - {""}
+    for service in config.group[app.group("db")].service:
+        if app.adoption.database_group and (own := getattr(service.settings, "backup", None)):
+            paths |= {*own.secret_files.values(), own.ca_file} - {""}
+    texts, version = {}, ""
+    for path in paths:
+        with suppress(OSError, UnicodeError):  # Only the nodes of a group need its secrets.
+            texts[path] = Path(path).read_text()
+    with suppress(OSError, DecodeError, KeyError):
+        version = json.decode(REPORT.read_bytes(), type=dict[str, AppReport])[app.name].version
+    software = {name: prerequisites.package_version(name) for name in prerequisites.packages(app)}
+    return SavedConfiguration(
+        app=app.name,
+        document=text,
+        secrets=secrets,
+        files=texts,
+        version=version,
+        packages={"hamgr": __version__, **software},
+    )
+
+
+def main(name: str, *arguments: str) -> None:
+    """Run the job. The last line of the output is the result. Exit with status 1 on failure."""
+    os.nice(10)
+    try:
+        text = split_header(load_configuration(Path(files.APPLIED).parent).document).document
+        config = parse(text, placeholders=True).config
+        app = config.applications.get(name) if config else None
+        if config is None or app is None or app.backup is None:
+            raise AppError(f"this node has not stored the `backup` table of {name}; try again")
+        secrets = unseal(app.state.secrets, secrets_key(config), name)
+        saved = saved_configuration(text, config, app, secrets)
+        if CREATE in arguments:
+            prepare_directory(app)
+        for line in AppBackupRun(app, secrets).run(saved, arguments):
+            os.write(1, f"{line}\n".encode())
+    except (AppError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,291 @@
+"""The restic repository of an application's directories and configuration. Only root uses it.
+
+A snapshot's host is the application's identity, and its tags say what it contains. The methods
+block, and raise AppError or OSError.
+"""
+
+import hmac
+import math
+import os
+import pwd
+import re
+import shutil
+import stat
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import groupby
+from pathlib import Path
+
+from msgspec import Struct
+
+from hamgr.adapters.restic import MissingRepository, Restic, ResticSnapshot, decoded
+from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import POSTGRESQL, AppBackup
+from hamgr.config.schema import Config
+from hamgr.files import directory_of, make_directory, sync_directory
+from hamgr.model.database.backups import Period
+from hamgr.options.permissions import unsafe_path
+from hamgr.options.times import format_period, format_time
+
+SUBDIRECTORY = "application"
+CACHE = Path("/var/cache/hamgr")
+FILES, CONFIGURATION = "files", "configuration"
+"""The values of the tag `part`."""
+CONFIGURATION_FILE = "configuration.json"
+_INCLUDES_MAX = 200
+"""restic compares each file with each pattern, so with more it is faster to restore everything."""
+
+
+class SavedConfiguration(Struct, frozen=True, kw_only=True):
+    """All that fresh nodes need besides the data. Later versions must be able to read it."""
+
+    app: str
+    document: str
+    """The text of the revision, which contains the profile."""
+    secrets: AppSecrets
+    files: dict[str, str]
+    """The secrets of fence devices, jobs and the like, by path."""
+    version: str
+    packages: dict[str, str]
+    """The versions of the application, and of the Debian packages that run it."""
+
+
+@dataclass(frozen=True)
+class RestorePoint:
+    """The backups that give the directories as they were at one time."""
+
+    target: float
+    version: str
+    """The application's version as `AppReport.version` had it, or "" if that was unknown."""
+    base: ResticSnapshot | None = None
+    """The last snapshot that began before the target; None without saved directories."""
+    older: ResticSnapshot | None = None
+    """It has the files that were deleted after the target, but before `base` reached them."""
+    newer: ResticSnapshot | None = None
+    warning: str = ""
+
+    @property
+    def saved_at(self) -> float:
+        """When the last of the snapshots began, or 0."""
+        return last.began if (last := self.newer or self.base) else 0
+
+    @property
+    def is_enclosed(self) -> bool:
+        """Whether a further backup would add nothing."""
+        return self.base is None or self.newer is not None
+
+
+class _Change(Struct):
+    path: str = ""
+    modifier: str = ""
+
+
+class _Size(Struct):
+    total_file_count: int = 0
+    total_size: int = 0
+
+
+def database_key(passphrase: str) -> str:
+    """Return the key of the database's backups, from which its user cannot get the passphrase."""
+    return hmac.digest(passphrase.encode(), b"database", "sha256").hex()
+
+
+def prepare_directory(app: Application) -> None:
+    """In a mounted repository, give the database's user a directory of its own."""
+    if app.backup is None or not (path := app.backup.repository).startswith("/"):
+        return
+    if not os.path.isdir(path):
+        raise AppError(f"the repository {path} does not exist; mount it on all nodes")
+    # Its owner could have root write elsewhere, by replacing a directory with a link.
+    if problem := unsafe_path(path):
+        raise AppError(f"another user controls the repository: {problem}")
+    if app.database_backup:
+        user = pwd.getpwnam("postgres" if app.product == POSTGRESQL else "mysql")
+        make_directory(directory := Path(str(app.database_backup["repository"])), 0o750)
+        os.chown(directory, user.pw_uid, user.pw_gid)
+        sync_directory(directory)
+
+
+class AppRepository:
+    """Reads the list of snapshots once."""
+
+    def __init__(
+        self, backup: AppBackup, texts: Mapping[str, str], app: Application | None = None
+    ) -> None:
+        """`texts` has the files that the table names, by path. A restore needs `app`."""
+        if missing := [path for path in backup.secret_files.values() if path not in texts]:
+            raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app install`")
+        secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
+        cache = CACHE / app.name / "restic" if app else None
+        self.restic, self.app = Restic(backup, secrets, SUBDIRECTORY, cache), app
+
+    @classmethod
+    def open(cls, config: Config, app: Application) -> "AppRepository":
+        """Return the repository of an application that has been installed on this node."""
+        if app.backup is None:
+            raise AppError(f"{app.name} has no backups; run `hamgr app install --backup`")
+        secrets = unseal(app.state.secrets, secrets_key(config), app.name)
+        return cls(app.backup, secrets.copies, app)
+
+    @cached_property
+    def snapshots(self) -> list[ResticSnapshot]:
+        """All snapshots, oldest first."""
+        return self.restic.snapshots()
+
+    def part(self, name: str) -> list[ResticSnapshot]:
+        """Return the snapshots of FILES or of CONFIGURATION."""
+        return [each for each in self.snapshots if each.value("part") == name]
+
+    @property
+    def site(self) -> int:
+        """The `StoredApp.site` of the cluster that has last taken over the repository."""
+        return max((int(each.value("site") or 0) for each in self.snapshots), default=0)
+
+    def require_owner(self, app: Application, secrets: AppSecrets) -> None:
+        """Refuse a repository to which this cluster must neither add nor expire anything."""
+        where = self.restic.storage.repository
+        if any(each.hostname != secrets.identity for each in self.snapshots if each.value("part")):
+            raise AppError(
+                f"{where} has the backups of another installation; choose another path, or "
+                "recover that one with `hamgr init --from-backup`"
+            )
+        if self.site > app.state.site:
+            raise AppError(
+                f"another site took over {where} at {format_time(self.site)}; send all users "
+                "there, or give this site another repository"
+            )
+
+    def create(self) -> None:
+        """Create the repository unless it exists."""
+        try:
+            self.snapshots  # noqa: B018
+        except MissingRepository:
+            self.restic.create()
+
+    def configuration(self) -> SavedConfiguration:
+        """Return the latest configuration of the site that owns the repository."""
+        if not (saved := self.part(CONFIGURATION)):
+            raise AppError(f"{self.restic.location} has no configuration; check the address")
+        last = max(saved, key=lambda each: (int(each.value("site")), each.time))
+        text = self.restic.run("dump", "--no-lock", last.id, f"/{CONFIGURATION_FILE}")
+        return decoded(text, SavedConfiguration)
+
+    def periods(self) -> list[Period]:
+        """Return the periods in which no two backups of the files are far apart."""
+        runs = [[*run] for _, run in groupby(self.part(FILES), lambda each: each.value("since"))]
+        return [Period(int(run[0].began), int(run[-1].began)) for run in runs]
+
+    def point(self, target: float | None) -> RestorePoint:
+        """Return the backups for a Unix time, or the latest ones for None."""
+        assert self.app is not None
+        at, files = math.inf if target is None else target, self.part(FILES)
+        saved = self.part(CONFIGURATION)
+        versions = [each.value("version") for each in saved if each.began <= at or each is saved[0]]
+        version = next(filter(None, reversed(versions)), "")
+        if not self.app.saved_directories:
+            return RestorePoint(at, version)
+        count = sum(int(each.began) <= at for each in files)
+        if not count:
+            known = ", ".join(format_period(each.start, each.end) for each in self.periods())
+            raise AppError(f"no backup has the files of that time; recoverable: {known or 'none'}")
+        older, base, newer = [None, *files, None][count - 1 : count + 2]
+        assert base is not None
+        warning = ""
+        if newer and newer.value("since") != base.value("since"):
+            gap = format_period(int(base.began), int(newer.began))
+            warning = f"no files were saved from {gap}; those that existed only then are missing"
+        return RestorePoint(at, version, base, older, newer, warning)
+
+    def size(self, point: RestorePoint) -> tuple[int, int]:
+        """Return about how many files and bytes a restore writes."""
+        if point.base is None:
+            return 0, 0
+        size = decoded(self.restic.run("stats", "--no-lock", "--json", point.base.id), _Size)
+        return size.total_file_count, size.total_size
+
+    def restore(self, point: RestorePoint, target: Path) -> None:
+        """Create `target`, with each saved directory in it. All belongs to the application's user.
+
+        That user may own the parent. The result also has the files that were deleted shortly before
+        the point, or created shortly after it. After a failure, the caller removes `target`.
+        """
+        assert self.app is not None
+        owner = pwd.getpwnam(self.app.user)
+        with _private_directory(target) as own:
+            for snapshot in filter(None, (point.base, point.older, point.newer)):
+                self._add(point, snapshot, own)
+            for name in self.app.saved_directories:
+                (own / name).mkdir(exist_ok=True)
+            # The user's ID can differ at another site. The top is last, as it admits that user.
+            for parent, directories, others in os.walk(own, onerror=_raise):
+                for path in (Path(parent, name) for name in (*directories, *others)):
+                    if path.lstat()[stat.ST_UID : stat.ST_GID + 1] != (owner.pw_uid, owner.pw_gid):
+                        os.lchown(path, owner.pw_uid, owner.pw_gid)
+            os.chown(own, owner.pw_uid, owner.pw_gid)
+
+    def _add(self, point: RestorePoint, snapshot: ResticSnapshot, target: Path) -> None:
+        """Add the files of a snapshot that `target` lacks, or has as they were at another time."""
+        assert point.base is not None
+        patterns = [] if snapshot is point.base else self._differences(point.base, snapshot)
+        if not (patterns or snapshot is point.base):
+            return
+
+        def is_better(new: float, present: float) -> bool:
+            if snapshot is point.older:
+                return new <= point.target < present
+            return present < new <= point.target
+
+        # In a directory with files, restic could write through a link from another snapshot.
+        (fresh := target / ".hamgr-snapshot").mkdir()
+        options = [f"--include={each}" for each in patterns if len(patterns) <= _INCLUDES_MAX]
+        command = ("restore", "--no-lock", "--quiet", f"--target={fresh}", *options, snapshot.id)
+        self.restic.run(*command, timeout_s=None)
+        _merge(fresh, target, is_better)
+        shutil.rmtree(fresh)
+
+    def _differences(self, base: ResticSnapshot, other: ResticSnapshot) -> list[str]:
+        """Return a pattern for each file that `other` has added or changed."""
+        lines = self.restic.run("diff", "--no-lock", "--json", base.id, other.id, timeout_s=None)
+        changes = (decoded(line, _Change) for line in lines.split("\n") if line)
+        paths = (each.path for each in changes if each.modifier not in ("", "-"))
+        # A name can contain wildcards, and bytes that JSON cannot represent.
+        return [re.sub(r"(?a)[^\w/.-]", "?", path) for path in paths if not path.endswith("/")]
+
+
+def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]) -> None:
+    """Move entries without following a link. `is_better` compares two modification times."""
+    pending = [Path(name) for name in os.listdir(source)]
+    for path in pending:
+        new = (source / path).lstat()
+        try:
+            present = (target / path).lstat()
+        except FileNotFoundError:
+            os.rename(source / path, target / path)
+            continue
+        if stat.S_ISDIR(new.st_mode) and stat.S_ISDIR(present.st_mode):
+            pending += (path / name for name in os.listdir(source / path))
+        elif is_better(new.st_mtime, present.st_mtime):
+            (shutil.rmtree if stat.S_ISDIR(present.st_mode) else os.unlink)(target / path)
+            os.rename(source / path, target / path)
+
+
+def _raise(error: OSError) -> None:
+    raise error
+
+
+@contextmanager
+def _private_directory(path: Path) -> Iterator[Path]:
+    """Create a directory, and yield a path to it that the parent's owner cannot redirect."""
+    with directory_of(path) as parent:
+        os.mkdir(path.name, 0o700, dir_fd=parent)
+        descriptor = os.open(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        status = os.fstat(descriptor)
+        if status.st_uid != os.geteuid() or status.st_mode & 0o077 or os.listdir(descriptor):
+            raise AppError(f"{path} does not belong to root; export it with no_root_squash")
+        yield Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,81 @@
+"""`hamgr app backup` and `backups`."""
+
+from pathlib import Path
+
+import click
+
+from hamgr.admin import backups
+from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
+from hamgr.admin.apps.repository import AppRepository
+from hamgr.admin.apps.secrets import AppError
+from hamgr.cli import screen
+from hamgr.cli.app_access import app_changes, installed, name_argument
+from hamgr.cli.operation import EXIT_HELP
+from hamgr.cli.options import (
+    json_option,
+    run_dir_option,
+)
+from hamgr.client import jobs
+from hamgr.client.database import DatabaseClient
+from hamgr.config.apps.application import FILES_JOB, Application
+from hamgr.config.schema import Config
+from hamgr.model.database.backups import BACKUP_JOB, REPEATED, Period, TaskKind
+from hamgr.model.jobs import RunState
+from hamgr.options.times import format_period
+
+
+def _database_with_backups(run_dir: Path, config: Config, found: Application) -> DatabaseClient:
+    for service in config.group[found.group("db")].service:
+        if found.backup and service.driver_class.offer(service.settings).has_backups:
+            return DatabaseClient(run_dir, found.group("db"), service.name)
+    if found.backup:
+        raise AppError(f"the group {found.group('db')} has no backups; give it a `backup` table")
+    raise AppError(f"{found.name} has no backups; run `hamgr app install --backup REPOSITORY`")
+
+
+@click.command(epilog=EXIT_HELP, short_help="Take a backup now.")
+@name_argument
+@click.option("--allow-empty", is_flag=True, help="Save a directory that has lost all its files.")
+@run_dir_option
+def backup(name: str, allow_empty: bool, run_dir: Path) -> None:
+    """Back up the configuration, the directories and the database, outside the schedule.
+
+    If the repository is empty, the command begins a new one.
+    """
+    with app_changes(run_dir) as cluster:
+        found = installed(config := cluster.applied()[1], name)
+        database = _database_with_backups(run_dir, config, found)
+        for group, job, arguments in (
+            (found.group("backup"), FILES_JOB, (CREATE, *[ALLOW_EMPTY] * allow_empty)),
+            (database.group, BACKUP_JOB.format(database.service), ()),
+        ):
+            last = jobs.run(run_dir, group, job, arguments, cluster.progress)
+            # The next holder may lack the mount, so it must not begin a repository.
+            again = (REPEATED, *arguments[1:])
+            last = jobs.repeat_if_interrupted(run_dir, group, job, last, again, cluster.progress)
+            if last.state is not RunState.SUCCEEDED:
+                raise AppError(f"{last.state}: {last.message}")
+            screen.echo(last.message)
+
+
+@click.command("backups", epilog=EXIT_HELP, short_help="List the periods that can be restored.")
+@name_argument
+@json_option
+@run_dir_option
+def list_backups(name: str, as_json: bool, run_dir: Path) -> None:
+    """List the periods to which both the database and the directories can be restored."""
+    with app_changes(run_dir) as cluster:
+        found = installed(config := cluster.applied()[1], name)
+        database = _database_with_backups(run_dir, config, found)
+        task = backups.new_task(TaskKind.LIST)
+        rows = backups.complete(database, backups.acting_member(database), task)[0].periods
+        files = AppRepository.open(config, found).periods() if found.saved_directories else None
+    both = (Period(max(a.start, b.start), min(a.end, b.end)) for a in rows for b in files or rows)
+    periods = [each for each in both if each.start <= each.end and files != []]
+    if as_json:
+        screen.echo_json(periods=periods, database=rows, files=files)
+        return
+    for title, listed in (("database:", rows), ("files:", files), ("recoverable:", periods)):
+        texts = [format_period(each.start, each.end) for each in listed or ()] or ["nothing"]
+        for text in texts if listed is not None else ():
+            screen.echo(f"{title:<12} {text}")

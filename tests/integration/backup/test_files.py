@@ -1,0 +1,153 @@
+"""The backups of an application's directories, with the real restic and without a cluster."""
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from hamgr.admin.apps import backup, repository
+from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
+from hamgr.admin.apps.secrets import AppError
+from tests.support.file_backups import USER, SavedApplication
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SavedApplication]:
+    monkeypatch.setattr(repository, "CACHE", tmp_path / "cache")
+    saved = SavedApplication(tmp_path / "mount", tmp_path / "storage")
+    saved.mount.mkdir()
+    saved.storage.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", saved.mount], check=True)
+    try:
+        saved.uploads.mkdir()
+        yield saved
+    finally:
+        subprocess.run(["umount", "--quiet", saved.mount], check=False)
+
+
+def contents(directory: Path) -> dict[str, str]:
+    files = (path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
+    return {str(path.relative_to(directory)): path.read_text() for path in files}
+
+
+def restored(own: SavedApplication, at: float | None) -> dict[str, str]:
+    source, target = own.repository(), own.mount / "restored"
+    source.restore(source.point(at), target)
+    assert {path.lstat().st_uid for path in (target, *target.rglob("*"))} == {USER.pw_uid}
+    assert os.listdir(target) == ["uploads"]
+    found = contents(target / "uploads")
+    shutil.rmtree(target)
+    return found
+
+
+def write(own: SavedApplication, **files: str) -> None:
+    for name, text in files.items():
+        (own.uploads / name).write_text(text)
+
+
+def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplication) -> None:
+    (own.mount / "sessions").mkdir()
+    (own.mount / "sessions/one").touch()
+    write(own, early="old", late="old", deleted="gone")
+    own.back_up(CREATE)
+    write(own, early="new", **{"odd [*] \udcff": "added"})
+    at, expected = time.time(), contents(own.uploads)
+    time.sleep(0.05)
+    write(own, late="new")
+    (own.uploads / "deleted").unlink()
+    own.version = "2.0"
+    own.back_up()
+    assert restored(own, at) == expected
+    assert [own.repository().point(each).version for each in (at, None)] == ["1.0", "2.0"]
+    with pytest.raises(AppError):
+        own.repository().point(at - 3600)
+
+
+def test_a_restore_does_not_write_through_a_link(own: SavedApplication, tmp_path: Path) -> None:
+    (outside := tmp_path / "outside").mkdir()
+    (own.uploads / "name").symlink_to(outside)
+    own.back_up(CREATE)
+    (own.uploads / "name").unlink()
+    (own.uploads / "name").mkdir()
+    (own.uploads / "name/file").write_text("text")
+    at = time.time()
+    own.back_up()
+    restored(own, at)
+    assert os.listdir(outside) == [] and outside.stat().st_uid == 0
+
+
+def test_thinning_and_expiry_keep_every_time_restorable(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup, "HOUR_S", 10**10)
+    states = []
+    for step in range(7):
+        write(own, **{f"file{step}": str(step)})
+        if step == 4:
+            (own.uploads / "file3").unlink()
+        states.append((time.time(), contents(own.uploads)))
+        own.back_up(*[CREATE] * (not step))
+    periods = own.repository().periods()
+    monkeypatch.setattr(backup, "REDUNDANT_MAX", 0)
+    own.job().remove_obsolete(time.time())
+    thinned = own.repository()
+    assert len(thinned.part("files")) == 4 and thinned.periods() == periods
+    for at, expected in states[2:6:1]:
+        assert restored(own, at).items() >= expected.items()
+    own.job().remove_obsolete(time.time() + 16 * 86400)
+    assert len(own.repository().part("files")) == 2
+    assert restored(own, None).items() >= states[-1][1].items()
+    assert own.repository().configuration().version == "1.0"
+
+
+def test_a_missing_directory_or_repository_is_not_taken_for_the_truth(
+    own: SavedApplication,
+) -> None:
+    write(own, file="text")
+    with pytest.raises(AppError, match="mount it"):
+        own.back_up()
+    own.back_up(CREATE)
+    (own.uploads / "file").unlink()
+    with pytest.raises(AppError, match="empty"):
+        own.back_up()
+    own.interval = "1s"
+    time.sleep(2)
+    own.back_up(ALLOW_EMPTY)
+    subprocess.run(["umount", own.mount], check=True)
+    own.uploads.mkdir()
+    write(own, stray="text")
+    with pytest.raises(AppError, match="not mounted"):
+        own.back_up(ALLOW_EMPTY)
+    assert len(own.repository().periods()) == 2
+
+
+def test_a_backup_that_cannot_read_a_file_leaves_no_snapshot(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(own, readable="text", unreadable="text")
+    (own.uploads / "unreadable").chmod(0)
+    limited = "exec setpriv --bounding-set -dac_override,-dac_read_search"
+    monkeypatch.setattr(backup, "_WITHOUT_LINKS", backup._WITHOUT_LINKS.replace("exec", limited))
+    with pytest.raises(AppError, match="cannot be read"):
+        own.back_up(CREATE)
+    assert own.repository().periods() == []
+
+
+def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) -> None:
+    own.back_up(CREATE)
+    own.site = int(time.time())
+    own.back_up()
+    before, own.site = sorted(own.storage.rglob("*")), 0
+    with pytest.raises(AppError, match="another site"):
+        own.back_up(CREATE)
+    own.site, own.secrets = 2**32, structs.replace(own.secrets, seed="00")
+    with pytest.raises(AppError, match="another installation"):
+        own.back_up(CREATE)
+    assert sorted(own.storage.rglob("*")) == before

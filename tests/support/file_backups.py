@@ -1,0 +1,68 @@
+"""An application whose directory and repository are on this machine, for the real restic."""
+
+import os
+import pwd
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec import structs
+
+from hamgr.admin.apps.backup import AppBackupRun
+from hamgr.admin.apps.repository import AppRepository, SavedConfiguration
+from hamgr.admin.apps.secrets import AppSecrets
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.profile import MAIN_FILE
+from hamgr.config.apps.table import App, AppFiles, StoredApp
+
+USER = pwd.getpwnam("nobody")
+_PROFILE = f"""
+user = "{USER.pw_name}"
+health = "/"
+directory = {{ uploads = {{}}, sessions = {{ backup = false }} }}
+"""
+
+
+@dataclass
+class SavedApplication:
+    """`mount` must be a mount point, and `storage` an existing directory."""
+
+    mount: Path
+    storage: Path
+    site: int = 0
+    version: str = "1.0"
+    interval: str = "5m"
+    secrets = AppSecrets(copies={"/key": os.urandom(16).hex()})
+
+    @property
+    def uploads(self) -> Path:
+        return self.mount / "uploads"
+
+    @property
+    def app(self) -> Application:
+        backup = {"repository": str(self.storage), "encryption_key_file": "/key"}
+        table = App(profile="own", files=AppFiles(mount=str(self.mount)))
+        return Application(
+            name="crm",
+            table=structs.replace(table, backup={**backup, "files_interval": self.interval}),
+            state=StoredApp(site=self.site),
+            texts={MAIN_FILE: _PROFILE},
+            nodes={},
+        )
+
+    def repository(self) -> AppRepository:
+        assert self.app.backup is not None
+        return AppRepository(self.app.backup, self.secrets.copies, self.app)
+
+    def job(self) -> AppBackupRun:
+        return AppBackupRun(self.app, self.secrets)
+
+    def back_up(self, *arguments: str) -> list[str]:
+        saved = SavedConfiguration(
+            app="crm",
+            document=str(self.site),
+            secrets=self.secrets,
+            files={},
+            version=self.version,
+            packages={},
+        )
+        return list(self.job().run(saved, arguments))
