@@ -221,7 +221,8 @@ def build(output: Path, architecture: str, suffix: str = "") -> Path:
         add_command_help(tree, version, timestamp)
         add_documentation(tree, bundled, version, timestamp)
         add_control(tree, version, architecture, libraries.split(project())[0])
-        pack = ["dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build"]
+        # zstd would be faster, but Debian 12's lintian rejects it.
+        pack = ["dpkg-deb", "--root-owner-group", "-Zgzip", "-z3", "--build"]
         subprocess.run([*pack, tree.root, unfinished], check=True, stdout=subprocess.DEVNULL)
         unfinished.replace(package)
     return package
