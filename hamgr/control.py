@@ -59,8 +59,8 @@ against a killed agent, because systemd kills the deadman along with the rest of
 
 
 AgentPhase = Literal["starting", "running", "stopping"]
-FenceTestState = Literal["passed", "failed", "unknown", "refused"]
-"""`unknown` means that there was no response in time, and `refused` that no test has run."""
+FenceTestState = Literal["passed", "failed", "unknown"]
+"""`unknown` means that there was no response in time."""
 
 
 class ErrorCode(StrEnum):
@@ -275,7 +275,7 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class AgentStatus(NodeFacts, frozen=True, kw_only=True):
-    """The reply to the commands `status` and `watch`."""
+    """The reply to the command `status`."""
 
     schema: int = SCHEMA
     process: ProcessStatus
@@ -378,13 +378,6 @@ class StatusCommand(_Command, frozen=True, tag="status"):
 
     peers: bool = False
     """Also ask the other agents, which can take PEER_STATUS_TIMEOUT_S."""
-
-
-class WatchCommand(_Command, frozen=True, tag="watch"):
-    """Get the status repeatedly, until the client disconnects or sends anything."""
-
-    every_ms: int = 1000
-    peers: bool = False
 
 
 class RequestCommand(_Command, frozen=True, tag="request"):
@@ -497,8 +490,6 @@ class FenceTestCommand(_Command, frozen=True, tag="fence-test"):
     """
 
     node: NodeName
-    cycle: Request | None = None
-    """If set, submit this fence request after the devices have passed, to power-cycle the node."""
     within_s: float = 60.0
 
 
@@ -556,28 +547,6 @@ class DeviceTestResult(Struct, frozen=True, kw_only=True):
     took_s: float
 
 
-class GroupRecovery(Struct, frozen=True, kw_only=True):
-    """Where and when a group of the power-cycled node became active again."""
-
-    group: GroupName
-    node: NodeName = ""
-    """Empty if the group is not active yet."""
-    after_s: float | None = None
-    """Seconds from the fence request until the group was active."""
-    outage_s: float | None = None
-    """Seconds from the fenced node's last heartbeat until the group was active."""
-
-
-class FenceCycle(Struct, frozen=True, kw_only=True):
-    """The timeline of a power cycle, in seconds since the fence request."""
-
-    off_s: float | None = None
-    """When a device confirmed that the node was off; None if no device did."""
-    groups: tuple[GroupRecovery, ...] = ()
-    back_s: float | None = None
-    """When the node was online again; None if it did not return in time."""
-
-
 class FenceTestResult(Struct, frozen=True, kw_only=True):
     """The result of testing the fence devices of a node."""
 
@@ -588,8 +557,6 @@ class FenceTestResult(Struct, frozen=True, kw_only=True):
     reason: str
     """Why the test did not pass; empty if it did."""
     devices: tuple[DeviceTestResult, ...]
-    cycle: FenceCycle | None = None
-    """None if the test did not include a power cycle."""
     recorded: bool = False
     """The passed test is stored in ZooKeeper. If not, the agent keeps trying while it runs."""
 
@@ -649,7 +616,6 @@ LongCommand = (
 """The commands that can report progress before their result."""
 ControlCommand = (
     StatusCommand
-    | WatchCommand
     | WebStateCommand
     | ConfigurationCommand
     | StopCommand

@@ -447,7 +447,7 @@ class FenceTestRecord(Struct, frozen=True, kw_only=True):
     """The node that ran the test."""
     devices: tuple[DeviceName, ...] = ()
     cycle: bool = False
-    """The test power-cycled the node, and the node rejoined the cluster."""
+    """The test power-cycled the node. Only version 0.3 sets this and `cycle_at`."""
     cycle_at: str = ""
     """Time of the last test with a power cycle, in the format of `at`; empty if there was none."""
     wiring: str = ""

@@ -145,11 +145,7 @@ class Agent:
             self.current_engine, ports.coordinator, self._calls, ports.procedures
         )
         self._fence_tester = FenceTester(
-            self.current_engine,
-            ports.devices,
-            self._calls,
-            self._requests.submit,
-            ports.fence_tests,
+            self.current_engine, ports.devices, self._calls, ports.fence_tests
         )
         self._reporter = StatusReporter(info, ports, self._config, self._recorder)
         self._timeline = TimelineRecorder(
@@ -494,7 +490,6 @@ class Agent:
 
     def _record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
         self._housekeeping.record(now, event, effects)
-        self._fence_tester.update(now)
         self._timeline.observe(now, event, effects)
 
     def _stalled(self, lateness: Duration) -> None:

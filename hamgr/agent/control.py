@@ -51,7 +51,6 @@ from hamgr.control import (
     RequestCommand,
     StatusCommand,
     StopCommand,
-    WatchCommand,
     WebState,
     WebStateCommand,
 )
@@ -73,7 +72,6 @@ WRITE_TIMEOUT_S = 5.0
 """A client that does not read a reply within this time is disconnected."""
 WITHIN_S_MAX = 3600.0
 """Upper limit for the timeout that a client may request."""
-WATCH_MS_MIN = 100
 PROGRESS_MAX = 100
 """Maximum number of progress messages queued for a slow client. Further ones are dropped."""
 
@@ -115,7 +113,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     archive: Callable[[NodeName, ArchiveRequest], Awaitable[ArchiveReply]]
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
     checkpoint: Callable[[str, Checkpoint], Awaitable[str]]
-    fence_test: Callable[[FenceTestCommand, float, Progress], Awaitable[FenceTestResult]]
+    fence_test: Callable[[NodeName, float, Progress], Awaitable[FenceTestResult]]
     database: Callable[[GroupName, str, DatabaseRequest, NodeName], Awaitable[TaskState | None]]
     """See `Services.operate`."""
 
@@ -238,22 +236,18 @@ class ControlServer:
                 await client.send_error(ErrorCode.BAD_COMMAND, f"invalid command: {error}")
                 continue
             try:
-                await self._execute(command, reader, client)
+                await self._execute(command, client)
             except CommandError as error:
                 await client.send_error(error.code, str(error))
 
     async def _throttle(self) -> None:
         """Wait until the next connection or command is due. Root does not wait."""
 
-    async def _execute(
-        self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
-    ) -> None:
+    async def _execute(self, command: ControlCommand, client: _Client) -> None:
         handlers = self._handlers
         match command:
             case StatusCommand():
                 await client.send(self._status_reply(await self._ask_peers(command)))
-            case WatchCommand():
-                await self._watch(command, reader, client)
             case ExplainCommand(group=group, node=node):
                 await client.send({"explanation": handlers.explain(group, node)})
             case ConfigurationCommand():
@@ -300,21 +294,6 @@ class ControlServer:
         except ValueError as error:
             raise CommandError(ErrorCode.INVALID_ARGUMENT, str(error)) from error
 
-    async def _watch(
-        self, command: WatchCommand, reader: asyncio.StreamReader, client: _Client
-    ) -> None:
-        interval_s = max(command.every_ms, WATCH_MS_MIN) / 1000
-        while not reader.at_eof():
-            await self._throttle()
-            await self._execute(StatusCommand(command.peers), reader, client)
-            try:
-                # Any input from the client, including EOF, ends the watch.
-                async with asyncio.timeout(interval_s):
-                    await reader.read(LINE_BYTES_MAX)
-                    return
-            except TimeoutError:
-                continue
-
     async def _execute_with_progress(self, command: LongCommand, client: _Client) -> None:
         """Run a slow command, and send its progress messages followed by its result."""
         messages: asyncio.Queue[str | None] = asyncio.Queue()
@@ -345,8 +324,8 @@ class ControlServer:
                 return handlers.rebuild(down, progress)
             case RecoverCommand():
                 return handlers.recover(command, progress)
-            case FenceTestCommand(within_s=within_s):
-                return handlers.fence_test(command, min(within_s, WITHIN_S_MAX), progress)
+            case FenceTestCommand(node=node, within_s=within_s):
+                return handlers.fence_test(node, min(within_s, WITHIN_S_MAX), progress)
             case CheckpointCommand(operation, checkpoint):
                 return handlers.checkpoint(operation, checkpoint)
             case JobCommand():
@@ -400,16 +379,11 @@ class StatusServer(ControlServer):
         async with self._turn:
             await asyncio.sleep(max(STATUS_PAUSE_MIN_S, self._resume_at - time.monotonic()))
 
-    async def _execute(
-        self, command: ControlCommand, reader: asyncio.StreamReader, client: _Client
-    ) -> None:
+    async def _execute(self, command: ControlCommand, client: _Client) -> None:
         peers = await self._ask_peers(command)
         started = time.thread_time()
         reply: dict[str, Any]
         match command:
-            case WatchCommand():
-                await self._watch(command, reader, client)
-                return
             case ActionCommand():
                 await self._execute_with_progress(command, client)
                 return

@@ -139,13 +139,8 @@ def status(run_dir: Path, *, peers: bool = False) -> AgentStatus:
     return decode_status(call(run_dir, {"do": "status"}))
 
 
-def watch(run_dir: Path) -> Iterator[AgentStatus]:
-    """Yield the agent's status once per second. Raises AgentDown or AgentRefused."""
-    return map(decode_status, stream(run_dir, {"do": "watch", "peers": True}, _WITH_PEERS_S))
-
-
 def decode_status(response: dict[str, Any]) -> AgentStatus:
-    """Decode a response to `status` or `watch`. Raises AgentRefused if it is invalid."""
+    """Decode a response to `status`. Raises AgentRefused if it is invalid."""
     return decode(response.get("status"), AgentStatus)
 
 

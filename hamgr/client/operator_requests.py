@@ -160,19 +160,13 @@ def slot_warnings(status: AgentStatus, *, group: str = "", node: NodeName = "") 
 
 
 def run_fence_test(
-    node: NodeName, run_dir: Path, timeout_s: float, progress: Progress, *, cycle: bool
+    node: NodeName, run_dir: Path, timeout_s: float, progress: Progress
 ) -> FenceTestResult:
     """Have the local agent test the fence devices of a node, and return the result.
 
-    With `cycle`, the node is really fenced once the devices have passed. The state of the result
-    is unknown if the agent is down or cannot run the test.
+    Its state is unknown if the agent is down or cannot run the test.
     """
-    request = None
-    if cycle:
-        request = Request(
-            id=new_request_id(), kind=RequestKind.FENCE, node=node, by=current_operator()
-        )
-    message = {"do": "fence-test", "node": node, "cycle": request, "within_s": timeout_s}
+    message = {"do": "fence-test", "node": node, "within_s": timeout_s}
     try:
         return agent.decode(
             agent.run(run_dir, message, progress, timeout_s + GRACE_S), FenceTestResult

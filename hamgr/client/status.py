@@ -20,7 +20,6 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus, RequirementState
 
-RECONNECT_S = 0.1
 POLL_S = 1.0
 PENDING_S = 1.5
 RETRY_S = 0.25
@@ -77,17 +76,14 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
     connected = False
     while True:
         try:
-            # Unlike `watch`, `status` raises if the agent closes the connection without responding.
             yield _with_agent(agent.status(run_dir, peers=True))
             connected = True
-            yield from map(_with_agent, agent.watch(run_dir))
-            time.sleep(RECONNECT_S)
         except (AgentDown, AgentRefused) as error:
             if connected:
                 connected = False
                 yield error
             yield _without_agent(error, run_dir, config_file)
-            time.sleep(POLL_S)
+        time.sleep(POLL_S)
 
 
 def _with_agent(status: AgentStatus) -> ClusterStatus:

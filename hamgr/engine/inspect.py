@@ -56,7 +56,6 @@ from hamgr.model.types import (
     Epoch,
     GroupName,
     Instant,
-    LeaseId,
     Maintenance,
     MemberState,
     NodeName,
@@ -645,49 +644,10 @@ def node_and_spec(engine: Engine) -> tuple[NodeName, ClusterSpec]:
     return engine.node, engine.view.spec
 
 
-class FenceTarget(Struct, frozen=True, kw_only=True):
-    """The state of a peer whose fence devices are being tested."""
-
-    lease_id: LeaseId
-    """The newest lease id that is known for the peer."""
-    last_seen_at: Instant | None
-    is_reachable: bool
-    heartbeat: Heartbeat | None
-    """The peer's last heartbeat; None if the peer is unreachable."""
-    groups: dict[GroupName, GroupPlan]
-    """The groups that the peer holds according to the plan."""
-
-
-def fence_target(engine: Engine, node: NodeName, now: Instant) -> FenceTarget:
-    """Return the state of a peer. Raises KeyError if `node` is not a configured peer."""
-    detector, plan = engine.view.detector, engine.view.plan
-    peer = detector.peers[node]
-    return FenceTarget(
-        lease_id=peer.known,
-        last_seen_at=peer.last_seen_at,
-        is_reachable=detector.is_reachable(node, now),
-        heartbeat=detector.last_heartbeat(node, now),
-        groups={
-            name: group
-            for name, group in (plan.groups if plan is not None else {}).items()
-            if group.holder is not None and group.holder.node == node
-        },
-    )
-
-
-def is_peer(engine: Engine, node: NodeName) -> bool:
-    """Return whether the engine exchanges heartbeats with `node`."""
-    return node in engine.view.detector.peers
-
-
-def is_fenced(engine: Engine, node: NodeName, lease_id: LeaseId) -> bool:
-    """Return whether `node` is known to have been fenced during or after the given lease."""
-    return engine.view.is_fenced(node, lease_id)
-
-
-def fencing_halts_cluster(engine: Engine, node: NodeName, now: Instant) -> bool:
-    """Return whether the cluster would lose its quorum if `node` were fenced now."""
-    return engine.controller.fencing.would_halt_cluster(node, now)
+def is_reachable_peer(engine: Engine, node: NodeName, now: Instant) -> bool:
+    """Return whether the engine currently receives heartbeats from `node`."""
+    detector = engine.view.detector
+    return node in detector.peers and detector.is_reachable(node, now)
 
 
 def current_heartbeats(engine: Engine, now: Instant) -> tuple[Heartbeat, ...]:

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import NamedTuple
 
+from hamgr.adapters.agent_metadata import AgentMetadata
 from hamgr.adapters.fence.device import Device
-from hamgr.adapters.fence.metadata import Metadata
 
 _SET_BY_HAMGR = ("action", "nodename", "plug", "port")
 """Options that hamgr sets itself, so the configuration need not provide them."""
@@ -23,7 +23,7 @@ class OptionMismatch(NamedTuple):
     """True if the device cannot work with this setting. False for a warning."""
 
 
-def check(device: Device, metadata: Metadata) -> tuple[OptionMismatch, ...]:
+def check(device: Device, metadata: AgentMetadata) -> tuple[OptionMismatch, ...]:
     """Return all conflicts between the device's settings and the agent's metadata."""
     return (
         *_unknown(device, metadata),
@@ -34,8 +34,8 @@ def check(device: Device, metadata: Metadata) -> tuple[OptionMismatch, ...]:
     )
 
 
-def _unknown(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
-    known = [option.name for option in metadata.options]
+def _unknown(device: Device, metadata: AgentMetadata) -> Iterator[OptionMismatch]:
+    known = [option.name for option in metadata.parameters]
     for table, names in (("options", device.options), ("secrets", device.secrets)):
         for name in names:
             if name not in known:
@@ -50,10 +50,10 @@ def _unknown(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
                 )
 
 
-def _missing(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
+def _missing(device: Device, metadata: AgentMetadata) -> Iterator[OptionMismatch]:
     """Yield the required options that are set under neither their current nor their old name."""
     given = {*device.options, *device.secrets}
-    for option in metadata.options:
+    for option in metadata.parameters:
         if (
             option.required
             and not option.deprecated
@@ -61,23 +61,23 @@ def _missing(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
             and option.name not in _SET_BY_HAMGR
             and not given & {option.name, option.obsoletes}
         ):
-            about = f" ({option.about})" if option.about else ""
+            about = f" ({' '.join(option.summary.split())})" if option.summary else ""
             yield OptionMismatch(
                 f"options.{option.name}", f"{device.agent} needs this option{about}: add it"
             )
 
 
-def _invalid_choices(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
+def _invalid_choices(device: Device, metadata: AgentMetadata) -> Iterator[OptionMismatch]:
     for name, value in device.options.items():
-        option = metadata.option(name)
-        if option is not None and option.choices and value not in option.choices:
+        option = metadata.parameter(name)
+        if option is not None and option.options and value not in option.options:
             yield OptionMismatch(
-                f"options.{name}", f"{value!r} is not one of {', '.join(option.choices)}"
+                f"options.{name}", f"{value!r} is not one of {', '.join(option.options)}"
             )
 
 
-def _plugs(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
-    option = metadata.option("plug") or metadata.option("port")
+def _plugs(device: Device, metadata: AgentMetadata) -> Iterator[OptionMismatch]:
+    option = metadata.parameter("plug") or metadata.parameter("port")
     without_plug = [node for node, plug in device.plugs.items() if not plug]
     if option is None and any(device.plugs.values()):
         yield OptionMismatch(
@@ -93,7 +93,7 @@ def _plugs(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
         )
 
 
-def _unsuitable(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
+def _unsuitable(device: Device, metadata: AgentMetadata) -> Iterator[OptionMismatch]:
     for name in _COMMON:
         if name in device.options:
             yield OptionMismatch(
@@ -101,13 +101,13 @@ def _unsuitable(device: Device, metadata: Metadata) -> Iterator[OptionMismatch]:
                 "would count towards the timeout of each action; use the device's delay key",
                 severe=False,
             )
-    if metadata.unfences:
+    if any(action.is_automatic for action in metadata.operations):
         yield OptionMismatch(
             "agent",
             f"{device.agent} only revokes storage or network access, so the fenced node would "
             "keep its VIPs and services; use a device that switches its power",
         )
-    missing = [action for action in ("off", "on") if action not in metadata.actions]
+    missing = [action for action in ("off", "on") if not metadata.supports(action)]
     if missing:
         yield OptionMismatch(
             "agent",

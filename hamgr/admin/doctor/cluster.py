@@ -1,4 +1,4 @@
-"""Checks of the configuration, the cluster key and the voters."""
+"""Checks of the configuration and the cluster key."""
 
 from collections.abc import Iterator
 
@@ -98,29 +98,6 @@ def key_on_all_nodes(agent: AgentStatus) -> Iterator[Finding]:
             "; ".join(f"{node} uses {_listed(node_keys)}" for node, node_keys in keys.items()),
             "finish the key rotation with `hamgr key use` and `hamgr key drop`",
         )
-
-
-def voters(agent: AgentStatus) -> Iterator[Finding]:
-    """Check that a majority remains after one voter fails (rule 20)."""
-    plan = agent.snapshot.plan if agent.snapshot else None
-    names = plan.voters.names if plan else agent.spec.voters
-    summary = f"{len(names)} voters: {', '.join(names)}"
-    if len(names) == 2:
-        yield warning(
-            "cluster",
-            f"{summary}; after a failure, the survivor has no majority and must fail over "
-            "through ZooKeeper, which is slower, and a crash of the idle node can restart the "
-            "services on the other",
-            "add a third voter as a witness, such as the host of the third ZooKeeper server",
-        )
-    elif len(names) % 2 == 0:
-        yield note(
-            "cluster",
-            f"{summary}; they tolerate no more failures than {len(names) - 1} voters",
-            "use an odd number",
-        )
-    else:
-        yield ok("cluster", summary)
 
 
 def _listed(keys: tuple[str, ...]) -> str:

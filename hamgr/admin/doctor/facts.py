@@ -2,6 +2,7 @@
 
 from msgspec import Struct, field
 
+from hamgr.adapters.fence import OptionMismatch
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.drivers.settings import Diagnosis
@@ -142,12 +143,6 @@ class Clock(Struct, frozen=True, kw_only=True):
     """True if a time daemon synchronizes the wall clock."""
 
 
-class WallClocks(Struct, frozen=True, kw_only=True):
-    """How far the wall clocks of peers are ahead of this one, in seconds."""
-
-    ahead: dict[NodeName, float]
-
-
 class Managers(Struct, frozen=True, kw_only=True):
     """Other programs that manage interfaces and addresses on this node."""
 
@@ -193,44 +188,18 @@ class DriverChecks(Struct, frozen=True, kw_only=True):
     """A message for each installed third-party driver that cannot be used."""
 
 
-class SettingMismatch(Struct, frozen=True, kw_only=True):
-    """What does not fit between a service and its resource agent, and the remedy."""
-
-    key: str
-    """Of the service's table: "parameters.configfile"."""
-    text: str
-    severe: bool = True
-    """The service cannot work like this."""
-
-
 class FenceDevice(Struct, frozen=True, kw_only=True):
-    """One fence device, and its answers to `monitor` and `status` from this node."""
+    """Whether this node has what it needs to use one fence device."""
 
     name: str
     agent: str = ""
     """Name of the fence agent. Empty for a custom command."""
-    mismatches: tuple[SettingMismatch, ...] = ()
+    mismatches: tuple[OptionMismatch, ...] = ()
     """Conflicts between the device's settings and its agent's metadata."""
     secrets: tuple[str, ...] = ()
     """One message for each secret that is unusable on this node."""
     unseen: tuple[str, ...] = ()
     """One message for each secret that only the agent can read."""
-    own: bool = False
-    """True if the device fences only this node, which therefore never uses it."""
-    asked: bool = True
-    """False if the device was not queried: it is `own`, or its agent or a secret is missing."""
-    refusal: str = ""
-    """The error of the `monitor` action. Empty if the action succeeded."""
-    powers: dict[NodeName, str] = field(default_factory=dict)
-    """The power state of each node, "on" or "off"."""
-    status_errors: dict[NodeName, str] = field(default_factory=dict)
-    """The error of the `status` action, for each node whose state is unknown."""
-
-
-class FenceDevicesFacts(Struct, frozen=True, kw_only=True):
-    """All fence devices of the configuration."""
-
-    devices: tuple[FenceDevice, ...] = ()
 
 
 class AgentUnit(Struct, frozen=True, kw_only=True):
@@ -285,12 +254,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     network: NetworkFacts | Missing
     ensemble: EnsembleFacts | Missing
     clock: Clock | Missing
-    wall_clocks: WallClocks | Missing
     managers: Managers | Missing
     platform: Platform | Missing
     units: Units | Missing
     drivers: DriverChecks | Missing
-    fence_devices: FenceDevicesFacts | Missing
+    fence_devices: tuple[FenceDevice, ...] | Missing
     home: AgentUnit | Missing
     disk: Disk | Missing
     watchdog: WatchdogDevice | Missing

@@ -1,6 +1,7 @@
 """Checks of the clock, other address managers, the agent's privileges, its units and its disk."""
 
 from collections.abc import Iterator
+from datetime import datetime
 
 from hamgr.admin.doctor.facts import (
     AgentUnit,
@@ -10,16 +11,17 @@ from hamgr.admin.doctor.facts import (
     Managers,
     NetworkFacts,
     Units,
-    WallClocks,
 )
 from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
 from hamgr.control import AgentStatus
+from hamgr.status.inputs import StatusInputs
 
 SLEW_MAX = 0.08
 """The largest clock rate error that the timing rules allow for (see the protocol page)."""
 SLEW_NOTE = 0.001
 """NTP stays within 500 ppm (RFC 5905), but chrony can slew by up to 8.3% (maxslewrate)."""
-OFFSET_NOTE_S = 1.0
+OFFSET_NOTE_S = 5.0
+"""An agent gives its time in whole seconds, and the status of a peer takes a moment to arrive."""
 SPACE = 32 << 20
 """Recommended free space in bytes: twice the flight recorder's 16 MiB."""
 SPACE_MIN = 1 << 20
@@ -51,18 +53,19 @@ def clock_rate(clock: Clock) -> Iterator[Finding]:
         )
 
 
-def wall_clock(wall_clocks: WallClocks) -> Iterator[Finding]:
+def wall_clock(agent: AgentStatus) -> Iterator[Finding]:
     """Check that the nodes' wall clocks agree, so that their logs can be compared."""
-    for node, ahead in wall_clocks.ahead.items():
-        if abs(ahead) > OFFSET_NOTE_S:
+    for node, peer in (StatusInputs.from_agent(agent).peers or {}).items():
+        there, here = map(datetime.fromisoformat, (peer.wall_clock, agent.wall_clock))
+        if abs(ahead := (there - here).total_seconds()) > OFFSET_NOTE_S:
             yield note(
                 node,
-                f"its wall clock is {abs(ahead):.1f} s "
+                f"its wall clock is {abs(ahead):.0f} s "
                 f"{'ahead of' if ahead > 0 else 'behind'} this node's; this affects only logs",
                 "run an NTP client on both nodes",
             )
         else:
-            yield ok(node, f"its wall clock agrees within {abs(ahead):.2f} s")
+            yield ok(node, f"its wall clock agrees within {OFFSET_NOTE_S:.0f} s")
 
 
 def managed_elsewhere(

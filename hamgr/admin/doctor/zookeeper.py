@@ -35,20 +35,6 @@ Each occurs only if a server catches up from single transactions instead of a sn
 """
 
 
-def ensemble_size(here: LocalNode) -> Iterator[Finding]:
-    """Check that the ensemble has an odd number of servers, at least three."""
-    count = len(here.config.cluster.zookeeper)
-    remedy = "use three servers on three machines; the third can run on a witness node"
-    if count == 1:
-        yield warning("ensemble", "has one server; the plan cannot change while it is down", remedy)
-    elif count % 2 == 0:
-        yield warning(
-            "ensemble", f"{count} servers tolerate no more failures than {count - 1}", remedy
-        )
-    else:
-        yield ok("ensemble", f"{count} servers")
-
-
 def servers(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that every server is reachable and is serving requests."""
     for server in ensemble.servers:

@@ -34,6 +34,7 @@ from hamgr.model.drill import (
 from hamgr.model.operation import TIMEOUT_MAX_S, OperationState
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, InstanceState, Instant, NodeName, RequestKind, RequestState
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus, NodeState
 
 POLL_S = 0.5
@@ -122,6 +123,8 @@ class DrillRunner:
             try:
                 self._inject()
                 recovery_s = round((self._await_recovery(probe, began) - began) / SECOND, 1)
+                if self._fault.kind is DrillKind.FENCE:
+                    check_rebooted(self._fault.node, self._run_dir, began)
             except _DrillFailed as error:
                 self._errors.append(str(error))
             outage_s = probe.outage_s(began, time.monotonic_ns())
@@ -287,6 +290,22 @@ class DrillRunner:
             return not self._cleanup.state.is_open
         return all(node.state == NodeState.ONLINE for node in status.nodes) and all(
             group.active and not group.moving for group in status.groups
+        )
+
+
+def check_rebooted(node: NodeName, run_dir: Path, since: Instant) -> None:
+    """Raise _DrillFailed unless a node's agent has started after `since`.
+
+    A node that a device wrongly reports as off also gives up its groups and rejoins (rule 13.20).
+    """
+    try:
+        target = StatusInputs.from_agent(agent.status(run_dir, peers=True)).agents[node]
+    except (AgentDown, AgentRefused, KeyError):
+        raise _DrillFailed(f"{node} does not report whether it has rebooted; check that") from None
+    if target.process.started_ago_s > (time.monotonic_ns() - since) / SECOND:
+        raise _DrillFailed(
+            f"{node} kept running although a device reported it as off; the device controls "
+            "another machine or does not switch the power"
         )
 
 

@@ -4,8 +4,8 @@ import subprocess
 from difflib import get_close_matches
 from pathlib import Path
 
+from hamgr.adapters.agent_metadata import AgentMetadata, MetadataError, parse
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
-from hamgr.drivers.ocf.metadata import AgentMetadata, OcfMetadataError, parse
 from hamgr.options.permissions import unsafe_path
 
 TIMEOUT_S = 20.0
@@ -53,7 +53,7 @@ class AgentCatalogue:
             raise ResourceAgentUnknownError(
                 f"cannot read the metadata of {name}: no answer in {self._timeout_s:g} s"
             ) from error
-        except OcfMetadataError as error:
+        except MetadataError as error:
             raise ResourceAgentUnknownError(
                 f"cannot read the metadata of {name}: {error}"
             ) from error

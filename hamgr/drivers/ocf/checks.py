@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.adapters.agent_metadata import AgentMetadata, Parameter
 from hamgr.drivers.ocf.agent import (
     OcfService,
     ResourceAgent,
@@ -15,7 +16,6 @@ from hamgr.drivers.ocf.agent import (
     resource_agent,
 )
 from hamgr.drivers.ocf.catalogue import AgentCatalogue, ResourceAgentUnknownError
-from hamgr.drivers.ocf.metadata import AgentMetadata, Parameter
 from hamgr.drivers.settings import Diagnosis, ServiceKey
 from hamgr.model.types import SECOND, Duration
 from hamgr.options.issues import Issues

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.agent_metadata import AgentMetadata
 from hamgr.adapters.fence import Catalogue, Device, FenceAgentUnknownError, check
-from hamgr.adapters.fence.metadata import Metadata
 from hamgr.config.load import parse as parse_file
 from hamgr.model.types import Power
 from tests.unit.adapters.fencing import Asked, FixedSecret, once, run_scenario
@@ -39,7 +39,7 @@ INSTALLED = [name for name in Catalogue().names() if name not in WITHOUT_METADAT
 
 
 @functools.cache
-def metadata(agent: str) -> Metadata:
+def metadata(agent: str) -> AgentMetadata:
     return Catalogue(within_s=100).metadata(agent)
 
 
@@ -69,9 +69,9 @@ def test_metadata_of_every_installed_agent_is_parsed() -> None:
         known = dict(zip(INSTALLED, pool.map(metadata, INSTALLED), strict=True))
     assert len(known) > 80
     for name, agent in known.items():
-        assert agent.name and agent.options, name
-        assert len({option.name for option in agent.options}) == len(agent.options), name
-    assert [name for name, agent in known.items() if "off" not in agent.actions] == [
+        assert agent.name and agent.parameters, name
+        assert len({option.name for option in agent.parameters}) == len(agent.parameters), name
+    assert [name for name, agent in known.items() if not agent.supports("off")] == [
         "fence_rcd_serial"
     ]
 
@@ -83,8 +83,8 @@ def test_secret_options_of_installed_agents_are_rejected_in_the_configuration() 
         suspected = {
             option.name
             for agent in known
-            for option in agent.options
-            if SECRET_PATTERN.search(f"{option.name} {option.about}")
+            for option in agent.parameters
+            if SECRET_PATTERN.search(f"{option.name} {option.summary}")
         }
     options = "".join(f'{name} = "x"\n' for name in sorted(suspected))
     errors = parse_file(
@@ -96,13 +96,12 @@ def test_secret_options_of_installed_agents_are_rejected_in_the_configuration() 
 
 
 @pytest.mark.affected
-def test_metadata_has_aliases_choices_and_description() -> None:
+def test_metadata_has_aliases_and_choices() -> None:
     ipmi = metadata("fence_ipmilan")
-    ip = ipmi.option("ip")
+    ip = ipmi.parameter("ip")
     assert ip is not None and (ip.obsoletes, ip.deprecated) == ("ipaddr", False)
-    auth = ipmi.option("auth")
-    assert auth is not None and auth.choices == ("md5", "password", "none")
-    assert ipmi.about == "Fence agent for IPMI"
+    auth = ipmi.parameter("auth")
+    assert auth is not None and auth.options == ("md5", "password", "none")
 
 
 @pytest.mark.affected

@@ -146,20 +146,14 @@ def test_node_that_fails_to_stop_a_group_is_fenced_and_rejoins(cluster: FencedCl
     assert_exclusive(cluster, since)
 
 
-def test_power_cycle_test_is_timed_and_shown_on_every_node(cluster: FencedCluster) -> None:
+def test_fence_test_switches_nothing_and_is_shown_on_every_node(cluster: FencedCluster) -> None:
     holder, since = cluster.holder("app"), time.monotonic_ns()
-    requester = other(holder)
-    process = cluster.lab.hamgr(requester, "fence", holder, "--test", "--cycle", "--yes", "--json")
+    process = cluster.lab.hamgr(other(holder), "fence", holder, "--test", "--json")
     result = json.loads(process.stdout)
     assert (process.returncode, result["state"]) == (0, "passed"), result
-    cycle = result["cycle"]
-    [app] = [group for group in cycle["groups"] if group["group"] == "app"]
-    assert app["node"] != holder and cycle["off_s"] < app["after_s"] < cycle["back_s"]
-    assert 0 < app["outage_s"] < app["after_s"]
-    [cut] = cluster.power.power_offs(since)
-    assert cut.node == holder
+    assert not cluster.power.power_offs(since)
     for node in NODES:
-        wait_for_output(cluster.lab, node, " ago, cycle", "status", "--verbose")
+        wait_for_output(cluster.lab, node, '"fence_tested":true', "status", "--json")
 
 
 def test_on_failure_fence_fences_the_node(cluster: FencedCluster) -> None:

@@ -17,7 +17,7 @@ def test_two_voters_are_warned_and_recover_from_a_crash_of_the_idle_node():
         assert "witness = true" in str(warning)
         findings = json.loads(lab.hamgr("n1", "doctor", "--json").stdout)["findings"]
         assert any(
-            found["check"] == "voters" and "witness" in found["remedy"] for found in findings
+            found["check"] == "configuration" and "witness" in found["what"] for found in findings
         )
         (holder,) = active_nodes(lab, "app")
         lab.crash("n2" if holder == "n1" else "n1")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from hamgr.admin.doctor.collect import clocks, machine, network
+from hamgr.admin.doctor.collect import machine, network
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from tests.support.netns import Segment, eventually
 from tests.unit.admin.doctor.local_configuration import HERE
@@ -45,11 +45,6 @@ def test_interfaces_routes_and_settings_match_the_kernel(lan: Segment) -> None:
     assert [(vip.address, vip.interface) for vip in found.vips] == [("10.0.0.100/24", "eth0")]
     assert found.sources["10.0.0.2"] == "10.0.0.1"
     assert found.sources["10.9.0.3"] == found.sources[UNROUTED_ADDRESS] == ""
-
-
-def test_wall_clock_offset_of_a_responding_machine_is_measured(lan: Segment) -> None:
-    offsets = lan.call("n1", clocks.ahead, {"n2": "10.0.0.2", "n3": "10.0.0.3", "n4": "fd00::4"})
-    assert list(offsets) == ["n2"] and abs(offsets["n2"]) < 1
 
 
 def test_address_managers_are_found_only_in_this_network_namespace(

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from hamgr.adapters.agent_metadata import MetadataError, parse
 from hamgr.adapters.fence import Catalogue, FenceAgentUnknownError
-from hamgr.adapters.fence.metadata import FenceMetadataError, parse
 
 pytestmark = pytest.mark.quick
 
@@ -37,5 +37,5 @@ def test_text_around_the_metadata_is_ignored() -> None:
         "</resource-agent>"
     )
     assert parse(f"warning: odd\n{text}\nbye") == parse(text)
-    with pytest.raises(FenceMetadataError):
+    with pytest.raises(MetadataError):
         parse(text[1:])

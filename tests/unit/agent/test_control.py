@@ -124,16 +124,6 @@ def test_stale_socket_is_replaced(tmp_path: Path) -> None:
     run_with_server(tmp_path, scenario)
 
 
-def test_watch_sends_the_status_repeatedly(tmp_path: Path) -> None:
-    async def scenario(control: ControlServer) -> None:
-        async with Client(tmp_path) as client:
-            await client.send({"do": "watch", "every_ms": 1})
-            for _ in range(3):
-                assert "status" in await client.answer()
-
-    run_with_server(tmp_path, scenario)
-
-
 def test_request_sends_progress_and_result(tmp_path: Path) -> None:
     async def scenario(control: ControlServer) -> None:
         async with Client(tmp_path) as client:
@@ -245,7 +235,7 @@ def test_recorder_returns_the_newest_entries(tmp_path: Path) -> None:
         b'{"do": "status", "more": 1}',
         b"\xff\xfe",
         b'{"do": "request"}',
-        b'{"do": "watch", "every_ms": "x"}',
+        b'{"do": "status", "peers": "x"}',
     ],
 )
 def test_malformed_command_returns_an_error(tmp_path: Path, line: bytes) -> None:
@@ -323,7 +313,7 @@ def test_status_socket_answers_queries_and_refuses_everything_else(tmp_path: Pat
                 {"do": "attributes", "node": "n1", "name": "disk", "value": "new"},
             ):
                 assert (await client.call(command))["code"] == ErrorCode.PERMISSION_DENIED
-            assert "status" in await client.call({"do": "watch"})
+            assert "status" in await client.call({"do": "status"})
         await server.close()
 
     asyncio.run(scenario())

@@ -1,7 +1,6 @@
 """Tests of `hamgr fence --test` with real engines in virtual time and fake fence devices."""
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -9,11 +8,11 @@ from msgspec.structs import replace
 
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.fence_test import FenceTester
-from hamgr.control import CommandError, ErrorCode, FenceTestCommand, FenceTestResult
+from hamgr.control import CommandError, ErrorCode, FenceTestResult
 from hamgr.model.effects import RunDevice
 from hamgr.model.events import DeviceAnswered
-from hamgr.model.records import REQUESTS, Request
-from hamgr.model.spec import DeviceSpec, GroupSpec, ServiceSpec
+from hamgr.model.records import REQUESTS
+from hamgr.model.spec import DeviceSpec, GroupSpec
 from hamgr.model.types import MILLISECOND, SECOND, Power
 from hamgr.ports import FenceTestRecord
 from tests.unit.engine.cluster import SPEC, Cluster, settled
@@ -23,7 +22,6 @@ pytestmark = pytest.mark.quick
 
 IPMI = DeviceSpec(name="ipmi", nodes=("n1", "n2", "n3"), timeout=10 * SECOND)
 PDU = DeviceSpec(name="pdu", nodes=("n1",), level=2, has_status=False)
-REQUEST = Request(id="7", kind="fence", node="n1")
 ON = DeviceAnswered(run=0, ok=True, power=Power.ON)
 
 
@@ -48,7 +46,6 @@ class Harness:
             lambda: self.cluster.engines.get("n2"),
             self._adapter,
             self._calls,
-            self._submit,
             self._adapter,
             lambda: self.cluster.now,
         )
@@ -67,34 +64,13 @@ class Harness:
         self.tests[node] = test
         return True
 
-    async def _submit(self, request: Request, progress: object, within_s: float) -> Request | None:
-        self.cluster.submit(request)
-        while True:
-            record, _ = self.cluster.tree[f"{REQUESTS}/{request.id}"]
-            assert isinstance(record, Request)
-            if record.state != "open":
-                return record
-            await asyncio.sleep(0)
-
-    def test(
-        self,
-        node: str = "n1",
-        cycle: Request | None = None,
-        within_s: float = 60.0,
-        meanwhile: Callable[[Cluster], None] = lambda _: None,
-    ) -> FenceTestResult:
+    def test(self, node: str = "n1", within_s: float = 60.0) -> FenceTestResult:
         """Run a test while advancing the virtual time."""
 
         async def scenario() -> FenceTestResult:
-            testing = asyncio.ensure_future(
-                self.tester.test(
-                    FenceTestCommand(node=node, cycle=cycle), within_s, self.progress.append
-                )
-            )
+            testing = asyncio.ensure_future(self.tester.test(node, within_s, self.progress.append))
             while not testing.done():
                 self.cluster.advance(MILLISECOND)
-                meanwhile(self.cluster)
-                self.tester.update(self.cluster.now)
                 await asyncio.sleep(0)
             return testing.result()
 
@@ -108,16 +84,10 @@ class Harness:
             return runner.run(scenario())
 
 
-def reboot_n1(cluster: Cluster) -> None:
-    """Boot n1 again about one second after it was fenced."""
-    if "n1" not in cluster.engines and cluster.now > 4500 * MILLISECOND:
-        cluster.boot("n1")
-
-
 def test_all_devices_of_the_node_are_queried_without_switching() -> None:
     harness = Harness(IPMI, PDU, replace(IPMI, name="other", nodes=("n3",)))
     result = harness.test()
-    assert (result.state, result.reason, result.by, result.cycle) == ("passed", "", "n2", None)
+    assert (result.state, result.reason, result.by) == ("passed", "", "n2")
     assert result.recorded
     assert sorted(harness.actions) == ["ipmi monitor n1", "ipmi status n1", "pdu monitor n1"]
     assert [
@@ -171,13 +141,13 @@ def test_passed_test_is_recorded() -> None:
         ),
     ],
 )
-def test_faulty_device_is_reported_and_prevents_the_power_cycle(
+def test_faulty_device_is_reported_and_not_recorded(
     answers: dict[str, DeviceAnswered | None], state: str, reason: str
 ) -> None:
     harness = Harness(IPMI, PDU, **answers)
-    result = harness.test(within_s=0.05, cycle=REQUEST)
+    result = harness.test(within_s=0.05)
     assert (result.state, result.reason) == (state, reason)
-    assert (harness.tests, result.cycle) == ({}, None)
+    assert harness.tests == {}
     assert f"{REQUESTS}/7" not in harness.cluster.tree, "no fence request may be submitted"
 
 
@@ -212,120 +182,6 @@ def test_invalid_target_is_refused(node: str, reason: str) -> None:
     with pytest.raises(CommandError, match=reason) as caught:
         harness.test(node)
     assert (caught.value.code, harness.actions) == (ErrorCode.INVALID_ARGUMENT, [])
-
-
-def test_power_cycle_is_observed_until_the_node_rejoins() -> None:
-    harness = Harness(IPMI)
-    result = harness.test(cycle=REQUEST, meanwhile=reboot_n1)
-    cycle = result.cycle
-    assert result.state == "passed" and cycle is not None
-    (crm,) = cycle.groups
-    assert (crm.group, crm.node) == ("crm", "n2")
-    assert cycle.off_s is not None and crm.after_s is not None and cycle.back_s is not None
-    assert 0 < cycle.off_s < crm.after_s < cycle.back_s
-    assert crm.outage_s is not None and 0 < crm.outage_s < crm.after_s + 0.1
-    # The virtual time for one heartbeat interval plus the `off` and `status` actions.
-    assert cycle.off_s == pytest.approx(0.115, abs=0.01)
-    assert harness.progress[1:] == [
-        f"n1 is confirmed off after {cycle.off_s:.2f} s",
-        f"crm is active on n2 after {crm.after_s:.2f} s; it was down for {crm.outage_s:.2f} s",
-        f"n1 is online again after {cycle.back_s:.2f} s",
-    ]
-    assert harness.tests["n1"].cycle and harness.tests["n1"].cycle_at == harness.tests["n1"].at
-
-
-def test_takeover_by_a_third_node_is_observed() -> None:
-    harness = Harness(IPMI)
-    harness.cluster.submit(Request(id="1", kind="standby", node="n2"))
-    harness.cluster.advance(SECOND)
-    result = harness.test(cycle=REQUEST, meanwhile=reboot_n1)
-    assert result.cycle is not None and [entry.node for entry in result.cycle.groups] == ["n3"]
-
-
-def test_heartbeats_of_the_fenced_incarnation_are_ignored() -> None:
-    harness = Harness(IPMI, groups=(GroupSpec(name="crm", nodes=("n1",)),))
-    cycle = harness.test(cycle=REQUEST, meanwhile=reboot_n1).cycle
-    assert cycle is not None
-    (crm,) = cycle.groups
-    assert crm.node == "n1" and crm.after_s is not None and crm.after_s > 1
-
-
-def test_a_group_that_starts_slowly_is_waited_for() -> None:
-    group = GroupSpec(name="crm", nodes=("n1", "n2"), services=(ServiceSpec(name="db"),))
-    harness = Harness(IPMI, groups=(group,))
-    harness.cluster.action_latency = 5 * SECOND
-    cycle = harness.test(cycle=REQUEST, meanwhile=reboot_n1).cycle
-    assert cycle is not None and cycle.back_s is not None
-    (crm,) = cycle.groups
-    assert crm.node == "n2" and crm.after_s is not None and crm.after_s > cycle.back_s
-
-
-def test_result_is_unknown_if_the_node_does_not_rejoin() -> None:
-    harness = Harness(IPMI)
-    result = harness.test(cycle=REQUEST, within_s=3)
-    assert result.state == "unknown" and "n1 has not rejoined" in result.reason
-    assert result.cycle is not None and result.cycle.off_s and result.cycle.back_s is None
-    assert harness.tests == {}
-
-
-def test_request_refused_by_the_leader_fails_the_test() -> None:
-    harness = Harness(IPMI)
-    result = harness.test(cycle=replace(REQUEST, node="n9"))
-    assert result.state == "failed" and "n9" in result.reason
-    assert harness.tests == {}
-
-
-def test_device_that_never_confirms_fails_the_test() -> None:
-    harness = Harness(IPMI)
-    harness.cluster.devices.faults.add(("ipmi", "ignores_off"))
-    result = harness.test(cycle=REQUEST, within_s=0.2)
-    assert (result.state, result.reason) == (
-        "failed",
-        "no device confirmed within 0.2 s that n1 is off; see `hamgr status`",
-    )
-
-
-def test_device_wired_to_another_machine_fails_the_test() -> None:
-    harness = Harness(IPMI)
-    harness.cluster.devices.faults.add(("ipmi", "fakes_off"))
-    result = harness.test(cycle=REQUEST)
-    assert result.state == "failed" and result.reason.startswith("n1 is still running")
-    assert harness.tests == {}
-
-
-@pytest.mark.parametrize(
-    ("before", "reason"),
-    [
-        (
-            lambda cluster: cluster.crash("n1"),
-            "n1 is not online",
-        ),
-        (
-            lambda cluster: cluster.submit(Request(id="1", kind="maintenance-on")),
-            "crm is in maintenance on n1",
-        ),
-    ],
-)
-def test_power_cycle_is_refused_for_an_offline_node_or_during_maintenance(
-    before: Callable[[Cluster], None], reason: str
-) -> None:
-    harness = Harness(IPMI)
-    before(harness.cluster)
-    harness.cluster.advance(SECOND)
-    with pytest.raises(CommandError, match=reason):
-        harness.test(cycle=REQUEST)
-    assert harness.actions == []
-
-
-def test_failure_to_submit_the_request_is_raised() -> None:
-    harness = Harness(IPMI)
-
-    async def unavailable(*_: Any) -> Request | None:
-        raise CommandError(ErrorCode.ZOOKEEPER_UNAVAILABLE, "not connected")
-
-    harness.tester._submit = unavailable
-    with pytest.raises(CommandError, match="not connected"):
-        harness.test(cycle=REQUEST)
 
 
 def test_fence_test_is_refused_between_incarnations() -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import TypeVar
 
 from hamgr.admin.doctor.collect import (
-    clocks,
     fencing,
     machine,
     network,
@@ -14,7 +13,7 @@ from hamgr.admin.doctor.collect import (
     watchdog,
     zookeeper,
 )
-from hamgr.admin.doctor.facts import ConfigFile, Facts, KeyFile, LocalNode, Missing, WallClocks
+from hamgr.admin.doctor.facts import ConfigFile, Facts, KeyFile, LocalNode, Missing
 from hamgr.config.keys import read_keys
 from hamgr.config.load import (
     IdentityError,
@@ -59,12 +58,11 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
         network=_with(here, network.network),
         ensemble=_with(here, lambda there: zookeeper.ensemble(there.config)),
         clock=_had(machine.clock),
-        wall_clocks=_with(here, _wall_clocks, matters=False),
         managers=_had(machine.managers),
         platform=_had(machine.platform),
         units=_had(machine.units, matters=False),
         drivers=_with(here, lambda there: services.check_services(there.config, there.node)),
-        fence_devices=_with(here, lambda there: fencing.fence_devices(there.config, there.node)),
+        fence_devices=_with(here, lambda there: fencing.fence_devices(there.config)),
         home=agent
         if isinstance(agent, Missing)
         else _had(lambda: machine.home(agent.process.pid), matters=False),
@@ -104,25 +102,9 @@ def _key(path: str) -> KeyFile:
         return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
 
 
-def _wall_clocks(here: LocalNode) -> WallClocks:
-    return WallClocks(
-        ahead=clocks.ahead(
-            {
-                name: str(node.addresses[0])
-                for name, node in here.config.node.items()
-                if name != here.node
-            }
-        )
-    )
-
-
-def _with(
-    here: LocalNode | Missing, look: Callable[[LocalNode], T], *, matters: bool = True
-) -> T | Missing:
+def _with(here: LocalNode | Missing, look: Callable[[LocalNode], T]) -> T | Missing:
     """Call a collector that needs the configuration, or pass on the reason why it is missing."""
-    if isinstance(here, Missing):
-        return here
-    return _had(lambda: look(here), matters=matters)
+    return here if isinstance(here, Missing) else _had(lambda: look(here))
 
 
 def _had(look: Callable[[], T], *, matters: bool = True) -> T | Missing:

@@ -13,7 +13,6 @@ from hamgr.admin.doctor.facts import (
     EnsembleFacts,
     Facts,
     FenceDevice,
-    FenceDevicesFacts,
     KeyFile,
     Link,
     LocalNode,
@@ -23,7 +22,6 @@ from hamgr.admin.doctor.facts import (
     ServiceCheck,
     Units,
     VipInterface,
-    WallClocks,
     WatchdogDevice,
     ZooKeeperServerFacts,
 )
@@ -138,14 +136,8 @@ def diagnosis(*, is_error: bool) -> dict[str, Any]:
     return service_check(diagnoses=(problem,))
 
 
-def fence_devices(**changes: Any) -> FenceDevicesFacts:
-    return FenceDevicesFacts(
-        devices=(
-            FenceDevice(
-                **{"name": "ipmi-n1", "agent": "fence_ipmilan", "powers": {"n1": "on"}, **changes}
-            ),
-        )
-    )
+def fence_devices(**changes: Any) -> tuple[FenceDevice, ...]:
+    return (FenceDevice(name="ipmi-n1", agent="fence_ipmilan", **changes),)
 
 
 def device(**changes: Any) -> dict[str, Any]:
@@ -182,7 +174,6 @@ def facts(**changes: Any) -> Facts:
         network=network(),
         ensemble=ensemble(),
         clock=Clock(slew=0.00002, synchronised=True),
-        wall_clocks=WallClocks(ahead={"n1": 0.01, "n3": -0.02}),
         managers=Managers(),
         platform=Platform(),
         **service_check(),

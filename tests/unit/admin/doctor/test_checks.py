@@ -3,9 +3,11 @@
 import inspect
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
+from hamgr.adapters.fence import OptionMismatch
 from hamgr.admin.doctor import registry
 from hamgr.admin.doctor.facts import (
     AgentUnit,
@@ -20,17 +22,14 @@ from hamgr.admin.doctor.facts import (
     Missing,
     NetworkFacts,
     Platform,
-    SettingMismatch,
     Units,
     VipInterface,
-    WallClocks,
     WatchdogDevice,
     ZooKeeperServerFacts,
 )
 from hamgr.admin.doctor.finding import FindingSeverity, ok, unknown, warning
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from hamgr.admin.doctor.registry import CHECKS, examine, highest_severity, name_of
-from hamgr.model.records import Voters
 from hamgr.model.types import SECOND
 from tests.unit.admin.doctor.healthy_facts import (
     NET,
@@ -51,7 +50,7 @@ from tests.unit.admin.doctor.healthy_facts import (
     watchdog,
 )
 from tests.unit.status import cluster
-from tests.unit.status.cluster import peer, plan, snapshot
+from tests.unit.status.cluster import peer, snapshot
 
 pytestmark = pytest.mark.quick
 
@@ -75,8 +74,8 @@ def loss(lost: int, **changes: Any) -> Any:
     return agent(counters={"rings_last_minute": counted}, **changes)
 
 
-def voters(*names: str) -> Any:
-    return view(plan=replace(plan(), voters=Voters(number=1, names=names)))
+def peer_at(wall_clock: str) -> str:
+    return msgspec.json.encode(agent(node="n1", wall_clock=wall_clock)).decode()
 
 
 def keys(n1: tuple[str, ...], n2: tuple[str, ...], n3: tuple[str, ...], **changes: Any) -> Any:
@@ -240,14 +239,6 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
         "every node",
         f"n1 uses keys {KEY} and {NEW}",
     ),
-    ("voters", {"agent": voters("n1", "n2")}, WARNING, "cluster", "through ZooKeeper"),
-    (
-        "voters",
-        {"agent": voters("n1", "n2", "n3", "n4")},
-        NOTE,
-        "cluster",
-        "4 voters: n1, n2, n3, n4",
-    ),
     (
         "rings",
         {"agent": agent(rings={f"n{n}": (f"10.0.0.{n}",) for n in (1, 2, 3)})},
@@ -372,20 +363,6 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
         NOTE,
         "crm",
         "ip_nonlocal_bind is 0 (ipv4)",
-    ),
-    (
-        "ensemble size",
-        {"here": here((f'"{SERVERS[1]}", "{SERVERS[2]}"', ""))},
-        WARNING,
-        "ensemble",
-        "one server",
-    ),
-    (
-        "ensemble size",
-        {"here": here((f', "{SERVERS[2]}"', ""))},
-        WARNING,
-        "ensemble",
-        "2 servers tolerate no more failures",
     ),
     (
         "servers",
@@ -561,10 +538,10 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
     ),
     (
         "wall clock",
-        {"wall_clocks": WallClocks(ahead={"n1": -3600.0})},
+        {"agent": agent(peer_statuses={"n1": peer_at("2020-01-01T00:00:00+00:00")})},
         NOTE,
         "n1",
-        "3600.0 s behind this node's;",
+        " s behind this node's;",
     ),
     (
         "managed elsewhere",
@@ -672,7 +649,7 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
     ),
     (
         "fence device settings",
-        device(mismatches=(SettingMismatch(key="options.ipp", text="no such option"),)),
+        device(mismatches=(OptionMismatch(key="options.ipp", text="no such option"),)),
         FAULT,
         "ipmi-n1",
         "options.ipp: no such option",
@@ -685,40 +662,11 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
         "password: /etc/x: cannot be read",
     ),
     (
-        "fence device status",
-        device(refusal="Connection timed out"),
-        FAULT,
-        "ipmi-n1",
-        "does not answer this node: Connection timed out",
-    ),
-    (
-        "fence device status",
-        device(powers={}, status_errors={"n1": "no such plug"}),
-        FAULT,
-        "ipmi-n1",
-        "no such plug",
-    ),
-    ("fence device status", device(asked=False), UNKNOWN, "ipmi-n1", "could not be queried"),
-    (
         "fence device settings",
         device(asked=False, unseen=("password: %d/x: the agent's",)),
         UNKNOWN,
         "ipmi-n1",
         "password: %d/x",
-    ),
-    (
-        "fence device wiring",
-        device(powers={"n1": "off"}),
-        FAULT,
-        "ipmi-n1",
-        "that n1 is off,",
-    ),
-    (
-        "fence device wiring",
-        device(powers={"n2": "off"}),
-        FAULT,
-        "ipmi-n1",
-        "that n2 is off,",
     ),
     (
         "state directory",
@@ -798,7 +746,6 @@ def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
         {"home": AgentUnit(unit="")},
         {"here": here(*FENCED), "platform": Platform(hypervisor="kvm")},
         {"here": here(DATABASE, CHECKED), "platform": VIRTUAL},
-        device(asked=False, own=True, powers={}),
         {"managers": Managers(networkd={NET: "static", "eth7": ""}, networkmanager=("eth7",))},
         {"network": shared(arp_ignore=1, arp_announce=2)},
         {"network": shared(arp_filter=1, arp_announce=2)},
@@ -825,7 +772,6 @@ def test_every_check_has_a_docstring_and_a_good_and_a_bad_case(
         "a switch without systemd",
         "fenced virtual machine",
         "database with an end-to-end check",
-        "a board of its own",
         "networkd elsewhere",
         "arp is set",
         "arp_filter",
@@ -848,7 +794,6 @@ def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
         "connected",
         "units enabled",
         "services",
-        "fence device status",
     }
     assert [
         item
@@ -867,13 +812,12 @@ def test_harmless_variations_are_not_reported(changes: dict[str, Any]) -> None:
                 "requirements",
                 "key in use",
                 "key on all nodes",
-                "voters",
                 "rings",
                 "loss",
                 "connected",
                 "real time",
                 "deadman",
-                "fence device wiring",
+                "wall clock",
             },
         ),
         (

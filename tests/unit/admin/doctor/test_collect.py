@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.net.vip import Nic
-from hamgr.admin.doctor.collect import clocks, gather, machine, network, zookeeper
+from hamgr.admin.doctor.collect import gather, machine, network, zookeeper
 from hamgr.admin.doctor.facts import LocalNode, Missing
 from hamgr.options import secrets
 from hamgr.options.values import ZooKeeperAddress as Address
@@ -26,35 +26,6 @@ pytestmark = pytest.mark.quick
 
 
 assert DOCUMENT is not None
-
-
-def test_times_of_day_are_compared_around_midnight_too() -> None:
-    second, day = 1000, clocks.DAY_MS
-    assert clocks.difference(5 * second, 2 * second) == 3 * second
-    assert clocks.difference(2 * second, day - second) == 3 * second
-    assert clocks.difference(day - second, 2 * second) == -3 * second
-
-
-@pytest.mark.parametrize(
-    "packet",
-    [
-        b"",
-        b"\x45" + bytes(19),
-        b"\x45" + bytes(40),
-        b"\x4f" + bytes(30),
-        b"\x45" + bytes(19) + clocks.request(1, 5),
-    ],
-    ids=len,
-)
-def test_unrelated_icmp_packet_is_ignored(packet: bytes) -> None:
-    assert clocks.reply(packet) is None
-
-
-def test_timestamp_request_has_a_valid_checksum_and_its_reply_is_parsed() -> None:
-    request = clocks.request(1, 123456)
-    assert clocks.checksum(request) == 0, "a valid message sums to zero (RFC 1071)"
-    answer = bytes([14]) + request[1:16] + (777).to_bytes(4)
-    assert clocks.reply(b"\x46" + bytes(23) + answer) == 777
 
 
 def test_clock_slew_is_within_the_kernels_limits() -> None:

@@ -1,8 +1,9 @@
-"""Parses the XML metadata of an OCF resource agent.
+"""Parses the XML metadata of an OCF resource agent or a fence agent.
 
 Sources: the OCF resource agent API 1.1 (ra-api.rng) and 1.0 (ra-api-1.dtd), and the output of the
-agents in Debian 12. The 1.0 forms are accepted as well: `unique`, the roles Master and Slave, a
-missing `<version>`, and durations without a unit.
+agents in Debian 12. The 1.0 forms are accepted as well: `unique`, and durations without a unit.
+Fence agents add the attributes `obsoletes`, `deprecated` and `automatic` (FenceAgentAPI in
+ClusterLabs fence-agents).
 """
 
 import re
@@ -14,8 +15,6 @@ from msgspec import Struct
 from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 ROOT_TAG = "resource-agent"
-PROMOTED, UNPROMOTED = "Promoted", "Unpromoted"
-_ROLES = {"master": PROMOTED, "promoted": PROMOTED, "slave": UNPROMOTED, "unpromoted": UNPROMOTED}
 _TRUE = frozenset({"1", "true", "yes", "on", "y"})
 _TIME = re.compile(r"\s*(\d+)\s*([a-z]*)\s*")
 _UNITS: dict[str, Duration] = {
@@ -31,7 +30,7 @@ _UNITS: dict[str, Duration] = {
 }
 
 
-class OcfMetadataError(ValueError):
+class MetadataError(ValueError):
     """The text is not valid resource agent metadata."""
 
 
@@ -47,11 +46,12 @@ class Parameter(Struct, frozen=True, kw_only=True):
     unique_group: str = ""
     """Two services must not agree in all parameters of a unique group. "" means no group."""
     deprecated: bool = False
+    obsoletes: str = ""
+    """The former name of a fence agent's option, which the agent still accepts."""
     options: tuple[str, ...] = ()
     """The allowed values of a parameter of type select."""
     summary: str = ""
     """The short description."""
-    explanation: str = ""
 
 
 class OcfAction(Struct, frozen=True, kw_only=True):
@@ -60,20 +60,14 @@ class OcfAction(Struct, frozen=True, kw_only=True):
     name: str
     timeout: Duration = 0
     """The advised minimum timeout, or 0 if none is advised."""
-    interval: Duration = 0
-    role: str = ""
-    """"Promoted", "Unpromoted", or "" if the entry applies to any role."""
-    depth: int = 0
-    """The OCF_CHECK_LEVEL of a monitor."""
+    is_automatic: bool = False
+    """Marks the action `on` of a fence agent that isolates a node, but leaves it running."""
 
 
 class AgentMetadata(Struct, frozen=True, kw_only=True):
     """The metadata of a resource agent."""
 
     name: str
-    version: str = ""
-    summary: str = ""
-    explanation: str = ""
     deprecated: bool = False
     parameters: tuple[Parameter, ...] = ()
     operations: tuple[OcfAction, ...] = ()
@@ -100,12 +94,9 @@ def parse(text: str) -> AgentMetadata:
     """Parse the output of the meta-data action. Raises MetadataError."""
     root = _root(text)
     if not (name := root.get("name", "").strip()):
-        raise OcfMetadataError("the resource-agent element has no name")
+        raise MetadataError("the resource-agent element has no name")
     return AgentMetadata(
         name=name,
-        version=_version(root),
-        summary=_text(root, "shortdesc"),
-        explanation=_text(root, "longdesc"),
         deprecated=root.find("deprecated") is not None,
         parameters=_parameters(root),
         operations=tuple(
@@ -126,16 +117,11 @@ def _root(text: str) -> Element:
     """Return the root element, ignoring any warnings that the agent prints around it."""
     begin, end = text.find(f"<{ROOT_TAG}"), text.rfind(f"</{ROOT_TAG}>")
     if begin < 0 or end < begin:
-        raise OcfMetadataError("the output contains no resource-agent element")
+        raise MetadataError("the output contains no resource-agent element")
     try:
         return ElementTree.fromstring(text[begin:end] + f"</{ROOT_TAG}>")
     except ElementTree.ParseError as error:
-        raise OcfMetadataError(f"the output is not valid XML: {error}") from error
-
-
-def _version(root: Element) -> str:
-    """Return the agent's version attribute, or else the API version from `<version>`."""
-    return root.get("version") or _text(root, "version")
+        raise MetadataError(f"the output is not valid XML: {error}") from error
 
 
 def _text(element: Element, tag: str) -> str:
@@ -163,10 +149,10 @@ def _parameter(name: str, element: Element) -> Parameter:
         default=content.get("default"),
         required=_true(element.get("required")),
         unique_group=_unique_group(name, element),
-        deprecated=element.find("deprecated") is not None,
+        deprecated=element.find("deprecated") is not None or _true(element.get("deprecated")),
+        obsoletes=element.get("obsoletes", ""),
         options=tuple(option.get("value", "") for option in content.iterfind("option")),
         summary=_text(element, "shortdesc"),
-        explanation=_text(element, "longdesc"),
     )
 
 
@@ -176,13 +162,10 @@ def _unique_group(name: str, element: Element) -> str:
 
 
 def _operation(element: Element) -> OcfAction:
-    depth = element.get("depth", "0").strip()
     return OcfAction(
         name=element.get("name", "").strip(),
         timeout=duration(element.get("timeout", "")),
-        interval=duration(element.get("interval", "")),
-        role=_ROLES.get(element.get("role", "").strip().lower(), ""),
-        depth=int(depth) if depth.isdecimal() else 0,
+        is_automatic=_true(element.get("automatic")),
     )
 
 
