@@ -5,10 +5,10 @@ from pathlib import Path
 import click
 
 from hamgr.cli import completion, screen
+from hamgr.cli.database_output import reported_errors
 from hamgr.cli.layout import styled_table
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
+from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
 
 CLUSTER = "@cluster"
 """Selects the cluster-wide attributes. It is not a valid node name."""
@@ -49,16 +49,11 @@ def attribute(
     if reboot and not is_change:
         raise click.UsageError("--reboot requires VALUE or --delete")
     target = "" if node == CLUSTER else node
-    try:
+    with reported_errors():
         if is_change:
             attributes = agent.set_attribute(run_dir, target, name, value, until_reboot=reboot)
         else:
             attributes = agent.attributes(run_dir, target)
-    except AgentRefused as error:
-        screen.fail(f"refused: {error}", EXIT_REFUSED)
-    except AgentDown as error:
-        screen.fail(f"error: {error}", EXIT_UNKNOWN)
-
     selected = [entry for entry in attributes if name in ("", entry.name)]
     if as_json:
         screen.echo_json(node=node, attributes=selected)

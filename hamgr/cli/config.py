@@ -1,9 +1,8 @@
 """`hamgr config`: check, show, compare and apply configuration files, and create a key."""
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
-from typing import NoReturn
 
 import click
 import tomlkit
@@ -55,7 +54,7 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
     if before_init:
         parsed = _read_before_init(file)
     elif (profile := profile_errors(file)) is not None:
-        _report_profile(file, profile, as_json)
+        parsed = ParseResult(config=None, errors=profile)
     else:
         parsed = read(file, files=not no_files, agent=False, profiles=True)
     parsed = parsed.as_proposal()
@@ -74,22 +73,12 @@ def check(file: Path, as_json: bool, no_files: bool, before_init: bool) -> None:
         if not before_init and any(error.key == "cluster.zookeeper" for error in parsed.errors):
             screen.echo("if `hamgr init --from-file` is to add the servers, use --before-init")
         warning_count = f", {plural(len(warnings), 'warning')}" if warnings else ""
-        if parsed.errors or parsed.config is None:
+        if parsed.errors:
             screen.echo(f"{file}: invalid: {plural(len(parsed.errors), 'error')}{warning_count}")
         else:
-            screen.echo(f"{file}: ok{warning_count}: {_summary(parsed.config)}")
+            summary = _summary(parsed.config) if parsed.config else "a profile"
+            screen.echo(f"{file}: ok{warning_count}: {summary}")
     sys.exit(1 if parsed.errors else 0)
-
-
-def _report_profile(file: Path, errors: Sequence[ConfigIssue], as_json: bool) -> NoReturn:
-    if as_json:
-        screen.echo_json(file=str(file), ok=not errors, errors=errors, warnings=[])
-    else:
-        verdict = f"invalid: {plural(len(errors), 'error')}" if errors else "ok: a profile"
-        screen.echo(
-            "\n".join([*(each.located(str(file)) for each in errors), f"{file}: {verdict}"])
-        )
-    sys.exit(1 if errors else 0)
 
 
 def _read_before_init(file: Path) -> ParseResult:

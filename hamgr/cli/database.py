@@ -1,6 +1,6 @@
 """`hamgr database`: show and operate replicated databases."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,14 @@ from hamgr.cli import backup, completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
-from hamgr.cli.options import json_option, run_dir_option
+from hamgr.cli.options import (
+    json_option,
+    node_option,
+    run_dir_option,
+    seconds_option,
+    with_options,
+    yes_option,
+)
 from hamgr.client import agent
 from hamgr.client.database import (
     DatabaseClient,
@@ -24,23 +31,9 @@ from hamgr.status.databases import database_problems
 from hamgr.status.formatting import format_size
 from hamgr.status.inputs import StatusInputs
 
-
-def _operation_options(command: Callable[..., None]) -> Callable[..., None]:
-    options = (
-        click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
-        click.option(
-            "--timeout",
-            type=click.FloatRange(0),
-            default=600,
-            show_default=True,
-            metavar="SECONDS",
-            help="How long to wait for each node.",
-        ),
-        run_dir_option,
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
+_operation_options = with_options(
+    yes_option, seconds_option("How long to wait for each node.", 600, 0, None), run_dir_option
+)
 
 
 def _confirm(warning: str, yes: bool) -> None:
@@ -116,9 +109,7 @@ def reinit(group: str, node: str, **options: Any) -> None:
 
 @database.command(epilog=EXIT_HELP, short_help="Restart the members one at a time.")
 @click.argument("group", shell_complete=completion.groups)
-@click.option(
-    "--node", default="", metavar="NODE", shell_complete=completion.nodes, help="Restart only NODE."
-)
+@node_option("Restart only NODE.")
 @click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
 @operation_options
 def restart(group: str, node: str, pending: bool, **options: Any) -> None:

@@ -1,4 +1,4 @@
-"""The errors and sizes that the commands for databases print."""
+"""The errors of the commands for databases, jobs and attributes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -28,6 +28,7 @@ from hamgr.cli.options import (
     EXIT_REFUSED,
     Option,
     json_option,
+    node_option,
     run_dir_option,
     with_options,
     yes_option,
@@ -94,12 +95,7 @@ _COMMON = with_options(
     json_option,
     run_dir_option,
 )
-_NODE = click.option(
-    "--node",
-    metavar="NODE",
-    shell_complete=completion.nodes,
-    help="Inject the fault into this node instead of the holder.",
-)
+_NODE = node_option("Inject the fault into this node instead of the holder.")
 _SERVICE = click.option("--service", help="The service. Default: the first of the group.")
 _DURATION = click.option(
     "--duration",

@@ -7,6 +7,7 @@ import click
 from hamgr.admin.operations.groups import RestartGroup, StartGroup, StopGroup
 from hamgr.cli import completion
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.cli.options import node_option
 
 _group_argument = click.argument("name", metavar="GROUP", shell_complete=completion.groups)
 
@@ -37,13 +38,7 @@ def start(name: str, **options: Any) -> None:
 
 @group.command(epilog=EXIT_HELP, short_help="Restart a group in place, or node by node.")
 @_group_argument
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    shell_complete=completion.nodes,
-    help="Restart a clone group only on NODE.",
-)
+@node_option("Restart a clone group only on NODE.")
 @operation_options
 def restart(name: str, node: str, **options: Any) -> None:
     """Restart GROUP.

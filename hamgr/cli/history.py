@@ -12,7 +12,7 @@ import msgspec
 
 from hamgr.admin.history import HistoryEntry, HistoryUnavailable, cluster_history, local_history
 from hamgr.cli import screen
-from hamgr.cli.options import EXIT_UNKNOWN, STATE_DIR, config_option, json_option
+from hamgr.cli.options import EXIT_UNKNOWN, STATE_DIR, config_option, json_option, path_option
 from hamgr.status.drills import describe_drill
 from hamgr.web.monitoring import store
 from hamgr.web.monitoring.report import build_report, parse_time
@@ -39,23 +39,11 @@ from hamgr.web.monitoring.report import build_report, parse_time
     is_flag=True,
     help="With --local: show every event and effect, including heartbeats.",
 )
-@click.option(
-    "--state-dir",
-    type=click.Path(path_type=Path, readable=False),
-    default=STATE_DIR,
-    envvar="HAMGR_STATE_DIR",
-    show_default=True,
-    show_envvar=True,
-    help="With --local: the agent's state directory.",
+@path_option(
+    "--state-dir", STATE_DIR, "HAMGR_STATE_DIR", "With --local: the agent's state directory."
 )
-@click.option(
-    "--web-state-dir",
-    type=click.Path(path_type=Path, readable=False),
-    default=store.STATE_DIR,
-    envvar="HAMGR_WEB_STATE_DIR",
-    show_default=True,
-    show_envvar=True,
-    help="The directory of the event log.",
+@path_option(
+    "--web-state-dir", store.STATE_DIR, "HAMGR_WEB_STATE_DIR", "The directory of the event log."
 )
 @json_option
 @config_option

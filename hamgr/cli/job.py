@@ -1,17 +1,15 @@
 """`hamgr job`: list, run and cancel scheduled jobs."""
 
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import click
 from msgspec import to_builtins
 
 from hamgr.cli import render, screen
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
+from hamgr.cli.database_output import reported_errors
+from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
 from hamgr.client import agent, jobs
-from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.model.jobs import Run, RunState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.jobs import job_rows
@@ -25,16 +23,6 @@ def _split(context: click.Context, parameter: click.Parameter, value: str) -> tu
 
 
 _job_argument = click.argument("key", metavar="GROUP/JOB", callback=_split)
-
-
-@contextmanager
-def _reported_errors() -> Iterator[None]:
-    try:
-        yield
-    except AgentRefused as error:
-        screen.fail(f"refused: {error}", EXIT_REFUSED)
-    except AgentDown as error:
-        screen.fail(f"error: {error}", EXIT_UNKNOWN)
 
 
 def _echo(key: tuple[str, str], run: Run, as_json: bool) -> None:
@@ -61,7 +49,7 @@ def list_jobs(as_json: bool, run_dir: Path) -> None:
 
     Exit status: 0 shown; 3 the agent did not respond.
     """
-    with _reported_errors():
+    with reported_errors():
         rows = job_rows(StatusInputs.from_agent(agent.status(run_dir, peers=True)))
     if as_json:
         for row in rows:
@@ -88,7 +76,7 @@ def run_job(
 
     Exit status: 0 succeeded or, with --no-wait, queued; 1 refused or not successful; 3 unknown.
     """
-    with _reported_errors():
+    with reported_errors():
         run = jobs.start(run_dir, *key, arguments)
         if not no_wait:
             with screen.progress(f"job {'/'.join(key)}", quiet=as_json) as progress:
@@ -107,6 +95,6 @@ def cancel(key: tuple[str, str], as_json: bool, run_dir: Path) -> None:
 
     Exit status: 0 the run has ended; 1 refused; 3 unknown.
     """
-    with _reported_errors():
+    with reported_errors():
         run = jobs.follow(run_dir, *key, jobs.cancel(run_dir, *key), lambda text: None)
     _echo(key, run, as_json)

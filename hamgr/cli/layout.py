@@ -48,13 +48,6 @@ def styled_table(
     return Text("\n").join(rendered)
 
 
-def table(
-    header: Sequence[str] | None, rows: Iterable[Sequence[str]], width: int | None = None
-) -> str:
-    """Return the table of `styled_table` as plain text."""
-    return styled_table(header, rows, width).plain
-
-
 def wrap(line: str, width: int | None, indent: str = "  ") -> str:
     """Wrap a line between words and prefix the continuation lines with `indent`."""
     if width is None or len(line) <= width:

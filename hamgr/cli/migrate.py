@@ -13,7 +13,7 @@ from hamgr.admin.importer.notes import InputError, Kind
 from hamgr.admin.provision.config_text import NodeEntry
 from hamgr.cli import screen
 from hamgr.cli.options import with_options
-from hamgr.cli.provision import parse_interval, parse_nodes
+from hamgr.cli.provision import node_options, parse_interval
 from hamgr.files import make_directory, write_file
 from hamgr.options.values import TimeSpan
 
@@ -28,23 +28,7 @@ _COMMON = with_options(
         f"{SECRETS_DIRECTORY}.",
     ),
     click.option("--name", default="", help="Name of the cluster."),
-    click.option(
-        "--node",
-        "nodes",
-        multiple=True,
-        metavar="NAME=ADDRESS",
-        callback=parse_nodes,
-        help="A node and its address. Repeat it for each node. For several heartbeat rings, "
-        "separate the addresses with commas.",
-    ),
-    click.option(
-        "--witness",
-        "witnesses",
-        multiple=True,
-        metavar="NAME=ADDRESS",
-        callback=parse_nodes,
-        help="A further node that only votes.",
-    ),
+    node_options,
     click.option(
         "--zookeeper",
         metavar="HOST:PORT,...",

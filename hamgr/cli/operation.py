@@ -22,7 +22,9 @@ from hamgr.cli.options import (
     EXIT_UNKNOWN,
     json_option,
     run_dir_option,
+    seconds_option,
     with_options,
+    yes_option,
 )
 from hamgr.client import agent
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
@@ -39,14 +41,9 @@ _EXIT_STATUSES = {
 LEADER_WAIT_S = 5.0
 
 operation_options = with_options(
-    click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
-    click.option(
-        "--timeout",
-        type=click.FloatRange(1, TIMEOUT_MAX_S),
-        default=600,
-        show_default=True,
-        metavar="SECONDS",
-        help="How long each step may wait before the operation fails.",
+    yes_option,
+    seconds_option(
+        "How long each step may wait before the operation fails.", 600, 1, TIMEOUT_MAX_S
     ),
     click.option("--no-wait", is_flag=True, help="Exit as soon as the first step has begun."),
     json_option,

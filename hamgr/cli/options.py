@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from hamgr.cli import completion
 from hamgr.client.agent import RUN_DIR
 
 CONFIG = Path("/etc/hamgr/hamgr.toml")
@@ -31,40 +32,69 @@ def with_options(*options: Option) -> Option:
     return decorate
 
 
-run_dir_option = click.option(
-    "--run-dir",
-    type=click.Path(path_type=Path, readable=False),
-    default=RUN_DIR,
-    envvar="HAMGR_RUN_DIR",
-    show_default=True,
-    show_envvar=True,
-    help="Directory of the agent's control socket.",
+def path_option(flag: str, default: Path, envvar: str, help: str) -> Option:
+    """Return an option for a file or directory that the user may be unable to read."""
+    return click.option(
+        flag,
+        type=click.Path(path_type=Path, readable=False),
+        default=default,
+        envvar=envvar,
+        show_default=True,
+        show_envvar=True,
+        help=help,
+    )
+
+
+def seconds_option(help: str, default: float, lowest: float, highest: float | None) -> Option:
+    """Return the option --timeout."""
+    return click.option(
+        "--timeout",
+        type=click.FloatRange(lowest, highest),
+        metavar="SECONDS",
+        default=default,
+        show_default=True,
+        help=help,
+    )
+
+
+def node_option(help: str, *names: str) -> Option:
+    """Return an option, by default --node, whose value is the name of a node or empty."""
+    return click.option(
+        *(names or ["--node"]),
+        default="",
+        metavar="NODE",
+        shell_complete=completion.nodes,
+        help=help,
+    )
+
+
+down_option = click.option(
+    "--down",
+    multiple=True,
+    metavar="NODE",
+    shell_complete=completion.nodes,
+    help="Confirm that NODE is powered off. Required for each unreachable node.",
 )
-config_option = click.option(
+run_dir_option = path_option(
+    "--run-dir", RUN_DIR, "HAMGR_RUN_DIR", "Directory of the agent's control socket."
+)
+config_option = path_option(
     "--config",
-    type=click.Path(path_type=Path, readable=False),
-    default=CONFIG,
-    envvar="HAMGR_CONFIG",
-    show_default=True,
-    show_envvar=True,
-    help="Configuration file, read if the command must work without the agent.",
+    CONFIG,
+    "HAMGR_CONFIG",
+    "Configuration file, read if the command must work without the agent.",
 )
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print JSON, one object per line."
 )
-yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 force_option = click.option(
     "--force",
     is_flag=True,
     help="Proceed even if a majority, a required replica or the last good copy is lost.",
 )
-timeout_option = click.option(
-    "--timeout",
-    type=click.FloatRange(1, 3600),
-    metavar="SECONDS",
-    default=60,
-    show_default=True,
-    help="How long to wait. An operation that times out may still complete.",
+timeout_option = seconds_option(
+    "How long to wait. An operation that times out may still complete.", 60, 1, 3600
 )
 file_argument = click.argument(
     "file", type=click.Path(path_type=Path, readable=False), default=CONFIG, envvar="HAMGR_CONFIG"

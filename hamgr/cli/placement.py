@@ -1,14 +1,12 @@
 """`hamgr switchover`, `standby`, `resume`, `clear` and `maintenance`."""
 
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import click
 
 from hamgr.cli import completion, screen
-from hamgr.cli.options import force_option
+from hamgr.cli.options import force_option, node_option
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -19,14 +17,7 @@ from hamgr.model.types import RequestKind
 
 @click.command(epilog=EXIT_HELP)
 @click.argument("group", shell_complete=completion.groups)
-@click.option(
-    "--to",
-    "target",
-    default="",
-    metavar="NODE",
-    shell_complete=completion.nodes,
-    help="Target node. Default: the successor.",
-)
+@node_option("Target node. Default: the successor.", "--to", "target")
 @request_options
 def switchover(group: str, target: str, **options: Any) -> None:
     """Move GROUP to another node.
@@ -38,7 +29,8 @@ def switchover(group: str, target: str, **options: Any) -> None:
     _warn_of_lost_slots(options, group=group)
     warnings = [f"{group} will be stopped and then started on {target or 'its successor'}."]
     if screen.is_interactive() and not options["yes"]:
-        warnings += _switchover_risks(group, target, options["run_dir"])
+        with suppress(AgentDown, AgentRefused):
+            warnings += switchover_warnings(agent.explain(options["run_dir"], group, target))
     request = Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target)
     run_request(request, " ".join(warnings), **options)
 
@@ -49,15 +41,6 @@ def _warn_of_lost_slots(options: dict[str, Any], *, group: str = "", node: str =
     with suppress(AgentDown, AgentRefused):
         for warning in slot_warnings(agent.status(options["run_dir"]), group=group, node=node):
             screen.echo(f"warning: {warning}", err=True)
-
-
-def _switchover_risks(group: str, target: str, run_dir: Path) -> Iterator[str]:
-    """Yield warnings if the group may fail to start, or if failback will undo the move."""
-    try:
-        explanation = agent.explain(run_dir, group, target)
-    except (AgentDown, AgentRefused):
-        return
-    yield from switchover_warnings(explanation)
 
 
 @click.command()
@@ -95,13 +78,7 @@ def resume(node: str, **options: Any) -> None:
 
 @click.command(epilog=EXIT_HELP)
 @click.argument("group", default="", shell_complete=completion.groups)
-@click.option(
-    "--node",
-    default="",
-    metavar="NODE",
-    shell_complete=completion.nodes,
-    help="Clear only this node. Default: all.",
-)
+@node_option("Clear only this node. Default: all.")
 @request_options
 def clear(group: str, node: str, **options: Any) -> None:
     """Clear the recorded service failures of GROUP, or of all groups.

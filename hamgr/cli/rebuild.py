@@ -1,14 +1,13 @@
 """`hamgr rebuild`: recreate the cluster's ZooKeeper data."""
 
-import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import click
 
-from hamgr.cli import completion, screen
-from hamgr.cli.options import json_option, run_dir_option, yes_option
-from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
+from hamgr.cli.options import down_option, json_option, run_dir_option, yes_option
+from hamgr.cli.requests import EXIT_HELP, exit_with, perform
 from hamgr.client import operator_requests
 
 WARNING = """\
@@ -18,13 +17,7 @@ may become active on two nodes."""
 
 
 @click.command(epilog=EXIT_HELP)
-@click.option(
-    "--down",
-    multiple=True,
-    metavar="NODE",
-    shell_complete=completion.nodes,
-    help="Confirm that NODE is powered off. Required for each unreachable node.",
-)
+@down_option
 @yes_option
 @json_option
 @run_dir_option
@@ -36,18 +29,6 @@ def rebuild(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> N
     of the voters is unreachable, or a node named with --down is reachable.
     """
     started = time.monotonic()
-    try:
-        if not yes:
-            screen.confirm(WARNING, as_json=as_json)
-    except screen.Cancelled as error:
-        outcome = cancelled(error)
-    else:
-        with screen.progress("rebuild", quiet=as_json) as progress:
-            outcome = operator_requests.rebuild(down, run_dir, progress)
-    if as_json:
-        screen.echo_json(
-            kind="rebuild", state=outcome.state, reason=outcome.reason, seconds=elapsed_s(started)
-        )
-    else:
-        echo_outcome("rebuild", outcome, started)
-    sys.exit(exit_status(outcome))
+    operation = partial(operator_requests.rebuild, down, run_dir)
+    outcome = perform("rebuild", operation, "" if yes else WARNING, as_json)
+    exit_with("rebuild", outcome, started, {"kind": "rebuild"} if as_json else None)

@@ -1,16 +1,15 @@
 """`hamgr recover`: run the last surviving node alone, and return to a full cluster."""
 
-import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import click
 
 from hamgr.admin import recovery
-from hamgr.cli import screen
-from hamgr.cli.options import json_option, run_dir_option, yes_option
-from hamgr.cli.requests import EXIT_HELP, cancelled, echo_outcome, elapsed_s, exit_status
+from hamgr.cli.options import down_option, json_option, run_dir_option, yes_option
+from hamgr.cli.requests import EXIT_HELP, exit_with, perform
 from hamgr.client.agent import Progress
 from hamgr.client.operator_requests import OperationResult
 
@@ -23,13 +22,6 @@ This node's plan will replace the plan in ZooKeeper. The other nodes rejoin, and
 follow this node, which discards any data that only they have."""
 
 Operation = Callable[[tuple[str, ...], Path, Progress], OperationResult]
-
-down_option = click.option(
-    "--down",
-    multiple=True,
-    metavar="NODE",
-    help="Confirm that NODE is powered off. Required for each unreachable node.",
-)
 
 
 @click.group(epilog=EXIT_HELP)
@@ -79,23 +71,8 @@ def finish(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> No
 def _perform(
     operation: Operation, warning: str, down: tuple[str, ...], run_dir: Path, as_json: bool
 ) -> OperationResult:
-    try:
-        if warning:
-            screen.confirm(warning, as_json=as_json, retype=",".join(down))
-    except screen.Cancelled as error:
-        return cancelled(error)
-    with screen.progress("recover", quiet=as_json) as progress:
-        return operation(down, run_dir, progress)
+    return perform("recover", partial(operation, down, run_dir), warning, as_json, ",".join(down))
 
 
 def _exit(step: str, outcome: OperationResult, started: float, as_json: bool) -> None:
-    if as_json:
-        screen.echo_json(
-            kind=f"recover-{step}",
-            state=outcome.state,
-            reason=outcome.reason,
-            seconds=elapsed_s(started),
-        )
-    else:
-        echo_outcome(f"recover {step}", outcome, started)
-    sys.exit(exit_status(outcome))
+    exit_with(f"recover {step}", outcome, started, {"kind": f"recover-{step}"} if as_json else None)

@@ -2,10 +2,12 @@
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from hamgr.cli import screen
@@ -17,9 +19,11 @@ from hamgr.cli.options import (
     json_option,
     run_dir_option,
     timeout_option,
+    with_options,
     yes_option,
 )
 from hamgr.client import operator_requests
+from hamgr.client.agent import Progress
 from hamgr.client.operator_requests import OperationResult
 from hamgr.control import FenceTestResult
 from hamgr.model.records import Request
@@ -36,11 +40,10 @@ _COMMAND_NAMES: dict[str, str] = {
 """The command for each request kind that has a different name."""
 
 
-def request_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options that `run_request` takes as keyword arguments."""
-    for option in (run_dir_option, config_option, timeout_option, json_option, yes_option):
-        command = option(command)
-    return command
+request_options = with_options(
+    yes_option, json_option, timeout_option, config_option, run_dir_option
+)
+"""Adds the options that `run_request` takes as keyword arguments."""
 
 
 def run_request(
@@ -61,31 +64,40 @@ def run_request(
     started = time.monotonic()
     command = _COMMAND_NAMES.get(request.kind, request.kind)
     title = " ".join(filter(None, (command, request.group, request.node)))
+    request = replace(request, by=operator_requests.current_operator())
+    submit = partial(operator_requests.submit, request, run_dir, config, timeout)
+    outcome = perform(title, submit, "" if yes else warning, as_json, retype)
+    fields = {"id": request.id, "kind": request.kind, "group": request.group, "node": request.node}
+    exit_with(title, outcome, started, fields if as_json else None)
+
+
+def perform(
+    title: str,
+    operation: Callable[[Progress], OperationResult],
+    warning: str,
+    as_json: bool,
+    retype: str = "",
+) -> OperationResult:
+    """Have the operator confirm any `warning`, and run an operation with a display of its steps."""
     try:
-        if warning and not yes:
+        if warning:
             screen.confirm(warning, as_json=as_json, retype=retype)
     except screen.Cancelled as error:
         if not as_json:
             screen.fail(f"{title}: refused: {error}", EXIT_REFUSED)
-        outcome = cancelled(error)
-    else:
-        request = replace(request, by=operator_requests.current_operator())
-        with screen.progress(title, quiet=as_json) as progress:
-            outcome = operator_requests.submit(request, run_dir, config, timeout, progress)
-    if as_json:
-        screen.echo_json(
-            id=request.id,
-            kind=request.kind,
-            group=request.group,
-            node=request.node,
-            state=outcome.state,
-            reason=outcome.reason,
-            source=outcome.source,
-            seconds=elapsed_s(started),
-            remaining_groups=outcome.remaining_groups,
-        )
-    else:
+        return cancelled(error)
+    with screen.progress(title, quiet=as_json) as progress:
+        return operation(progress)
+
+
+def exit_with(
+    title: str, outcome: OperationResult, started: float, json_fields: Mapping[str, str] | None
+) -> NoReturn:
+    """Print an outcome, as JSON if there are fields that describe its operation, and exit."""
+    if json_fields is None:
         echo_outcome(title, outcome, started)
+    else:
+        screen.echo_json(**json_fields, **to_builtins(outcome), seconds=elapsed_s(started))
     sys.exit(exit_status(outcome))
 
 

@@ -12,18 +12,15 @@ import click
 import msgspec
 
 from hamgr.cli import screen
-from hamgr.cli.options import EXIT_UNKNOWN, config_option, run_dir_option
+from hamgr.cli.options import EXIT_UNKNOWN, config_option, path_option, run_dir_option
 from hamgr.options.issues import ConfigError
 from hamgr.web.monitoring.store import FILE, STATE_DIR, MonitoringStore
 
-_state_dir_option = click.option(
+_state_dir_option = path_option(
     "--state-dir",
-    type=click.Path(path_type=Path, readable=False),
-    default=STATE_DIR,
-    envvar="HAMGR_WEB_STATE_DIR",
-    show_default=True,
-    show_envvar=True,
-    help="Directory of the database of outages and measurements.",
+    STATE_DIR,
+    "HAMGR_WEB_STATE_DIR",
+    "Directory of the database of outages and measurements.",
 )
 
 

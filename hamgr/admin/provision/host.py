@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
+from hamgr.adapters.zookeeper_commands import query
 from hamgr.admin.provision import zookeeper
 from hamgr.admin.provision.files import CONFIG, ProvisionError
 from hamgr.config.apps.application import UNIT as APPS_UNIT
@@ -228,14 +229,7 @@ def _serves(config: Config, server: ZooKeeperAddress) -> bool:
     assert access.ca_file is not None, "a managed ensemble uses TLS"
     try:
         context = client_context(access.ca_file, access.cert_file, access.key_file)
-        with (
-            socket.create_connection(
-                (server.host, server.port), access.session_timeout / SECOND
-            ) as sock,
-            context.wrap_socket(sock, server_hostname=server.host) as encrypted,
-        ):
-            encrypted.sendall(b"srvr")
-            return any(line.startswith(b"Mode: ") for line in encrypted.makefile("rb"))
+        return b"Mode: " in query(context, server, "srvr", access.session_timeout / SECOND)[0]
     except (OSError, SecretFileError):
         return False
 
