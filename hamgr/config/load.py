@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import socket
 import tomllib
 from collections.abc import Iterable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct, structs
 
+from hamgr.adapters.net.source_address import source_address
 from hamgr.config.apps.stored import with_current_profiles
 from hamgr.config.expansion import expand
 from hamgr.config.local_files import check_commands, check_service_secrets
@@ -176,13 +176,7 @@ def _is_here(address: Address) -> bool:
 
     This sends no packet. Unlike bind(), it is not affected by ip_nonlocal_bind.
     """
-    family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect((str(address), 9))
-        except OSError:
-            return False  # There is no route to the address.
-        return bool(probe.getsockname()[0] == str(address))
+    return source_address(str(address)) == str(address)
 
 
 DEFAULT_FILE = "/etc/hamgr/hamgr.toml"

@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from hamgr.adapters.net.icmp import internet_checksum
+
 # These byte sequences must not occur anywhere else in a template.
 PLACEHOLDER_MAC = bytes.fromhex("02a1a2a3a4a5")
 PLACEHOLDER_ADDRESSES = {4: ip_address("192.0.2.177"), 6: ip_address("2001:db8::b1b2:b3b4")}
@@ -114,10 +116,7 @@ def _icmpv6_checksum(frame: bytes) -> bytes:
     """Return the checksum for a frame whose checksum field is zero (RFC 4443, section 2.3)."""
     message = frame[_ICMPV6]
     pseudo_header = frame[_IPV6_ADDRESSES] + struct.pack("!II", len(message), socket.IPPROTO_ICMPV6)
-    total: int = sum(value for (value,) in struct.iter_unpack("!H", pseudo_header + message))
-    while total > 0xFFFF:
-        total = (total & 0xFFFF) + (total >> 16)
-    return (total ^ 0xFFFF).to_bytes(2)
+    return internet_checksum(pseudo_header + message)
 
 
 class Announcement(NamedTuple):

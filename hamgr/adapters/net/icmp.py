@@ -28,7 +28,7 @@ class IcmpEcho:
         """Connect the socket, and send the request. Raises OSError."""
         request = bytes((_TYPES[self._family][0], 0, 0, 0)) + self._token
         if self._is_ipv4:  # The kernel computes the checksum only for IPv6.
-            request = request[:2] + _checksum(request) + self._token
+            request = request[:2] + internet_checksum(request) + self._token
         sock.connect(self._address)
         sock.send(request)
 
@@ -38,7 +38,7 @@ class IcmpEcho:
         return message[4:] == self._token and message[0] == _TYPES[self._family][1]
 
 
-def _checksum(message: bytes) -> bytes:
+def internet_checksum(message: bytes) -> bytes:
     """Return the Internet checksum of a message of even length (RFC 1071)."""
     total: int = sum(struct.unpack(f"!{len(message) // 2}H", message))
     while total > 0xFFFF:

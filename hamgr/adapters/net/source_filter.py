@@ -5,21 +5,19 @@ classic BPF program (socket(7), Documentation/networking/filter.rst).
 """
 
 import contextlib
-import ctypes
 import socket
 import struct
 from collections.abc import Iterable
 from ipaddress import ip_address
 
-_SO_ATTACH_FILTER, _SO_DETACH_FILTER, _SO_MEMINFO = 26, 27, 55
+from hamgr.adapters.net import bpf
+
+_SO_DETACH_FILTER, _SO_MEMINFO = 27, 55
 _MEMINFO = struct.Struct("9I")
 """The counters of SO_MEMINFO. The last is SK_MEMINFO_DROPS (sock_diag(7))."""
-_INSTRUCTION = struct.Struct("HBBI")
-_LOAD_32_BITS, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
 _NETWORK_HEADER = -0x100000 & 0xFFFFFFFF
 """SKF_NET_OFF. Offset 0 of a UDP socket's filter is the UDP header."""
 _SOURCE_AT = {socket.AF_INET: 12, socket.AF_INET6: 8}
-_ACCEPT = 0xFFFFFFFF
 
 
 def accept_only(sock: socket.socket, sources: Iterable[str]) -> None:
@@ -30,11 +28,8 @@ def accept_only(sock: socket.socket, sources: Iterable[str]) -> None:
     size = 4 if sock.family == socket.AF_INET else 16
     addresses = [packed for text in sources if len(packed := ip_address(text).packed) == size]
     program = b"".join(_match(address, _SOURCE_AT[sock.family]) for address in addresses)
-    program += _INSTRUCTION.pack(_RETURN, 0, 0, 0)
-    buffer = ctypes.create_string_buffer(program)
-    description = struct.pack("HP", len(program) // _INSTRUCTION.size, ctypes.addressof(buffer))
     try:
-        sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, description)
+        bpf.attach(sock, program + bpf.DROP)
     except OSError:
         # The previous filter would drop the heartbeats of new nodes.
         with contextlib.suppress(OSError):
@@ -61,7 +56,7 @@ def _match(address: bytes, offset: int) -> bytes:
     for index, chunk in enumerate(chunks):
         remaining = 2 * (len(chunks) - index) - 1
         instructions += [
-            _INSTRUCTION.pack(_LOAD_32_BITS, 0, 0, _NETWORK_HEADER + offset + 4 * index),
-            _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, remaining, chunk),
+            bpf.instruction(bpf.LOAD_32, _NETWORK_HEADER + offset + 4 * index),
+            bpf.instruction(bpf.IF_EQUAL, chunk, if_false=remaining),
         ]
-    return b"".join((*instructions, _INSTRUCTION.pack(_RETURN, 0, 0, _ACCEPT)))
+    return b"".join((*instructions, bpf.ACCEPT))

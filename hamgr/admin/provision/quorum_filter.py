@@ -8,7 +8,6 @@ most containers, admits local users, and would close the client port to a joinin
 """
 
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from hamgr.adapters.net.nftables import filter_chain
 from hamgr.adapters.net.owned_tables import owned_table, replace_tables
+from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.files import ProvisionError
@@ -130,12 +130,8 @@ def _cluster_addresses(configs: Iterable[Config]) -> Iterator[Address]:
 
 
 def _source_addresses(peers: Iterable[Address]) -> Iterator[Address]:
-    """Yield the address from which the kernel would connect to each peer that has a route."""
-    for peer in peers:
-        family = socket.AF_INET if peer.version == 4 else socket.AF_INET6
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            if not probe.connect_ex((str(peer), zookeeper.ELECTION_PORT)):
-                yield ip_address(probe.getsockname()[0])
+    """Return the address from which the kernel would connect to each peer that has a route."""
+    return (ip_address(source) for peer in peers if (source := source_address(str(peer))))
 
 
 def main(state_dir: Path) -> None:

@@ -129,7 +129,7 @@ def test_narrow_terminal_wraps_between_header_items_and_in_the_last_column() -> 
 @pytest.mark.parametrize("width", [None, 40])
 def test_table_never_truncates_and_ignores_markup(width: int | None) -> None:
     row = ("x" * 300, "[bold]y[/bold] :smile: " + "z " * 100 + "end")
-    assert layout.table(("A", "B"), [row], width).splitlines()[1] == "  ".join(row)
+    assert layout.styled_table(("A", "B"), [row], width).plain.splitlines()[1] == "  ".join(row)
 
 
 @pytest.mark.parametrize(

@@ -4,20 +4,18 @@ import fcntl
 import socket
 import struct
 from collections.abc import Iterable
-from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
 from hamgr.adapters.net import interfaces
 from hamgr.adapters.net.rtnetlink import Rtnetlink
+from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.net.vip import Nic
 from hamgr.admin.doctor.facts import Link, LocalNode, NetworkFacts, VipInterface
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from hamgr.config.network import local_vip
 
 SYSCTL = Path("/proc/sys/net")
-PORT = 9
-"""An arbitrary port. Connecting a UDP socket looks up the route but sends nothing."""
 _SIOCGIFMTU = 0x8921
 _SETTINGS = ("arp_ignore", "arp_announce", "arp_filter", "rp_filter")
 
@@ -44,21 +42,12 @@ def network(here: LocalNode) -> NetworkFacts:
             VipInterface(address=address, interface=location.interface)
             for address, location in zip(vips, seen, strict=True)
         ),
-        sources={peer: source(peer) for peer in (*peers, UNROUTED_ADDRESS)},
+        sources={peer: source_address(peer) for peer in (*peers, UNROUTED_ADDRESS)},
         settings={
             f"{family}.ip_nonlocal_bind": _setting(SYSCTL / family / "ip_nonlocal_bind")
             for family in ("ipv4", "ipv6")
         },
     )
-
-
-def source(peer: str) -> str:
-    """Return the source address that the kernel would use for `peer`, or "" without a route."""
-    family = socket.AF_INET6 if ip_address(peer).version == 6 else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as sock, suppress(OSError):
-        sock.connect((peer, PORT))
-        return str(sock.getsockname()[0])
-    return ""
 
 
 def _links() -> Iterable[Link]:

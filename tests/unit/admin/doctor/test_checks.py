@@ -663,7 +663,7 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
     ),
     (
         "fence device settings",
-        device(asked=False, unseen=("password: %d/x: the agent's",)),
+        device(unseen=("password: %d/x: the agent's",)),
         UNKNOWN,
         "ipmi-n1",
         "password: %d/x",

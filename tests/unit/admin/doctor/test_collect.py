@@ -169,8 +169,8 @@ def test_mntr_lines_are_split_at_tabs() -> None:
 
 
 def test_source_address_is_found_without_sending_a_packet() -> None:
-    assert ip_address(network.source("127.0.0.1")).is_loopback
-    assert network.source("::1") in ("::1", "")
+    assert ip_address(network.source_address("127.0.0.1")).is_loopback
+    assert network.source_address("::1") in ("::1", "")
 
 
 def test_credentials_are_checked_only_where_they_are_visible(
