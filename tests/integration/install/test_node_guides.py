@@ -27,7 +27,6 @@ ABOUT_OWN_FILES = {
     "configuration in use",
     "key file",
     "key in use",
-    "ensemble size",
     "servers",
     "access control",
     "server certificates",

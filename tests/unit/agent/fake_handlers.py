@@ -11,7 +11,6 @@ from hamgr.control import (
     AttributesCommand,
     CommandError,
     ErrorCode,
-    FenceTestCommand,
     FenceTestResult,
     ProcessStatus,
 )
@@ -57,14 +56,12 @@ async def fake_rebuild(down: tuple[str, ...], progress: Callable[[str], None]) -
 
 
 async def fake_fence_test(
-    command: FenceTestCommand, within_s: float, progress: Callable[[str], None]
+    node: str, within_s: float, progress: Callable[[str], None]
 ) -> FenceTestResult:
-    if command.node == "n1":
+    if node == "n1":
         raise CommandError(ErrorCode.INVALID_ARGUMENT, "n1 cannot test itself")
     progress("ipmi: n2 is on")
-    return FenceTestResult(
-        node=command.node, by="n1", state="passed", reason=f"{within_s:g} s", devices=()
-    )
+    return FenceTestResult(node=node, by="n1", state="passed", reason=f"{within_s:g} s", devices=())
 
 
 def attributes(command: AttributesCommand) -> tuple[Attribute, ...]:

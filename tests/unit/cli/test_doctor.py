@@ -67,7 +67,7 @@ def test_identical_findings_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = run(monkeypatch, facts(agent=Missing("it is down"))).output.splitlines()
     assert lines[0] == "doctor on n2, without an agent: it is down"
     [line] = [line for line in lines if line.startswith("UNKNOWN")]
-    assert "voters, rings, loss" in line and line.endswith("it is down")
+    assert "rings, loss, connected" in line and line.endswith("it is down")
 
 
 @pytest.mark.parametrize(

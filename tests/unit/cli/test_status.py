@@ -1,6 +1,7 @@
 """`hamgr status` as a command: its sources, imports and exit status."""
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -130,13 +131,13 @@ def test_json_status_imports_no_slow_library_if_the_agent_responds(
 
 
 def serve(listener: socket.socket) -> None:
-    """Act as an agent that sends two responses on each connection and then closes it."""
+    """Act as an agent that alternates between two responses."""
     with contextlib.suppress(OSError):
-        while True:
+        for status in itertools.cycle((cluster.status(), on_holder())):
             connection, _ = listener.accept()
             with connection:
                 connection.recv(65536)
-                connection.sendall(encode(cluster.status()) + encode(on_holder()))
+                connection.sendall(encode(status))
 
 
 def test_watch_continues_across_agent_restarts_until_interrupted(

@@ -538,10 +538,15 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
     ),
     (
         "wall clock",
-        {"agent": agent(peer_statuses={"n1": peer_at("2020-01-01T00:00:00+00:00")})},
+        {
+            "agent": agent(
+                wall_clock="2026-01-01T01:00:00Z",
+                peer_statuses={"n1": peer_at("2026-01-01T00:00:00Z")},
+            )
+        },
         NOTE,
         "n1",
-        " s behind this node's;",
+        "3600 s behind this node's;",
     ),
     (
         "managed elsewhere",
