@@ -1,4 +1,4 @@
-"""The package's modules load with each supported Python, and on arm64."""
+"""The modules load with the later versions of Python, and on arm64. The nodes cover Python 3.11."""
 
 import sys
 from pathlib import Path
@@ -15,7 +15,6 @@ CHECK_IMPORTS = str(images.ROOT / "packaging/check_imports.py")
 CHECK_SAMPLE = ("-m", "hamgr", "config", "check", "--no-files", f"{images.ROOT}/etc/hamgr.toml")
 PINNED = (f"--constraint={images.ROOT}/constraints.txt", "psycopg", "scapy", "systemd-python")
 SYSTEM_LIBRARIES = {
-    "3.11": PINNED,
     "3.12": ("psycopg==3.1.17", "scapy==2.5.0", "systemd-python==235"),  # As in Ubuntu 24.04.
     "3.13": PINNED,
     "3.14": PINNED,
@@ -30,7 +29,7 @@ def unpack(package: Path, root: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    "version", ["3.11", "3.12", "3.13", pytest.param("3.14", marks=pytest.mark.affected)]
+    "version", ["3.12", "3.13", pytest.param("3.14", marks=pytest.mark.affected)]
 )
 def test_all_modules_load(version, tmp_path):
     prefix = Path(f"/opt/hamgr-test/python-{version}")
