@@ -53,6 +53,7 @@ nav:
       - how-to/diagnostics.md
       - how-to/drills.md
       - how-to/backups.md
+      - how-to/restore.md
       - how-to/disaster-recovery.md
       - how-to/rebuild-zookeeper.md
       - how-to/recover-last-node.md

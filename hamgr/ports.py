@@ -716,6 +716,8 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """`hamgr app install` has begun, but has not started the servers."""
     needs_restart: bool = False
     """A process has started before its generated files changed."""
+    copy_url: str = ""
+    """The URL of the restored copy that runs on this node."""
 
 
 AGENT_SUBJECT = "hamgr"

@@ -18,7 +18,7 @@ from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
-from hamgr.cli import app_backup, completion, screen
+from hamgr.cli import app_backup, app_restore, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
 from hamgr.cli.options import (
@@ -61,6 +61,8 @@ def app() -> None:
 
 app.add_command(app_backup.backup)
 app.add_command(app_backup.list_backups)
+app.add_command(app_restore.restore)
+app.add_command(app_restore.remove_copy)
 
 
 def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
@@ -401,10 +403,11 @@ def stop(name: str, **options: Any) -> None:
 
 @app.command(epilog=EXIT_HELP, short_help="Start a stopped application.")
 @name_argument
+@click.option("--force", is_flag=True, help="Start although a restore or upgrade is unfinished.")
 @operation_options
-def start(name: str, **options: Any) -> None:
+def start(name: str, force: bool, **options: Any) -> None:
     """Start the servers and the scheduler."""
-    run_operation(StartGroup(f"{_installed_name(name, options['run_dir'])}-app"), **options)
+    run_operation(StartGroup(f"{_installed_name(name, options['run_dir'])}-app", force), **options)
 
 
 @app.command(

@@ -9,19 +9,22 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from hamgr.admin import backups
 from hamgr.admin.backups import new_task
 from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.cli import completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
-from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option
+from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option, with_options
 from hamgr.client import agent, jobs
 from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.database.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
+from hamgr.model.database.state import Ballot
 from hamgr.model.jobs import RunState
 from hamgr.model.types import NodeName
 from hamgr.options.times import format_period, format_time
@@ -86,7 +89,8 @@ def backup(group: str, full: bool, **options: Any) -> None:
 def drill_restore(group: str, **options: Any) -> None:
     """Commit on the primary of GROUP, restore into a scratch directory, and find that commit.
 
-    The database keeps running. Exit status: 0 passed; 1 refused; 2 failed; 3 result unknown.
+    For an application, start a copy with its files instead, and test that. Production keeps
+    running. Exit status: 0 passed; 1 refused; 2 failed; 3 result unknown.
     """
     _run_job(group, DRILL_JOB, (), EXIT_DRILL_FAILED, **options)
 
@@ -140,15 +144,28 @@ def ignore_timeline(group: str, timeline: int, yes: bool, run_dir: Path) -> None
     screen.echo(f"The backups of {target} no longer include timeline {timeline}.")
 
 
+restore_options = with_options(
+    click.option(
+        "--to",
+        required=True,
+        metavar="TIME",
+        callback=_time,
+        help="A time with its zone, such as `2026-03-01 14:30:00+01`, or `latest`.",
+    ),
+    click.option(
+        "--backup", default="", metavar="LABEL", help="Begin with this backup of the database."
+    ),
+    click.option(
+        "--old-site-down",
+        is_flag=True,
+        help="Confirm that the cluster which wrote the backups is down, and will stay down.",
+    ),
+)
+
+
 @click.command(epilog=_EPILOG, short_help="Return the database, or a copy, to an earlier time.")
 @_GROUP
-@click.option(
-    "--to",
-    required=True,
-    metavar="TIME",
-    callback=_time,
-    help="A time with its zone, such as `2026-03-01 14:30:00+01`, or `latest`.",
-)
+@restore_options
 @click.option(
     "--into",
     type=click.Path(path_type=Path, readable=False),
@@ -159,12 +176,6 @@ def ignore_timeline(group: str, timeline: int, yes: bool, run_dir: Path) -> None
     "--port",
     type=click.IntRange(1024, 65535),
     help="With --into: the port number of the copy's Unix socket. The default is 5433.",
-)
-@click.option("--backup", default="", metavar="LABEL", help="Begin with this backup.")
-@click.option(
-    "--old-site-down",
-    is_flag=True,
-    help="Confirm that the cluster which wrote the backups is down, and will stay down.",
 )
 @operation_options
 def restore(group: str, into: Path | None, port: int | None, **options: Any) -> None:
@@ -185,40 +196,43 @@ def restore(group: str, into: Path | None, port: int | None, **options: Any) -> 
             _start_copy(target, new_task(TaskKind.COPY, **choice, **place), as_json)
             return
         node, check = backups.acting_member(target), new_task(TaskKind.CHECK, **choice)
-        found, origin = backups.complete(target, node, check)
-        end = format_time(found.periods[-1].end)
-        if found.is_foreign and not is_old_site_down:
-            raise DatabaseError(
-                f"another cluster has written these backups, at least until {end}; verify that all "
-                "of its nodes are down and cannot start, and add --old-site-down"
-            )
-        procedure = RestoreDatabase(
-            *(target.group, target.service, node, f"{check.id}r"),
-            origin=origin,
-            is_old_site_down=is_old_site_down,
-            **choice,
-        )
-        try:
-            procedure.check(StatusInputs.from_agent(agent.status(target.run_dir)))
-        except OperationError as error:
-            raise DatabaseError(str(error)) from None
-        for warning in _replica_warnings(target, node, check):
+        member = (target.group, target.service, node, f"{check.id}r")
+        procedure = RestoreDatabase(*member, is_old_site_down=is_old_site_down, **choice)
+        origin, description = check_restore(procedure, target, check, is_old_site_down)
+        for warning in replica_warnings(target, node, check):
             screen.echo(f"warning: {warning}", err=True)
         if not options["yes"]:
             screen.confirm(
-                f"{target} will return to {format_time(check.target) if check.target else end}, "
-                f"from backup {found.backups[0].label} "
-                f"({format_size(found.backups[0].database_bytes)}). All later commits will be "
-                "discarded, and clients will be disconnected.",
+                f"{target} will return to {description}. All later commits will be discarded, and "
+                "clients will be disconnected.",
                 as_json=as_json,
                 retype=target.group,
             )
     options["yes"] = True
-    run_operation(procedure, **options)
+    run_operation(replace(procedure, origin=origin), **options)
 
 
-def _replica_warnings(target: DatabaseClient, node: NodeName, check: Task) -> Iterator[str]:
-    """A replica that lacks space must not prevent the restore in an emergency."""
+def check_restore(
+    procedure: Procedure, target: DatabaseClient, check: Task, is_old_site_down: bool
+) -> tuple[Ballot, str]:
+    """Return the present origin, and describe the time and backup. Raises DatabaseError."""
+    try:
+        procedure.check(StatusInputs.from_agent(agent.status(target.run_dir, peers=True)))
+    except OperationError as error:
+        raise DatabaseError(str(error)) from None
+    found, origin = backups.complete(target, backups.acting_member(target), check)
+    end, chosen = format_time(found.periods[-1].end), found.backups[0]
+    if found.is_foreign and not is_old_site_down:
+        raise DatabaseError(
+            f"another cluster has written these backups, at least until {end}; verify that all "
+            "of its nodes are down and cannot start, and add --old-site-down"
+        )
+    point = format_time(check.target) if check.target else end
+    return origin, f"{point}, from backup {chosen.label} ({format_size(chosen.database_bytes)})"
+
+
+def replica_warnings(target: DatabaseClient, node: NodeName, check: Task) -> Iterator[str]:
+    """Yield why replicas may not be rebuilt, which must not prevent a restore in an emergency."""
     for member in target.summary().members:
         try:
             if member.state is None:

@@ -67,16 +67,20 @@ def cancel(run_dir: Path, group: GroupName, name: str) -> Run:
     return _call(run_dir, JobRequest(action="cancel", group=group, name=name))
 
 
+def query(run_dir: Path, group: GroupName, name: str, current: Run) -> Run:
+    """Return the present state of a run."""
+    return _call(run_dir, JobRequest(action="query", group=group, name=name, run=current.id))
+
+
 def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: Progress) -> Run:
     """Report the state and the latest line of output until the run has finished, and return it."""
-    query = JobRequest(action="query", group=group, name=name, run=current.id)
     shown, last_contact = "", time.monotonic()
     while not current.is_finished:
         if (text := current.text or f"{current.state} on {current.node}") != shown:
             progress(shown := text)
         time.sleep(POLL_S)
         try:
-            current, last_contact = _call(run_dir, query), time.monotonic()
+            current, last_contact = query(run_dir, group, name, current), time.monotonic()
         except (AgentDown, AgentRefused) as error:
             if time.monotonic() > last_contact + SILENCE_S:
                 raise AgentDown(f"the result is unknown: {error}; see `hamgr job list`") from None

@@ -30,6 +30,12 @@ _MARIADB_DEFAULTS = {
     # Otherwise a login would wait for DNS, although no account has a host name.
     "skip_name_resolve": True,
 }
+_MAINTENANCE_PAGE = (
+    "http-error status 503 content-type text/html hdr Retry-After 30 hdr Cache-Control no-store "
+    'string "<!DOCTYPE html><html lang=en><title>Maintenance</title><h1>Maintenance</h1>'
+    '<p>This application is not available at the moment. Please try again in a few minutes."'
+)
+"""HAProxy's answer while no server gets users. A profile's directives can replace it."""
 _DATA_GROUPS = ("db", "data", "services")
 _EARLY_GROUPS = {
     INITIALIZING: _DATA_GROUPS,
@@ -294,7 +300,7 @@ def _proxy(app: Application) -> Table:
         ],
         "response_timeout": str(proxy.response_timeout),
         "sticky_sessions": proxy.sticky_sessions,
-        "directives": [*map(app.render, proxy.directives)],
+        "directives": [_MAINTENANCE_PAGE, *map(app.render, proxy.directives)],
     }
 
 

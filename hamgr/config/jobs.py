@@ -4,11 +4,14 @@ import re
 import sys
 from collections.abc import Iterator
 
-from hamgr.config.apps.application import FILES_JOB, SETUP
+from msgspec.structs import replace
+
+from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB, SETUP, Application
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
 from hamgr.drivers.settings import JobConfig
+from hamgr.model.database.backups import DRILL_JOB
 from hamgr.model.types import SECOND, GroupName
 from hamgr.options.issues import Issues, KeyPath
 from hamgr.options.schedule import next_time
@@ -16,8 +19,6 @@ from hamgr.options.secrets import is_secret
 
 JOBS_MAX = 64
 """Every status contains the latest runs of all jobs."""
-_SETUP_PROGRAM = "hamgr.admin.apps.database"
-_BACKUP_PROGRAM = "hamgr.admin.apps.backup"
 _USER = re.compile(r"[A-Za-z_][\w.@-]*", re.ASCII)
 
 
@@ -87,14 +88,17 @@ def _check_environment(environment: dict[str, str], path: KeyPath, issues: Issue
 
 
 def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
+    apps = [app for app in config.applications.values() if group == app.group("db")]
     for service in config.group[group].service:
-        yield from service.driver_class.jobs(service_config(config, group, service))
+        for job in service.driver_class.jobs(service_config(config, group, service)):
+            is_drill = job.name == DRILL_JOB.format(service.name)
+            yield from _backup_jobs(apps[0], job) if apps and is_drill else [job]
     for app in config.applications.values():
         if group == app.group("backup") and (backup := app.backup):
             yield JobConfig(
                 group=group,
                 name=FILES_JOB,
-                command=(sys.executable, "-I", "-m", _BACKUP_PROGRAM, app.name),
+                command=(sys.executable, "-I", "-m", "hamgr.admin.apps.backup", app.name),
                 schedule=f"every {backup.files_interval}",
                 timeout=int(backup.timeout),
                 catch_up=True,
@@ -102,14 +106,30 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 retry_after=60 * SECOND,
                 is_from_driver=True,
             )
-        if group == app.group("db") and not (app.is_installed or app.is_adopting):
-            yield JobConfig(
-                group=group,
-                name=SETUP,
-                command=(sys.executable, "-I", "-m", _SETUP_PROGRAM, app.name),
-                secrets=app.job_secrets,
-                is_from_driver=True,
-            )
+        if app in apps and not (app.is_installed or app.is_adopting):
+            yield _app_job(app, SETUP, "hamgr.admin.apps.database")
+
+
+def _backup_jobs(app: Application, drill: JobConfig) -> Iterator[JobConfig]:
+    """Yield an application's restore, and its drill, which replaces that of the database."""
+    yield _app_job(app, RESTORE_JOB, "hamgr.admin.apps.restore")
+    if app.backup:
+        own = _app_job(app, drill.name, "hamgr.admin.apps.drill")
+        schedule = drill.schedule if app.is_installed else ""
+        drill = replace(
+            drill, command=own.command, user=own.user, secrets=own.secrets, schedule=schedule
+        )
+    yield drill
+
+
+def _app_job(app: Application, name: str, module: str) -> JobConfig:
+    return JobConfig(
+        group=app.group("db"),
+        name=name,
+        command=(sys.executable, "-I", "-m", module, app.name),
+        secrets=app.job_secrets,
+        is_from_driver=True,
+    )
 
 
 def _own(config: Config, group: GroupName) -> Iterator[JobConfig]:

@@ -714,7 +714,9 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
     """Return the nodes and service locations as this engine sees them, for service drivers."""
     view = engine.view
     nodes = tuple(node.name for node in view.spec.nodes)
+    request = running_operation(engine)
     return ClusterTopology(
+        closed=request.operation.checkpoint.closed if request and request.operation else (),
         nodes=nodes,
         quorate=engine.lease_manager.is_valid(now),
         online=tuple(node for node in nodes if _is_online(view, node, now)),

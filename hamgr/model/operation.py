@@ -41,6 +41,10 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """What the current step waits for, or the description of the result."""
     failure: str = ""
     """Why the operation is being undone."""
+    closed: tuple[str, ...] = ()
+    """The groups to which no balancer sends clients while the operation runs (rule 35.10)."""
+    planned_until: int = 0
+    """The Unix time until which an outage of the operation's application is planned."""
     ended_at: int = 0
     """The Unix time of the result, rounded up; 0 if it is not known."""
 

@@ -140,10 +140,14 @@ class StopOrder(Struct, frozen=True, kw_only=True):
     """The group that the operator named, or "" for the whole cluster."""
     during: str = ""
     """The ID of the operation with which the order ends, if it is temporary."""
+    until: str = ""
+    """The name of an operation that must succeed first, because the data may be inconsistent."""
 
     @property
     def start_command(self) -> str:
         """The command that ends the order."""
+        if self.until:
+            return f"hamgr {self.until}"
         return f"hamgr group start {self.scope}" if self.scope else "hamgr cluster start"
 
 
@@ -369,6 +373,8 @@ class Request(BaseRecord, frozen=True, kw_only=True):
     """For `stop` and `start`: the affected groups, if they are not just `group`."""
     temporary: bool = False
     """For `stop`: the order ends with the operation `parent`."""
+    until: str = ""
+    """For `stop`: see `StopOrder`."""
     operation: Operation | None = None
     parent: str = ""
     """The ID of the operation that has made this request, or that `cancel` ends."""

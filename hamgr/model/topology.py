@@ -61,6 +61,8 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     """Whether the local node has a valid lease. This corresponds to quorum in Pacemaker."""
     maintenance: tuple[GroupName, ...] = ()
     """The groups whose services must be left as they are."""
+    closed: tuple[GroupName, ...] = ()
+    """The groups that an operation keeps from clients."""
     locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Returns where a service runs. Computed on demand, because most callers need one service."""
     instances: Callable[[GroupName], tuple[Instance, ...] | None] = _unknown

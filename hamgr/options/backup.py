@@ -31,7 +31,8 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     drill_schedule: Schedule = Schedule("0 4 * * 0")
     """When the restore drill runs."""
     drill_directory: Annotated[str, ABSOLUTE_PATH] = ""
-    """Directory in which the drill restores. The default is on the disk of the data directory."""
+    """Directory in which the drill restores. The default is on the disk of the data directory. For
+    an application, it also gets the copies, and must belong to root."""
     time_zone: TimeZone = TimeZone("UTC")
     """Time zone of both schedules."""
     timeout: Annotated[LongTimeSpan, Range(LongTimeSpan(60 * SECOND))] = LongTimeSpan(DAY // 2)

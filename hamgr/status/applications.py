@@ -67,6 +67,8 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
         return Health.UNKNOWN, "this node cannot tell whether it is served"
     if not application.is_installed:
         return Health.DEGRADED, "not served, because its installation is unfinished"
+    if outages and all(each.is_planned for each in own if each.is_outage):
+        return Health.FAILED, "not served during planned maintenance"
     if ProblemCode.GROUP_STOPPED in outages:
         return Health.FAILED, "not served, because an operator has stopped it"
     if outages == {ProblemCode.NOT_COMMITTING}:

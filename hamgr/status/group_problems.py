@@ -48,14 +48,15 @@ def group_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Problem]:
 def _stop_problems(inputs: StatusInputs, group: GroupRow, stop: StopOrder) -> Iterator[Problem]:
     running = inputs.nodes_running(group.name)
     text = f"{stop.by} has stopped {group.name}" + (" for a restart" if stop.during else "")
+    text += f" for `{stop.start_command}`" if stop.until else ""
     if running:
         text += f", but it still runs on {', '.join(running)}"
     command = stop.start_command
     for application in inputs.expected.applications:
-        if application.parts.get("servers", ())[:1] == (stop.scope,):
+        if application.parts.get("servers", ())[:1] == (stop.scope,) and not stop.until:
             command = f"hamgr app start {application.name}"
     remedy = f"run `{command}`"
-    if stop.during:
+    if stop.during or stop.until:
         remedy = f"run `hamgr operation wait`; if no operation is in progress, {remedy}"
     problem = (degraded if group.active else failed)(
         ProblemCode.GROUP_STOPPED, group.name, text, remedy

@@ -1,9 +1,10 @@
-"""Marks the problems that the current step of a rolling restart is expected to cause.
+"""Marks the problems that a rolling restart or an application's downtime is expected to cause.
 
 They keep their severity, so the health is unchanged. Only their remedy and their alerts differ.
 """
 
 from collections.abc import Sequence
+from datetime import datetime
 
 from msgspec import MsgspecError, json
 from msgspec.structs import replace
@@ -21,6 +22,13 @@ from hamgr.status.restarts import Pending, needs_agent_restart
 
 def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Problem, ...]:
     """Return the problems in their order, with `is_planned` set. They must have their causes."""
+    if downtime := _downtime(inputs):
+        title, groups = downtime
+        remedy = f"`hamgr {title}` is running; `hamgr operation wait` shows the progress"
+        # What follows from the failure of a node is not planned.
+        own = {each.key for each in problems if each.about.group in groups}
+        planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
+        return _marked(problems, planned, remedy)
     if inputs.spec is None or (step := _current_step(inputs)) is None:
         return tuple(problems)
     target, groups = step
@@ -29,10 +37,27 @@ def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Pro
     no_spare = (Code.NO_SUCCESSOR, Code.NO_READY_REPLICA)
     planned |= {each.key for each in warnings if each.code in no_spare and each.cause in planned}
     remedy = f"hamgr is restarting {target}; `hamgr operation wait` shows the progress"
+    return _marked(problems, planned, remedy)
+
+
+def _marked(problems: Sequence[Problem], planned: set[str], remedy: str) -> tuple[Problem, ...]:
     return tuple(
         replace(each, is_planned=True, remedy=remedy) if each.key in planned else each
         for each in problems
     )
+
+
+def _downtime(inputs: StatusInputs) -> tuple[str, list[GroupName]] | None:
+    """Return the operation whose downtime is within its plan, and its application's groups."""
+    for request in inputs.records.requests if inputs.records else ():
+        operation = request.operation
+        if operation and operation.checkpoint.planned_until and inputs.agent:
+            now = datetime.fromisoformat(inputs.agent.wall_clock).timestamp()
+            is_running = request.operation_state is OperationState.RUNNING
+            if is_running and now < operation.checkpoint.planned_until:
+                name, apps = operation.arguments.get("app"), inputs.expected.applications
+                return operation.title, [g for app in apps if app.name == name for g in app.groups]
+    return None
 
 
 def _current_step(inputs: StatusInputs) -> tuple[Pending, list[GroupName]] | None:

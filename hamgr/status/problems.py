@@ -100,6 +100,12 @@ def find_notes(
         yield from drop_notes(agent)
         for name, each in inputs.agents.items():
             yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.web.anomalies)
+            yield from (
+                f"a copy of {app} is at {report.copy_url}; to remove it, run `hamgr app "
+                f"remove-copy {app}` on {name}"
+                for app, report in each.apps.items()
+                if report.copy_url
+            )
         yield from identity_notes(agent.snapshot)
     for text in _overdue_fence_tests(inputs, nodes, required=False):
         yield f"{text}; {DESCRIPTIONS[ProblemCode.FENCE_TEST_DUE].remedy}"

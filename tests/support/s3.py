@@ -21,8 +21,9 @@ def s3_server(
     if not PROGRAM.exists():
         conda.install(PROGRAM.parents[1], "seaweedfs=4.18")
     (directory / "data").mkdir(parents=True, exist_ok=True)
-    certificates.make_ca(directory)
-    certificates.sign(directory, name)
+    if not (directory / f"{name}.pem").exists():
+        certificates.make_ca(directory)
+        certificates.sign(directory, name)
     user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
     (directory / "s3.json").write_text(json.dumps({"identities": [user | {"actions": ["Admin"]}]}))
     options = (

@@ -36,6 +36,11 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
         _call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
+def setns(descriptor: int) -> None:
+    """Move the calling thread to the namespace of an open file in /proc/PID/ns."""
+    _call("setns", descriptor, 0)
+
+
 def _call(function: str, *arguments: int | bytes) -> int:
     converted = (ctypes.c_long(value) if isinstance(value, int) else value for value in arguments)
     result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*converted)

@@ -8,16 +8,20 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+
+from msgspec import structs
 
 from hamgr.adapters.process.masking import masked
 from hamgr.admin.apps.generated import client_environment
 from hamgr.admin.apps.node import current_configuration
-from hamgr.admin.apps.secrets import AppError, secrets_key, unseal
+from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import POSTGRESQL
+from hamgr.config.schema import Config
 
 POOLER_WAIT_S = 120
 _SESSION = "SET log_statement = none; SET log_min_error_statement = panic; SET search_path = '';"
@@ -51,6 +55,15 @@ class LocalServer:
         self._name = app.database_name
         self.marker = f"hamgr_initializing_{self._name}"
         """A role for each database, because the next attempt may name one that has data."""
+
+    def of_copy(self, directory: Path, port: int) -> "LocalServer":
+        """Return the access to the server of a `Task` with `serves_app`."""
+        place = (
+            {"socket_directory": str(directory)}
+            if self._is_postgresql
+            else {"socket": f"{directory}/mysqld.sock"}
+        )
+        return LocalServer(self._app, structs.replace(self._settings, port=port, **place))
 
     def sql(self, script: str, database: str = "postgres") -> str:
         """Run statements, and return their rows. Neither a command line nor a log gets them.
@@ -167,65 +180,99 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
     server.set_owner(secrets[DATABASE_PASSWORD])
     is_finished = server.has_database() and not server.has_role(server.marker)
     if not is_finished:
-        _show("creating the database")
+        show("creating the database")
         server.create_database()
     await_pooler(app, secrets[DATABASE_PASSWORD])
     if app.profile.directory and not app.image():
         run_step(app, "true", "", secrets)  # The launcher creates the directories.
     if is_finished:
-        _show("kept the existing database")
+        show("kept the existing database")
         return
     for step in app.profile.commands.initialize:
         run_step(app, step.run, step.stdin, secrets)
     server.sql(f"DROP ROLE {server.marker};")
-    _show("initialized the database")
+    show("initialized the database")
+
+
+def query_as_owner(app: Application, password: str, statement: str) -> str:
+    """Return the rows of a statement that runs as the application's does. Raises AppError."""
+    client = ["mariadb", "--no-defaults", "-sNr", f"--user={app.database_user}", app.database_name]
+    client = ["psql", "-XAt", "--set=ON_ERROR_STOP=1"] if app.product == POSTGRESQL else client
+    environment = os.environ | client_environment(app, password)
+    result = subprocess.run(
+        client, input=statement, env=environment, capture_output=True, text=True, check=False
+    )
+    if result.returncode:
+        raise AppError(
+            f"the application cannot use its database: {' '.join(result.stderr.split())}"
+        )
+    return result.stdout.strip()
 
 
 def await_pooler(app: Application, password: str) -> None:
     """Wait, because a pooler rejects clients for a moment after a login has failed."""
-    environment, deadline = os.environ | client_environment(app, password), time.monotonic()
-    client = ["mariadb", "--no-defaults", f"--user={app.database_user}", app.database_name]
-    client = ["psql", "-X", "--set=ON_ERROR_STOP=1"] if app.product == POSTGRESQL else client
-    while (
-        result := subprocess.run(
-            client, input="SELECT 1;", env=environment, capture_output=True, text=True, check=False
-        )
-    ).returncode:
-        if time.monotonic() > deadline + POOLER_WAIT_S:
-            raise AppError(f"the application cannot log in: {' '.join(result.stderr.split())}")
+    deadline = time.monotonic() + POOLER_WAIT_S
+    while True:
+        try:
+            query_as_owner(app, password, "SELECT 1;")
+            return
+        except AppError:
+            if time.monotonic() > deadline:
+                raise
         time.sleep(1)
 
 
-def run_step(app: Application, command: str, stdin: str, secrets: dict[str, str]) -> None:
-    """Run a command of the profile, and print its output without secrets. Raises AppError."""
+def show(line: str) -> None:
+    """Print a line of a job's progress."""
+    sys.stdout.write(f"{line}\n")
+    sys.stdout.flush()
+
+
+def run_step(
+    app: Application,
+    command: str,
+    stdin: str,
+    secrets: dict[str, str],
+    confined: Callable[[list[str]], list[str]] = list,
+    progress: Callable[[str], None] = show,
+) -> None:
+    """Run a command of the profile, and report its output without secrets. Raises AppError.
+
+    `confined` returns the command line that runs another one within a copy.
+    """
     argv, last = app.argv(command), ""
     # Unlike a pipe of root, a file in memory can be opened as /dev/stdin by another user.
     with open(os.memfd_create("stdin"), "w+b") as text:
         text.write(app.render(stdin, "", secrets).encode())
         text.seek(0)
         with subprocess.Popen(
-            argv, stdin=text, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
+            confined(argv),
+            stdin=text,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
         ) as process:
             for line in filter(None, map(str.strip, process.stdout or ())):
-                _show(last := masked(line, tuple(secrets.values())))
+                progress(last := masked(line, tuple(secrets.values())))
     if process.returncode:
         program = os.path.basename("".join(argv[2:3]))
         raise AppError(f"{program} exited with status {process.returncode}: {last}")
 
 
-def _show(line: str) -> None:
-    sys.stdout.write(f"{line}\n")
-    sys.stdout.flush()
+def read_application(name: str) -> tuple[Config, Application, AppSecrets]:
+    """Return what this node's applied configuration has about an application. Raises AppError."""
+    config, _ = current_configuration(Path(files.APPLIED).parent)
+    if (app := config.applications.get(name)) is None:
+        raise AppError(f"this node has no application {name}; see `hamgr status`")
+    return config, app, unseal(app.state.secrets, secrets_key(config), name)
 
 
 def main(name: str) -> None:
     """Initialize an application of the applied configuration. Exit with status 1 on failure."""
     try:
-        config, _ = current_configuration(Path(files.APPLIED).parent)
-        app = config.applications.get(name)
-        if app is None or app.is_installed:
+        config, app, secrets = read_application(name)
+        if app.is_installed:
             raise AppError(f"{name} is not being installed; run `hamgr app install`")
-        secrets = unseal(app.state.secrets, secrets_key(config), name)
         server = LocalServer(app, config.group[app.group("db")].service[0].settings)
         initialize(app, server, {each: secrets.value(each) for each in app.secret_names})
     except (AppError, OSError) as error:

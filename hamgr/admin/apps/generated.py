@@ -93,6 +93,13 @@ def links(app: Application) -> dict[str, str]:
     return {each.path: f"{app.files}/{name}" for name, each in directories if each.path}
 
 
+def command(app: Application, name: str) -> str:
+    """Return the command of a process that has no unit of its own."""
+    if name in app.profile.server and app.profile.server[name].document_root:
+        return f"/usr/sbin/apache2 -DFOREGROUND -f {_apache_file(app, name)}"
+    return app.processes[name].command
+
+
 def client_environment(app: Application, password: str) -> dict[str, str]:
     """Return the variables with which the database's client library reaches it."""
     port = str(app.variables()["database.port"])
@@ -188,14 +195,12 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         omitted = f"# The environment is omitted, because not all commands run as {app.user}."
         yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
         return
-    command = process.command
     if is_server and app.profile.server[name].document_root:
         # Apache signals its whole process group, and SIGWINCH lets the requests finish.
-        command = f"/usr/sbin/apache2 -DFOREGROUND -f {_apache_file(app, name)}"
         yield "KillSignal=SIGWINCH"
     if process.before:
         yield from (f"ExecStartPre={_exec(app.argv(process.before, name))}", "TimeoutStartSec=1h")
-    yield f"ExecStart={_exec(app.argv(command, name))}"
+    yield f"ExecStart={_exec(app.argv(command(app, name), name))}"
     yield from (f"SyslogIdentifier={app.name}-{name}", "KillMode=mixed", "SuccessExitStatus=143")
     if app.image(name):
         yield f"Environment=HAMGR_CONTAINER={app.container(name)}"

@@ -49,7 +49,7 @@ class Mirror:
         if Path(os.path.commonpath(paths)) in paths:  # The pass would delete the originals.
             raise AppError(f"{self._source} overlaps its copy {self._target}; move it elsewhere")
         if not self._copied:
-            with self._as_owner():
+            with as_user(self._owner):
                 self._target.mkdir(exist_ok=True)
                 if not self._claim.exists() and os.listdir(self._target):
                     raise AppError(f"{self._target} has files that no copy has made; move them")
@@ -58,7 +58,7 @@ class Mirror:
         began, found = time.time_ns(), dict(_scan(self._source))
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
             raise AppError(f"{self._source} is empty now; mount it, or else empty {self._target}")
-        with self._as_owner():
+        with as_user(self._owner):
             for name in sorted(self._copied, reverse=True):  # A directory follows its contents.
                 if name not in found or _entry(found[name]) != self._copied[name]:
                     is_directory = self._copied.pop(name).kind == stat.S_IFDIR
@@ -74,12 +74,12 @@ class Mirror:
     def _copy(self, name: str, status: os.stat_result) -> None:
         source, target = self._source / name, self._target / name
         if stat.S_ISDIR(status.st_mode):
-            with self._as_owner():
+            with as_user(self._owner):
                 target.mkdir(status.st_mode & 0o777 | 0o700, exist_ok=True)
             return
         if stat.S_ISLNK(status.st_mode):
             text = self._link_text(source)
-            with self._as_owner():
+            with as_user(self._owner):
                 target.unlink(missing_ok=True)
                 target.symlink_to(text)
         else:
@@ -88,10 +88,10 @@ class Mirror:
                     raise FileNotFoundError(f"{source} has been replaced during the copy")
                 # A power cut could otherwise empty the original, and the next pass then its copy.
                 os.fsync(reader.fileno())
-                with self._as_owner(), open(target, "wb") as writer:
+                with as_user(self._owner), open(target, "wb") as writer:
                     os.fchmod(writer.fileno(), status.st_mode & 0o777 | 0o600)
                     shutil.copyfileobj(reader, writer, 1 << 20)
-        with self._as_owner():  # An interrupted copy lacks this time, and is thus repeated.
+        with as_user(self._owner):  # An interrupted copy lacks this time, and is thus repeated.
             os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
 
     def _link_text(self, link: Path) -> str:
@@ -102,20 +102,22 @@ class Mirror:
             return path
         raise AppError(f"{link} leads to {path}, which only this node has; move the files here")
 
-    @contextmanager
-    def _as_owner(self) -> Iterator[None]:
-        user, group, groups = os.geteuid(), os.getegid(), os.getgroups()
+
+@contextmanager
+def as_user(owner: pwd.struct_passwd) -> Iterator[None]:
+    """Access files as another user, whose symbolic links then give no privileges."""
+    user, group, groups = os.geteuid(), os.getegid(), os.getgroups()
+    if not user:
+        os.setgroups([])
+    os.setegid(owner.pw_gid)
+    os.seteuid(owner.pw_uid)
+    try:
+        yield
+    finally:
+        os.seteuid(user)
+        os.setegid(group)
         if not user:
-            os.setgroups([])
-        os.setegid(self._owner.pw_gid)
-        os.seteuid(self._owner.pw_uid)
-        try:
-            yield
-        finally:
-            os.seteuid(user)
-            os.setegid(group)
-            if not user:
-                os.setgroups(groups)
+            os.setgroups(groups)
 
 
 def _entry(status: os.stat_result) -> _Entry:

@@ -22,7 +22,7 @@ from hamgr.admin.apps.generated import GeneratedFile
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files, host
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import KEY_FILE, NEXT_REVISION, REPORT, ROOT, Application
+from hamgr.config.apps.application import COPIES, KEY_FILE, NEXT_REVISION, REPORT, ROOT, Application
 from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.table import MARIADB
 from hamgr.config.load import parse
@@ -193,6 +193,9 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
+    for copy in COPIES.glob("*"):
+        # A reboot leaves the directory behind. While the copy runs, its unit's name is taken.
+        output("systemd-run", "--collect", f"--unit={copy.name}.service", "rm", "-rf", str(copy))
     return reports
 
 

@@ -8,7 +8,7 @@ be the result of a step.
 import contextlib
 import itertools
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +50,22 @@ class OperationAttempt:
         self.run_dir, self.timeout_s = run_dir, request.operation.timeout_s
         self.checkpoint = request.operation.checkpoint
         self.cancelled_by = request.operation.cancelled_by
-        self._request = request
+        self.submitted_at, self._request = request.submitted_at, request
+        self._prefix = ""
+
+    @contextlib.contextmanager
+    def part(self, name: str) -> Iterator[None]:
+        """Put `name` before the names of the block's steps, which can thus be run a second time."""
+        outer = self._prefix
+        self._prefix += f"{name}: " if name else ""
+        try:
+            yield
+        finally:
+            self._prefix = outer
+
+    def result(self, name: str) -> str | None:
+        """Return the result of a step, or None if it has not finished."""
+        return self.checkpoint.results.get(self._prefix + name)
 
     def inputs(self) -> StatusInputs:
         """Return the current status of all agents that answer."""
@@ -67,7 +82,7 @@ class OperationAttempt:
         `name` must be unique in the operation. An interrupted action is repeated. It must not block
         for more than a minute, except in the methods of this class.
         """
-        if name not in self.checkpoint.results:
+        if (name := self._prefix + name) not in self.checkpoint.results:
             self._continue()
             result = action() or ""
             self.save(results={**self.checkpoint.results, name: result}, detail="")
@@ -75,9 +90,9 @@ class OperationAttempt:
 
     def step(self, text: str, action: Callable[[], str | None]) -> str:
         """Like `remember`, and show `text` to the operator."""
-        if text not in self.checkpoint.log:
+        if (line := self._prefix + text) not in self.checkpoint.log:
             self._continue()
-            self.save(log=(*self.checkpoint.log, text))
+            self.save(log=(*self.checkpoint.log, line))
         return self.remember(text, action)
 
     def wait(self, text: str, obstacle: Obstacle) -> None:
@@ -110,7 +125,7 @@ class OperationAttempt:
             deadline, attempts = time.monotonic() + retry_s, itertools.count()
             own = self._request
             while True:
-                name = f"{own.id}-{text_hash(text)}-{next(attempts)}"
+                name = f"{own.id}-{text_hash(self._prefix + text)}-{next(attempts)}"
                 answer = self._answer(
                     Request(id=name, kind=kind, by=own.by, parent=own.id, **fields)
                 )

@@ -38,7 +38,8 @@ class StopGroup(Procedure, frozen=True):
     def check(self, inputs: StatusInputs) -> str:
         """Refuse groups in maintenance."""
         names = _with_dependents(inputs, self.group)
-        _check_stop(inputs, names)
+        check_stop(inputs, names)
+        _require_finished(inputs, self.group)  # The new order would replace the operation's.
         return f"{', '.join(names)} will be stopped on all nodes until `{self._start_command}`."
 
     def run(self, run: OperationAttempt) -> str:
@@ -55,15 +56,19 @@ class StopGroup(Procedure, frozen=True):
         return f"hamgr group start {self.group}"
 
 
-class StartGroup(Procedure, frozen=True):
+class StartGroup(Procedure, frozen=True, omit_defaults=True):
     """Starts a group, and those that were stopped with it."""
 
     name = "group start"
     group: GroupName
+    force: bool = False
+    """Start it although a restore or an upgrade is unfinished."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse a group that would wait for a stopped one."""
         _check_start(inputs, self._groups(inputs))
+        if not self.force:
+            _require_finished(inputs, self.group)
         return ""
 
     def run(self, run: OperationAttempt) -> str:
@@ -92,7 +97,7 @@ class RestartGroup(Procedure, frozen=True):
         if self.node:
             raise OperationError(f"{self.group} is no clone group; do not name a node")
         names = _with_dependents(inputs, self.group)
-        _check_stop(inputs, names)
+        check_stop(inputs, names)
         _check_start(inputs, names)
         _check_can_return(inputs, names)
         if risk := _zookeeper_risk(inputs, names):
@@ -125,7 +130,7 @@ class StopCluster(Procedure, frozen=True):
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse groups in maintenance."""
-        _check_stop(inputs, [spec.name for spec in cluster_of(inputs).groups])
+        check_stop(inputs, [spec.name for spec in cluster_of(inputs).groups])
         return "All groups will be stopped until `hamgr cluster start`, even after a reboot."
 
     def run(self, run: OperationAttempt) -> str:
@@ -166,17 +171,23 @@ class StartCluster(Procedure, frozen=True):
 
 
 def stop_groups(
-    run: OperationAttempt, names: Sequence[GroupName], scope: GroupName, *, temporary: bool = False
+    run: OperationAttempt,
+    names: Sequence[GroupName],
+    scope: GroupName,
+    *,
+    temporary: bool = False,
+    until: str = "",
 ) -> str:
     """Stop groups on all nodes, each before those that it needs, and describe the result.
 
-    `scope` is that of the `StopOrder`. A `temporary` order ends with the operation.
+    `scope` and `until` are those of the `StopOrder`. A `temporary` order ends with the operation.
     """
     for stage in _stop_stages(cluster_of(run.inputs()), names):
         text = f"stopping {', '.join(stage)}"
         if temporary:
             run.remember(f"{text}: pause", partial(_pause_poolers, run, stage))
-        run.request(text, RequestKind.STOP, group=scope, groups=stage, temporary=temporary)
+        order = {"group": scope, "groups": stage, "temporary": temporary, "until": until}
+        run.request(text, RequestKind.STOP, 0, **order)
         obstacle = partial(_stop_obstacle, names=stage, must_confirm=not temporary)
         run.remember(f"{text}: wait", partial(run.require, obstacle))
     inputs = run.inputs()
@@ -190,7 +201,7 @@ def start_groups(run: OperationAttempt, names: Sequence[GroupName]) -> str:
     """Let groups start, wait until they serve, and describe the result."""
     text = f"starting {', '.join(names)}"
     run.request(text, RequestKind.START, groups=tuple(names))
-    run.remember(f"{text}: wait", lambda: run.require(partial(_start_obstacle, names=names)))
+    run.remember(f"{text}: wait", lambda: run.require(partial(start_obstacle, names=names)))
 
     def problems(inputs: StatusInputs) -> str:
         found = build_status(inputs).problems
@@ -199,7 +210,7 @@ def start_groups(run: OperationAttempt, names: Sequence[GroupName]) -> str:
     def settle() -> str:
         remaining = run.poll(problems, min(SETTLE_S, run.timeout_s))
         # The first probes of a group can reveal that it does not serve.
-        run.require(partial(_start_obstacle, names=names))
+        run.require(partial(start_obstacle, names=names))
         return remaining and problems(run.inputs())
 
     remaining = run.step(f"verifying {', '.join(names)}", settle)
@@ -263,7 +274,8 @@ def _nodes_of(inputs: StatusInputs, names: Sequence[GroupName]) -> list[NodeName
     return sorted({node for spec in groups if spec.name in names for node in spec.nodes})
 
 
-def _check_stop(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
+def check_stop(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
+    """Raise OperationError unless a stop order would take effect on all nodes that are up."""
     for name in names:
         managed_group(inputs, name)
     for node in _nodes_of(inputs, names):
@@ -273,6 +285,15 @@ def _check_stop(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
                 f"{node} does not answer or cannot use ZooKeeper, so it would miss the order; see "
                 "`hamgr status`"
             )
+
+
+def _require_finished(inputs: StatusInputs, name: GroupName) -> None:
+    own = inputs.group_plan(name).stop
+    if own and (order := inputs.group_plan(own.scope).stop) and order.until:
+        raise OperationError(
+            f"{name} is stopped because `{order.start_command}` has not finished, so its data may "
+            "be inconsistent; repeat that command, or accept this with `hamgr app start --force`"
+        )
 
 
 def _check_start(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
@@ -350,7 +371,8 @@ def _stop_obstacle(inputs: StatusInputs, names: Sequence[GroupName], must_confir
     return ""
 
 
-def _start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
+def start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
+    """Return why one of these groups does not serve, or "". Raises OperationError if it cannot."""
     cluster, status = cluster_of(inputs), build_status(inputs)
     stopped = [spec.name for spec in cluster.groups if inputs.group_plan(spec.name).stop]
     for row in status.groups:

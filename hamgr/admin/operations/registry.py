@@ -1,5 +1,6 @@
 """The procedures that an operation can name."""
 
+from hamgr.admin.operations.app_restore import RestoreApp
 from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
@@ -26,4 +27,5 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     DrillCleanup,
     StopApp,
     RestartApp,
+    RestoreApp,
 )

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from hamgr.admin import backups
 from hamgr.admin.operations.execution import Obstacle, OperationAttempt, OperationError
@@ -50,31 +51,26 @@ class RestoreDatabase(Procedure, frozen=True):
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless hamgr may start the database on the node."""
         started_group(inputs, self.group)
+        for app in inputs.expected.applications:
+            if app.is_installed and app.parts["database"][0] == self.group:
+                raise OperationError(
+                    f"{self.group} is the database of {app.name}, whose files and processes must "
+                    f"match it; run `hamgr app restore {app.name}` instead"
+                )
         if self.node in standby_nodes(inputs):
             raise OperationError(f"{self.node} is in standby; run `hamgr resume {self.node}`")
         return ""
 
     def run(self, run: OperationAttempt) -> str:
         """Restore the database."""
-        task = Task(
-            kind=TaskKind.RESTORE,
-            id=self.task,
-            target=self.target,
-            origin=self.origin,
-            is_old_site_down=self.is_old_site_down,
-            backup=self.backup,
-        )
         run.remember("unchanged", lambda: self._require_unchanged(run))
-        run.step(
-            f"restoring on {self.node}, beside the present data", lambda: self._restore(run, task)
-        )
-        run.step("promoting the restored database", lambda: self._require_replaced(run))
+        self.install(run, f"restoring on {self.node}, beside the present data")
         run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
         run.step(
             "taking a new backup",
             lambda: self._wait(run, self._missing_backup, self._is_backing_up),
         )
-        self._require_replaced(run)  # The first check may have asked an outdated primary.
+        self.require_replaced(run)  # The first check may have asked an outdated primary.
         point = "the last archived commit" if self.target is None else format_time(self.target)
         text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
         if absent := [
@@ -85,20 +81,56 @@ class RestoreDatabase(Procedure, frozen=True):
 
     def undo(self, run: OperationAttempt) -> str:
         """Cancel the task unless it has begun to replace the data, and say which data is in use."""
-        try:
-            state = self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0)
-        except OperationError:
+        if (origin := self.cancel(run)) is None:
             return "see `hamgr database status`, and repeat the command"
-        if state.origin != self.origin and "unchanged" in run.checkpoint.results:
+        if origin != self.origin and "unchanged" in run.checkpoint.results:
             return "the data has been replaced; hamgr keeps trying the remaining steps"
         return "the restore has not taken effect"
 
+    def keep_staging(self, run: OperationAttempt) -> None:
+        """Have the member begin or continue `stage`, without waiting. Raise its error."""
+        database = DatabaseClient(run.run_dir, self.group, self.service)
+        with suppress(DatabaseError, AgentDown, AgentRefused):
+            if error := backups.send(database, self.node, self._task(is_held=True)).error:
+                raise OperationError(error)
+
+    def stage(self, run: OperationAttempt) -> None:
+        """Run a step that restores beside the present data, which stays in use until `install`."""
+        text = f"recovering the database on {self.node}"
+        run.step(text, lambda: self._restore(run, self._task(is_held=True)))
+
+    def install(self, run: OperationAttempt, text: str = "replacing the database") -> None:
+        """Run the steps that replace the data, and wait for a primary. `stage` is optional."""
+        run.step(text, lambda: self._restore(run, self._task(is_held=False)))
+        run.step("promoting the restored database", lambda: self.require_replaced(run))
+
+    def cancel(self, run: OperationAttempt) -> Ballot | None:
+        """Wait for the end of the task. Return the origin then, or None if the member is silent."""
+        with suppress(OperationError):
+            return self._finish(run, Task(kind=TaskKind.CANCEL, id=self.task), silence_s=0).origin
+        return None
+
+    def present_origin(self, run: OperationAttempt) -> Ballot:
+        """Ask the member for the origin of its data."""
+        return self._finish(run, _ASK_ORIGIN, SILENCE_S).origin or NO_BALLOT
+
+    def _task(self, *, is_held: bool) -> Task:
+        return Task(
+            kind=TaskKind.RESTORE,
+            id=self.task,
+            target=self.target,
+            origin=self.origin,
+            is_old_site_down=self.is_old_site_down,
+            backup=self.backup,
+            is_held=is_held,
+        )
+
     def _require_unchanged(self, run: OperationAttempt) -> None:
         """Later steps take any new origin for the result of this restore."""
-        if self._finish(run, _ASK_ORIGIN, SILENCE_S).origin != self.origin:
+        if self.present_origin(run) != self.origin:
             raise OperationError("another restore has replaced the data; repeat the command")
 
-    def _require_replaced(self, run: OperationAttempt) -> None:
+    def require_replaced(self, run: OperationAttempt) -> None:
         """Wait for a primary. After an interruption, it may have the old data (rule R14)."""
         database = DatabaseClient(run.run_dir, self.group, self.service)
 
@@ -135,7 +167,8 @@ class RestoreDatabase(Procedure, frozen=True):
                 if time.monotonic() - last_contact >= silence_s:
                     raise OperationError(str(error)) from None
                 return str(error)
-            return "" if state.error or state.result else state.progress or "reading the repository"
+            is_done = state.error or state.result or (state.is_staged and task.is_held)
+            return "" if is_done else state.progress or "reading the repository"
 
         run.poll(obstacle, math.inf)
         return state

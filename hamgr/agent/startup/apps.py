@@ -10,7 +10,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.modules import run_program
-from hamgr.config.apps.application import NEXT_REVISION, REPORT, UNIT, Application
+from hamgr.config.apps.application import NEXT_REVISION, REPORT, RUN_ROOT, UNIT, Application
 from hamgr.files import write_file
 from hamgr.model.types import NodeName
 from hamgr.ports import AppReport
@@ -27,7 +27,7 @@ class AppSetup:
 
     def __init__(self, node: NodeName, apps: Iterable[Application]) -> None:
         self._node = node
-        self._apps: dict[str, tuple[bool, list[Path]]] = {}
+        self._apps: dict[str, tuple[bool, list[Path], Path]] = {}
         self.commit(apps)
 
     async def prepare(self, document: str) -> None:
@@ -42,7 +42,10 @@ class AppSetup:
     def commit(self, apps: Iterable[Application]) -> None:
         """Follow the revision that is now in use."""
         own = (app for app in apps if self._node in app.nodes)
-        self._apps = {app.name: (app.is_installed, app.restart_markers) for app in own}
+        self._apps = {
+            app.name: (app.is_installed, app.restart_markers, RUN_ROOT / app.copy_unit() / "url")
+            for app in own
+        }
         with suppress(OSError):
             NEXT_REVISION.unlink()
 
@@ -58,6 +61,13 @@ class AppSetup:
                 found.get(name, _NO_REPORT),
                 is_unfinished=not is_installed,
                 needs_restart=any(map(os.path.lexists, markers)),
+                copy_url=_text(url_file),
             )
-            for name, (is_installed, markers) in self._apps.items()
+            for name, (is_installed, markers, url_file) in self._apps.items()
         }
+
+
+def _text(file: Path) -> str:
+    with suppress(OSError):
+        return file.read_text()
+    return ""

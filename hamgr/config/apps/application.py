@@ -44,6 +44,9 @@ NEXT_REVISION, REPORT = Path("/run/hamgr-apps.toml"), Path("/run/hamgr-apps.json
 """UNIT's input while the agent prepares for a revision, and its output. /run is in memory."""
 RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
+COPIES = Path("/var/lib/hamgr-copies")
+"""Has a directory for each restored copy of an application, named like its unit."""
+RESTORE_JOB = "restore"
 DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
 """The names of the generated services, and of the job that initializes the data."""
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
@@ -313,6 +316,10 @@ class Application:
     def restart_markers(self) -> list[Path]:
         """For each unit, a file that exists if its settings have changed since its start."""
         return [RUN_ROOT / unit / "outdated" for unit in self.units.values()]
+
+    def copy_unit(self, kind: str = "copy") -> str:
+        """Return the unit of a restored copy. Its directory in RUN_ROOT has the file `url`."""
+        return f"hamgr-{kind}.{self.name}.service"
 
     @property
     def replaced_units(self) -> list[str]:

@@ -167,7 +167,8 @@ class ProfileCommands(Struct, frozen=True, kw_only=True):
     migrate: tuple[ProfileStep, ...] = ()
     """Adapt the database to the installed version. hamgr does not run these steps yet."""
     neutralize: tuple[ProfileStep, ...] = ()
-    """Make a copy harmless, so that it sends no mail. hamgr does not run these steps yet."""
+    """Run in a [copy](../how-to/restore.md) before its servers start, for example to replace a
+    stored URL. The copy has no network in any case."""
 
 
 class ProfileProxy(Struct, frozen=True, kw_only=True):

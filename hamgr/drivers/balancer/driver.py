@@ -240,6 +240,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             BackendGroupState(
                 is_quorate=topology.quorate and instances is not None,
                 in_maintenance=group.name in topology.maintenance,
+                is_closed=group.name in topology.closed,
                 instances=instances or (),
                 failing=self._failing_nodes(group),
                 lags=replica_lags(summary, group) if needs_lags else None,

@@ -56,6 +56,8 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     """The local node has a lease, so an unreachable peer is not explained by its own isolation."""
     in_maintenance: bool = False
     """The group's services may be running on a node whose agent is stopped."""
+    is_closed: bool = False
+    """An operation keeps clients from the group."""
     instances: tuple[Instance, ...] = ()
     """The nodes of the group that are reachable and have joined."""
     failing: tuple[NodeName, ...] = ()
@@ -134,7 +136,7 @@ def desired_backends(
         active |= {node for node in previous if usable.get(node) is None}
 
     def desired(node: NodeName) -> DesiredUse:
-        if node in active:
+        if node in active and not observation.is_closed:
             return DesiredUse.ACTIVE
         is_dead = node not in usable and not is_uncertain
         is_replaced = role is BackendRole.PRIMARY and any(usable.values())

@@ -138,7 +138,8 @@ def _tcp(probe: Probe, register: Register) -> None:
     socket.create_connection((server.host, server.port), probe.timeout_s).close()
 
 
-def _http(probe: Probe, register: Register) -> None:
+def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
+    """Send one request. Raises ProbeError, OSError and http.client.HTTPException."""
     secret = read_secret(probe.secret_file) if probe.secret_file else ""
     url = urlsplit(probe.target.replace(SECRET_PLACE, quote(secret, "")))
     is_tls, hostname = url.scheme == "https", url.hostname or ""
@@ -203,4 +204,4 @@ def _arp(probe: Probe, register: Register) -> None:
         raise TimeoutError
 
 
-_PROBES = {"tcp": _tcp, "http": _http, "ping": _ping, "arp": _arp}
+_PROBES = {"tcp": _tcp, "http": probe_http, "ping": _ping, "arp": _arp}

@@ -15,7 +15,7 @@ def order_stop(draft: Draft, request: Request) -> None:
         return draft.answer(request, RequestState.REFUSED, refusal)
     by = request.by or "an operator"
     during = request.parent if request.temporary else ""
-    order = StopOrder(by=by, scope=request.group, during=during)
+    order = StopOrder(by=by, scope=request.group, during=during, until=request.until)
     for name in _groups(request):
         group = draft.plan.groups.get(name, UNPLANNED)
         # A group that the operator names must no longer start together with others.

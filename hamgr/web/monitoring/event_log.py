@@ -164,7 +164,8 @@ class EventLog:
             if failing:
                 cause = max(failing, key=lambda each: each.violated_for_s or 0)
                 self._causes[group.name] = cause.key
-                yield EntryKind.OUTAGE, group.name, cause.text, cause.violated_for_s or 0
+                text = PLANNED + cause.text if cause.is_planned else cause.text
+                yield EntryKind.OUTAGE, group.name, text, cause.violated_for_s or 0
             elif group.name not in served and (
                 group.is_unmonitored
                 or any(each.state is InstanceState.BLOCKED for each in group.services)

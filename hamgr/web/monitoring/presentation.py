@@ -99,6 +99,8 @@ def _summary(report: Report) -> Iterator[str]:
     if summary.outages:
         total, longest = format_duration(summary.down_s), format_duration(summary.longest_s)
         yield f"Outages: {summary.outages}, {total} in total, the longest {longest}"
+    if summary.planned_s:
+        yield f"Planned maintenance: {format_duration(summary.planned_s)} of that time"
     rows = [("GROUP", "UPTIME", "DOWNTIME", "UNKNOWN")] + [
         (
             g.name,

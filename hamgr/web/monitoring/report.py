@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
-from hamgr.model.event_log import Entry, EntryKind
+from hamgr.model.event_log import PLANNED, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import GroupName
 from hamgr.web.monitoring.availability import (
@@ -91,6 +91,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     down_s: float
     outages: int
     longest_s: float | None
+    planned_s: float = 0.0
+    """The part of `down_s` in which a restore or an upgrade has shown the maintenance page."""
 
 
 class Report(Struct, frozen=True, kw_only=True):
@@ -167,7 +169,7 @@ def build_report(
         until=until,
         first_step=steps.start,
         step_s=step_s,
-        summary=_summary(states, store.checkpoint()),
+        summary=_summary(states, store.checkpoint(), entries),
         groups=tuple(groups),
         incidents=tuple(
             incidents(
@@ -208,7 +210,9 @@ def _last_contact(periods: Sequence[ObservedPeriod], entries: Sequence[Entry]) -
 
 
 def _summary(
-    states: Mapping[GroupName, list[Interval]], checkpoint: MonitoringCheckpoint
+    states: Mapping[GroupName, list[Interval]],
+    checkpoint: MonitoringCheckpoint,
+    entries: Sequence[Entry],
 ) -> Summary:
     end_to_end = tuple(name for name in checkpoint.end_to_end if name in states)
     # A check misses a brief failover, and one that only reads also misses commits that wait.
@@ -218,7 +222,15 @@ def _summary(
         *([p for p in parts if p.state == state] for state in ("down", "unknown", "up"))
     )
     outages = [part.end - part.start for part in known if part.state == "down"]
+    planned = overlay(
+        Interval(each.began, each.ended, "down")
+        for each in entries
+        if each.kind is EntryKind.OUTAGE and each.text.startswith(PLANNED)
+    )
     return Summary(
+        planned_s=sum(
+            _time_in(known, "down", p.start, p.end) for p in planned if p.state == "down"
+        ),
         end_to_end=end_to_end,
         uptime_percent=_uptime_percent(known, 0, math.inf),
         down_s=sum(outages),

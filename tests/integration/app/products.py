@@ -82,6 +82,9 @@ class TrytonSession(tryton.Api):
         (row,) = self.call("ir.attachment", "read", [int(name)], ["data"])
         return base64.b64decode(row["data"]["base64"])
 
+    def delete(self, name: str) -> None:
+        self.call("ir.attachment", "delete", [int(name)])
+
     def start_job(self) -> Callable[[], bool]:
         task = self.create(
             "ir.cron", method="ir.queue|clean", interval_number=1, interval_type="days"
@@ -137,7 +140,7 @@ class CremeSession:
             body += b"\r\n"
         headers = {
             "Content-Type": f"multipart/form-data; boundary={boundary}",
-            "Origin": f"https://{self._browser.hostname}",
+            "Origin": self._browser.origin,
             "X-CSRFToken": self._browser.cookies.get("csrftoken", ""),
         }
         return self._browser.request(path, body + f"--{boundary}--\r\n".encode(), headers).decode()
@@ -162,6 +165,10 @@ class CremeSession:
             page = self._browser.request(f"/documents/document/{name}").decode()
             self._download_path = self._find(r"(/creme_core/download/\d+)", page)
         return self._browser.request(f"{self._download_path}/{name}/filedata")
+
+    def delete(self, name: str) -> None:
+        for _ in ("into the trash", "for good"):
+            self._post(f"/creme_core/entity/delete/{name}")
 
     def start_job(self) -> Callable[[], bool]:
         page = self._post("/creme_core/entity/trash/empty", confirm="1")
@@ -205,6 +212,9 @@ class NotesSession:
 
     def download(self, name: str) -> bytes:
         return self._request(f"/files/{name}")
+
+    def delete(self, name: str) -> None:
+        self._request(f"/delete/{name}")
 
     def start_job(self) -> Callable[[], bool]:
         before = self._request("/ticks")
@@ -268,6 +278,10 @@ class WordpressSession:
 
     def download(self, name: str) -> bytes:
         return self._request(name)
+
+    def delete(self, name: str) -> None:
+        (media,) = self._call(f"media&_fields=id&slug={Path(name).stem}")
+        self._call(f"media/{media['id']}&force=true&_method=DELETE", b"")
 
     def start_job(self) -> Callable[[], bool]:
         name = secrets.token_hex(8)

@@ -23,12 +23,17 @@ COUNT = 3
 class Browser:
     """A verified HTTPS connection from outside the cluster, which never repeats a request."""
 
-    def __init__(self, namespace: str, address: str, hostname: str, authority: str) -> None:
-        """`authority` is the text of the only CA certificate that the browser trusts."""
+    def __init__(
+        self, namespace: str, address: str, hostname: str, authority: str, port: int = 443
+    ) -> None:
+        """`authority` is the text of the only CA certificate that it trusts; "" accepts any."""
         self.hostname, self.cookies = hostname, dict[str, str]()
+        self.origin = f"https://{hostname}:{port}".removesuffix(":443")
         self._namespace, self._address = namespace, address
-        self._context = ssl.create_default_context(cadata=authority)
-        self._kept = http.client.HTTPSConnection(hostname, context=self._context)
+        self._context = ssl.create_default_context(cadata=authority or None)
+        if not authority:
+            self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
+        self._kept = http.client.HTTPSConnection(hostname, port, context=self._context)
 
     @contextmanager
     def connection(self) -> Iterator[http.client.HTTPConnection]:
@@ -75,7 +80,7 @@ class Browser:
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
                 plain.setsockopt(socket.IPPROTO_TCP, option, 1)
-            plain.connect((self._address, 443))
+            plain.connect((self._address, self._kept.port))
             return self._context.wrap_socket(plain, server_hostname=self.hostname)
 
 
@@ -93,6 +98,9 @@ class Session(Protocol):
 
     def download(self, name: str) -> bytes:
         """Return the content of a file."""
+
+    def delete(self, name: str) -> None:
+        """Delete a file."""
 
     def start_job(self) -> Callable[[], bool]:
         """Give the scheduler a task, and return a function that tells whether it has run."""

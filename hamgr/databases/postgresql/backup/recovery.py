@@ -310,8 +310,12 @@ class BackupRecovery:
 def configure_server(
     files: ServerFiles, directory: Path, data: Path, parameters: Mapping[str, object]
 ) -> tuple[str, ...]:
-    """Write a configuration that admits only the server's user. Return the server's command."""
-    (directory / "pg_hba.conf").write_text(f"local all {files.settings.user} peer\n")
+    """Write a configuration that admits the server's user, and passwords if it listens on TCP.
+
+    Return the server's command.
+    """
+    rules = f"local all {files.settings.user} peer\nhost all all 127.0.0.1/32 md5\n"
+    (directory / "pg_hba.conf").write_text(rules)
     (directory / "pg_ident.conf").touch()
     text = parameter_lines({**parameters, "data_directory": data})
     (directory / "postgresql.conf").write_text(text)

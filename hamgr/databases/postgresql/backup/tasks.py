@@ -200,11 +200,13 @@ class PostgresBackups:
             raise
         with suppress(FileNotFoundError):  # With this file, a start by hand might archive.
             (data / "postgresql.conf").rename(data / "postgresql.conf.restored")
-        address = {"port": task.port, "unix_socket_directories": layout.sockets}
+        sockets = directory if task.serves_app else layout.sockets
+        address = {"port": task.port, "unix_socket_directories": sockets}
+        address |= {"listen_addresses": "127.0.0.1"} if task.serves_app else {}
         return TaskResult(
             start_command=recoveries.configure_server(
                 files, directory, data, {**recovery.parameters, **address}
             ),
             ready_command=("grep", "-q", "^ready", str(data / "postmaster.pid")),
-            client_command=("psql", "-h", str(layout.sockets), "-p", str(task.port)),
+            client_command=("psql", "-h", str(sockets), "-p", str(task.port)),
         )

@@ -1,6 +1,7 @@
 """Defines notices, and derives the conditions that deserve one from the cluster status."""
 
 import hashlib
+import math
 import time
 from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple, get_args
@@ -22,6 +23,7 @@ TROUBLESHOOTING = f"file://{MANUAL}/reference/troubleshooting.md"
 OVERFLOW = "too_many_alerts"
 """The key of the condition that stands for those beyond the size of the delivery record."""
 _LISTED_MAX = 20
+_OUTAGES = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
 STEP_GRACE_S = 180.0
 """Added to the delay for a problem that a step of a rolling restart causes."""
 PENDING_GRACE_S = 1800.0
@@ -100,12 +102,11 @@ def ended_problems(
 
     The conditions with the `known` keys have their own notices, and are omitted.
     """
-    outages = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
-    down = {Subject.parse(text).group for code, text in map(split_key, known) if code in outages}
+    down = {Subject.parse(text).group for code, text in map(split_key, known) if code in _OUTAGES}
 
     def is_unreported(entry: Entry) -> bool:
         if entry.kind is EntryKind.OUTAGE:
-            return entry.subject not in down
+            return entry.subject not in down and not entry.text.startswith(PLANNED)
         is_wanted = split_key(entry.subject)[0] == ProblemCode.MAINTENANCE
         if entry.text.startswith(PLANNED):
             is_wanted = entry.ended - entry.began < minimum_s + _grace_s(entry.subject)
@@ -160,7 +161,9 @@ def recovery_text(key: str) -> str:
 
 
 def _grace_s(key: str) -> float:
-    return PENDING_GRACE_S if split_key(key)[0] == ProblemCode.PENDING_RESTART else STEP_GRACE_S
+    if (code := split_key(key)[0]) in _OUTAGES:
+        return math.inf  # The status stops calling it planned when the operation overruns.
+    return PENDING_GRACE_S if code == ProblemCode.PENDING_RESTART else STEP_GRACE_S
 
 
 def _shortened(key: str) -> str:

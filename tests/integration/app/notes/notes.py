@@ -34,8 +34,9 @@ def serve(port: int) -> None:
         if path == "/files":
             (uploads / (name := secrets.token_hex(8))).write_bytes(body)
             return name
-        if path.startswith("/files/"):
-            return (uploads / Path(path).name).read_text()
+        if path.startswith(("/files/", "/delete/")):
+            file = uploads / Path(path).name
+            return file.read_text() if path.startswith("/files/") else str(file.unlink())
         if path == "/ticks":
             return sql("SELECT count(*) FROM ticks")
         if body:

@@ -1,0 +1,173 @@
+"""The files' part of a restore, and the job of `hamgr app restore` on the primary's node.
+
+Usage: python -m hamgr.admin.apps.restore NAME ACTION LABEL TARGET [accept-version]
+
+Each action can be repeated after an interruption. The functions raise AppError and OSError.
+"""
+
+import os
+import pwd
+import shutil
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.admin.apps.database import LocalServer, await_pooler, read_application, show
+from hamgr.admin.apps.mirror import as_user
+from hamgr.admin.apps.repository import AppRepository, RestorePoint
+from hamgr.admin.apps.secrets import AppError
+from hamgr.client import agent, jobs
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.apps.application import DATABASE_PASSWORD, FILES_JOB, Application
+from hamgr.config.schema import Config
+from hamgr.files import sync_directory, sync_tree, write_file
+from hamgr.options.times import format_time
+from hamgr.status.formatting import format_size
+
+RUN_DIR = Path("/run/hamgr")
+RESERVE_MAX = 4 << 30
+MOUNT_WAIT_S = 180
+_PREFIX = ".hamgr-restore-"
+
+
+def choose_point(
+    config: Config, app: Application, target: float | None, *, accepts_version: bool
+) -> tuple[AppRepository, RestorePoint]:
+    """Return the backups of the files for a Unix time, or the latest. Compare the versions."""
+    repository = AppRepository.open(config, app)
+    point = repository.point(target)
+    report = agent.status(RUN_DIR).apps.get(app.name)
+    present = report.version if report else ""
+    if point.version and point.version != present and not accepts_version:
+        raise AppError(
+            f"the data is from version {point.version}; install that, or add --accept-version to "
+            f"use it with {present or 'an unknown version'}"
+        )
+    if target is not None and not point.is_enclosed:
+        # The files that were uploaded just before the target are in no backup yet.
+        with suppress(AgentDown, AgentRefused):
+            jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
+            repository = AppRepository.open(config, app)
+            point = repository.point(target)
+    return repository, point
+
+
+def caveat(point: RestorePoint) -> str:
+    """Return which files can be missing, or ""."""
+    if not point.is_enclosed and point.saved_at < point.target:
+        return f"files uploaded after {format_time(int(point.saved_at))} can be missing"
+    return point.warning
+
+
+def reserve(directory: Path) -> int:
+    """Return the bytes that a restore leaves free for production: a tenth, up to RESERVE_MAX."""
+    return min(shutil.disk_usage(directory).total // 10, RESERVE_MAX)
+
+
+def restore_files(repository: AppRepository, point: RestorePoint, directory: Path) -> None:
+    """Restore into a new directory, if that leaves the reserve free."""
+    _, size = repository.size(point)
+    if (missing := size + reserve(directory.parent) - shutil.disk_usage(directory.parent).free) > 0:
+        raise AppError(f"the files do not fit into {directory.parent}; free {format_size(missing)}")
+    repository.restore(point, directory)
+
+
+class StagedFiles:
+    """The directory of one restore among the shared files.
+
+    It has the restored directories in `new`, and the replaced ones in `old`. The file `note` shows
+    that `new` was complete. The application can change all of it, so root acts as its user.
+    """
+
+    def __init__(self, app: Application, label: str) -> None:
+        self._app, self._user = app, pwd.getpwnam(app.user)
+        self._root = Path(app.files)
+        self._directory = self._root / f"{_PREFIX}{label}"
+        self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
+
+    def stage(self, config: Config, target: float | None, *, accepts_version: bool) -> None:
+        """Restore the files beside the present ones, unless that has been done."""
+        app = self._app
+        if app.profile.directory and self._note.exists():
+            return
+        if not app.backup and app.profile.directory:
+            raise AppError("hamgr has no backups of the files; add --database-only to keep them")
+        if not app.backup:
+            return
+        repository, point = choose_point(config, app, target, accepts_version=accepts_version)
+        if not app.profile.directory:
+            return
+        self.discard()
+        with as_user(self._user):
+            self._directory.mkdir(0o700, exist_ok=True)
+        show("restoring the files")
+        restore_files(repository, point, self._new)
+        with as_user(self._user):
+            # A session of the replaced data could belong to another user of the restored one.
+            for name in app.profile.directory:
+                (self._new / name).mkdir(exist_ok=True)
+            sync_tree(self._new)
+            write_file(self._note, caveat(point).encode())
+
+    def replace(self) -> str:
+        """Put the staged directories into place. Return what the operator must know."""
+        if not self._app.profile.directory:
+            return ""
+        with as_user(self._user):
+            self._old.mkdir(exist_ok=True)
+            for name in self._app.profile.directory:
+                new, present, old = self._new / name, self._root / name, self._old / name
+                if os.path.lexists(new):
+                    if os.path.lexists(present) and not os.path.lexists(old):
+                        present.rename(old)
+                    new.rename(present)
+            for directory in (self._old, self._new, self._root):
+                sync_directory(directory)
+            notes = (self._note.read_text(), f"the replaced files are in {self._old}")
+        return "; ".join(filter(None, notes))
+
+    def discard(self) -> None:
+        """Remove what any restore has staged, and keep what it has replaced."""
+        with as_user(self._user):
+            for directory in self._root.glob(f"{_PREFIX}*"):
+                (directory / "note").unlink(missing_ok=True)
+                for path in directory.iterdir():
+                    if path.name != "old":
+                        shutil.rmtree(path, ignore_errors=True)
+                with suppress(OSError):
+                    directory.rmdir()
+
+
+def _await_mount(app: Application) -> None:
+    """A node that has just become the primary may not have mounted the files yet."""
+    deadline = time.monotonic() + MOUNT_WAIT_S
+    while app.profile.directory and not os.path.ismount(app.files):
+        if time.monotonic() > deadline:
+            raise AppError(f"{app.files} is not mounted; see `hamgr status`")
+        time.sleep(1)
+
+
+def main(name: str, action: str, label: str, target: str, *options: str) -> None:
+    """Run `stage`, `replace`, `log-in` or `discard`. Exit with status 1 on failure."""
+    try:
+        config, app, secrets = read_application(name)
+        _await_mount(app)
+        files = StagedFiles(app, label)
+        if action == "discard":
+            files.discard()
+        if action in ("stage", "replace"):
+            at = None if target == "latest" else float(target)
+            files.stage(config, at, accepts_version="accept-version" in options)
+        if action in ("replace", "log-in"):
+            notes = files.replace() if action == "replace" else ""
+            password = secrets.value(DATABASE_PASSWORD)
+            LocalServer(app, config.group[app.group("db")].service[0].settings).set_owner(password)
+            await_pooler(app, password)
+            show(f"hamgr-value notes={notes}")
+    except (AppError, OSError, AgentDown, AgentRefused) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,196 @@
+"""The restore of an application's database and files to one time.
+
+Both are first restored beside the present data, while users are served. The application then stays
+stopped from before the first is replaced until the second has been (rule 34.6).
+"""
+
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from msgspec import json
+
+from hamgr.admin import backups
+from hamgr.admin.operations.downtime import Downtime, find_application, run_job
+from hamgr.admin.operations.execution import (
+    OperationAttempt,
+    OperationCancelledError,
+    OperationError,
+)
+from hamgr.admin.operations.groups import check_stop
+from hamgr.admin.operations.procedure import Procedure, cluster_of, require_no_trial, started_group
+from hamgr.admin.operations.restore import RestoreDatabase
+from hamgr.client import jobs
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import DatabaseClient, DatabaseError
+from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB
+from hamgr.model.types import GroupName, NodeName
+from hamgr.options.times import format_time
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+
+PLANNED_S = 600.0
+"""Users wait only for a stop, a promotion and a start, however much data there is."""
+ATTEMPTS = 3
+_REPLACING = "replacing"
+"""Has a result from the moment at which the data may have changed."""
+
+
+class RestoreApp(Procedure, frozen=True):
+    """Restores an application. The replicas and the next backup follow by themselves.
+
+    Another procedure can call `prepare`, and then `replace` during its own `Downtime`.
+    """
+
+    name = "app restore"
+    app: str
+    target: float | None = None
+    """A Unix time, or None for the last archived commit."""
+    accepts_version: bool = False
+    """The data may be that of another version of the application."""
+    database_only: bool = False
+    is_old_site_down: bool = False
+    backup: str = ""
+    """The label of the database's backup to begin with."""
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse unless the application can be stopped, and its database started."""
+        group, _ = self.database(inputs)
+        groups = find_application(inputs, self.app).groups
+        check_stop(inputs, [name for name in groups if cluster_of(inputs).group(name)])
+        started_group(inputs, group)
+        started_group(inputs, f"{self.app}-data")
+        require_no_trial(inputs)
+        return ""
+
+    def run(self, run: OperationAttempt) -> str:
+        """Restore the application, and wait until users are served."""
+        downtime = Downtime(run, self.app)
+        self.prepare(run)
+        downtime.begin(self.name, PLANNED_S)
+        result = self.replace(run)
+        downtime.end()
+        # Until the next backup, a restore would mix the files of both histories.
+        with suppress(AgentDown, AgentRefused):
+            jobs.start(run.run_dir, f"{self.app}-backup", FILES_JOB, ("allow-empty",))
+        return result
+
+    def undo(self, run: OperationAttempt) -> str:
+        """Return to the former state if the data is unchanged. Otherwise nothing is started."""
+        if run.result("replaced") is not None:
+            return "the data has been restored; see `hamgr status`"
+        if not self.discard(run):
+            return (
+                f"{self.app} stays stopped, because its database and files may be of different "
+                "times; repeat the command"
+            )
+        Downtime(run, self.app).abandon()
+        return "the data has not changed"
+
+    def prepare(self, run: OperationAttempt) -> None:
+        """Run the steps that restore the data beside the present one, which stays in use."""
+
+        def stage(database: RestoreDatabase) -> None:
+            # Without a primary there is no node for the job, and no user who would have to wait.
+            if not self.database_only and run.remember("job", lambda: self._holder(run)):
+                run.step(
+                    "restoring the database and the files beside the present data",
+                    lambda: self._job(run, "stage", partial(database.keep_staging, run)),
+                )
+            database.stage(run)
+
+        self._attempt(run, stage)
+
+    def replace(self, run: OperationAttempt) -> str:
+        """Run the steps that replace the data of a stopped application. Describe the result."""
+        run.remember(_REPLACING, lambda: "")
+        notes = ""
+
+        def install(database: RestoreDatabase) -> None:
+            nonlocal notes
+            database.install(run)
+            action = "log-in" if self.database_only else "replace"
+            text = "setting the password" if self.database_only else "replacing the files"
+            notes = run.step(text, lambda: self._job(run, action))
+            # The job has committed, so the former data can no longer be promoted (rule R14).
+            run.remember("confirmed", lambda: database.require_replaced(run))
+
+        self._attempt(run, install)
+        run.remember("replaced", lambda: "")
+        point = "the last archived commit" if self.target is None else format_time(self.target)
+        return "; ".join(filter(None, (f"{self.app} is at {point}", notes)))
+
+    def discard(self, run: OperationAttempt) -> bool:
+        """Run the steps that remove what `prepare` has left. Return whether nothing has changed."""
+
+        def cancel() -> str:
+            results = [run.result(f"member {number}") for number in range(ATTEMPTS)]
+            if not (members := [json.decode(r, type=RestoreDatabase) for r in results if r]):
+                return "unchanged"
+            origin = members[-1].cancel(run)
+            if run.result(_REPLACING) is not None and origin != members[0].origin:
+                return ""
+            if self._holder(run):
+                with suppress(OperationError):  # The next restore removes them too.
+                    self._job(run, "discard")
+            return "unchanged"
+
+        return bool(run.remember("discarded", cancel))
+
+    def database(self, inputs: StatusInputs) -> tuple[GroupName, str]:
+        """Return the group and the service of the database. Raises OperationError."""
+        name = find_application(inputs, self.app).parts["database"][0]
+        for group, service in inputs.expected.backups:
+            if group == name:
+                return group, service
+        raise OperationError(f"{self.app} has no backups; see `hamgr app install --backup`")
+
+    def _attempt(self, run: OperationAttempt, steps: Callable[[RestoreDatabase], None]) -> None:
+        """Run steps with the primary, and again with the next one if the database fails over."""
+        for number in range(ATTEMPTS):
+            if run.result(f"failure {number}") is not None:
+                continue
+            text = run.remember(f"member {number}", lambda: self._choose(run))
+            database = json.decode(text, type=RestoreDatabase)
+            try:
+                with run.part(f"again on {database.node} ({number})" if number else ""):
+                    steps(database)
+                return
+            except OperationCancelledError:
+                raise
+            except OperationError:
+                if number + 1 == ATTEMPTS or self._member(run) == database.node:
+                    raise
+                run.remember(f"failure {number}", lambda: "")
+
+    def _choose(self, run: OperationAttempt) -> str:
+        place = (*self.database(run.inputs()), self._member(run), secrets.token_hex(8))
+        origin = RestoreDatabase(*place).present_origin(run)
+        chosen = RestoreDatabase(*place, self.target, origin, self.is_old_site_down, self.backup)
+        return json.encode(chosen).decode()
+
+    def _member(self, run: OperationAttempt) -> NodeName:
+        try:
+            return backups.acting_member(DatabaseClient(run.run_dir, *self.database(run.inputs())))
+        except (DatabaseError, AgentDown, AgentRefused) as error:
+            raise OperationError(str(error)) from None
+
+    def _holder(self, run: OperationAttempt) -> str:
+        inputs = run.inputs()
+        group, _ = self.database(inputs)
+        rows = build_status(inputs).groups
+        return "".join(node for row in rows if row.name == group for node in row.active or ())
+
+    def _job(
+        self, run: OperationAttempt, action: str, meanwhile: Callable[[], object] = lambda: None
+    ) -> str:
+        """Run `admin.apps.restore`, and return its notes for the operator."""
+        label = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at))
+        target = "latest" if self.target is None else repr(self.target)
+        arguments = (action, label, target, *["accept-version"] * self.accepts_version)
+        group, _ = self.database(run.inputs())
+        return run_job(run, group, RESTORE_JOB, *arguments, meanwhile=meanwhile).details.get(
+            "notes", ""
+        )

@@ -1,0 +1,116 @@
+"""`hamgr app restore` and `remove-copy`."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from hamgr.admin import backups
+from hamgr.admin.apps import copy as copies
+from hamgr.admin.apps.copy import AppCopy
+from hamgr.admin.apps.database import read_application
+from hamgr.admin.apps.secrets import AppError
+from hamgr.admin.operations.app_restore import RestoreApp
+from hamgr.cli import screen
+from hamgr.cli.app_access import app_changes, installed, name_argument
+from hamgr.cli.backup import check_restore, replica_warnings, restore_options
+from hamgr.cli.database_output import reported_errors
+from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.cli.options import run_dir_option
+from hamgr.client import agent
+from hamgr.client.database import DatabaseClient
+from hamgr.model.database.backups import TaskKind
+
+COPY_PORT = 8443
+
+
+@click.command(epilog=EXIT_HELP, short_help="Return the data, or a copy, to an earlier time.")
+@name_argument
+@restore_options
+@click.option("--copy", is_flag=True, help="Start a copy on this node, and leave production alone.")
+@click.option(
+    "--port", type=click.IntRange(1, 65535), help=f"The copy's port. Default: {COPY_PORT}."
+)
+@click.option("--hostname", default="", help="A name of this node's address, for the copy's URL.")
+@click.option("--accept-version", is_flag=True, help="Accept the data of another version.")
+@click.option("--database-only", is_flag=True, help="Keep the present files.")
+@operation_options
+def restore(name: str, copy: bool, port: int | None, hostname: str, **options: Any) -> None:
+    """Return the database and the files to a time. The configuration and passwords stay.
+
+    Users are served until both have been restored beside the present data, and then get a
+    maintenance page until that has been replaced. The replaced data is kept. After an interruption,
+    repeat the command.
+
+    A copy has no network and runs no scheduler, so it reaches neither production nor a mail server.
+    """
+    if (port or hostname) and not copy:
+        raise click.UsageError("--port and --hostname need --copy")
+    if copy and (options["database_only"] or options["no_wait"]):
+        raise click.UsageError("--copy excludes --database-only and --no-wait")
+    with app_changes(options["run_dir"]) as cluster, reported_errors():
+        app = installed(cluster.applied()[1], name)
+        keys = ("to", "accept_version", "database_only", "old_site_down", "backup")
+        procedure = RestoreApp(app.name, *map(options.pop, keys))
+        if copy:
+            _start_copy(
+                procedure, port or COPY_PORT, hostname, options["run_dir"], options["as_json"]
+            )
+            return
+        database = DatabaseClient.find(options["run_dir"], app.group("db"))
+        check = backups.new_task(TaskKind.CHECK, target=procedure.target, backup=procedure.backup)
+        _, description = check_restore(procedure, database, check, procedure.is_old_site_down)
+        if not options["yes"]:
+            for warning in replica_warnings(database, backups.acting_member(database), check):
+                screen.echo(f"warning: {warning}", err=True)
+            screen.confirm(
+                f"{app.name} will return to {description}. All later work will be discarded.",
+                as_json=options["as_json"],
+                retype=app.name,
+            )
+    options["yes"] = True
+    run_operation(procedure, **options)
+
+
+def _start_copy(
+    request: RestoreApp, port: int, hostname: str, run_dir: Path, as_json: bool
+) -> None:
+    (config, app, secrets), node = read_application(request.app), agent.status(run_dir).node
+    if node not in app.nodes:
+        raise AppError(f"this node does not run {app.name}; use one of {', '.join(app.nodes)}")
+    if refusal := copies.obstacle(app):
+        raise AppError(refusal)
+    with screen.progress("starting a copy", quiet=as_json) as show:
+        copy = AppCopy(
+            config=config,
+            app=app,
+            secrets=secrets,
+            progress=show,
+            listener=(str(app.nodes[node][0]), port),
+            hostname=hostname.lower(),
+        )
+        with copy.created():
+            caveat = copy.restore_files(request.target, accepts_version=request.accepts_version)
+            copy.restore_database(request.target, request.backup)
+            copy.start()
+    if as_json:
+        screen.echo_json(url=copy.app.url, warning=caveat)
+        return
+    screen.echo(
+        f"a copy of {app.name} is at {copy.app.url}, with the certificate of {app.hostname}"
+    )
+    if caveat:
+        screen.echo(f"  warning: {caveat}")
+    screen.echo(f"  to remove it: hamgr app remove-copy {app.name}")
+
+
+@click.command("remove-copy", epilog=EXIT_HELP, short_help="Remove this node's restored copy.")
+@name_argument
+@run_dir_option
+def remove_copy(name: str, run_dir: Path) -> None:
+    """Stop the copy that `hamgr app restore --copy` has started on this node, and delete it."""
+    with app_changes(run_dir) as cluster:
+        app = installed(cluster.applied()[1], name)
+        if not copies.remove(app):
+            raise AppError(f"this node has no copy of {app.name}; `hamgr status` shows all copies")
+    screen.echo(f"removed the copy of {app.name}")

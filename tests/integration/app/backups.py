@@ -1,0 +1,114 @@
+"""An application whose backups are on a real S3 server, and the judgement of restored data."""
+
+import math
+import os
+import random
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.integration.app.harness import AppCluster
+from tests.integration.app.users import ERRORS, Session
+from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.support import s3
+
+_FILES = {
+    "s3_key_file": "/etc/s3.key",
+    "s3_secret_file": "/etc/s3.secret",
+    "ca_file": "/etc/s3.pem",
+}
+
+
+@contextmanager
+def s3_repository(cluster: AppCluster, directory: Path) -> Iterator[str]:
+    """Serve a bucket from `directory` on the client. Yield the options of `hamgr app install`."""
+    site = cluster.site
+    with s3.s3_server(directory, "s3.test", CLIENT_ADDRESS, site.client_command()) as ca_file:
+
+        def resolve(node: Node) -> None:
+            if "s3.test" not in (hosts := node.read("/etc/hosts")):
+                node.write("/etc/hosts", f"{hosts}{CLIENT_ADDRESS} s3.test\n")
+
+        site.each(resolve)
+        first = site.nodes[0]
+        first.write(_FILES["s3_key_file"], s3.KEY, 0o600)
+        first.write(_FILES["s3_secret_file"], s3.SECRET, 0o600)
+        first.write(_FILES["ca_file"], ca_file.read_text())
+        keys = {"s3_endpoint": f"s3.test:{s3.PORT}", **_FILES}
+        further = " ".join(f"--set backup.{key}={value}" for key, value in keys.items())
+        yield f"--backup s3://{s3.BUCKET}/{cluster.app.name} {further}"
+
+
+@dataclass
+class Change:
+    """The Unix times at which a request was sent and acknowledged. Infinity means never."""
+
+    sent: float = math.inf
+    acknowledged: float = math.inf
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        self.sent = time.time()
+        yield
+        self.acknowledged = time.time()
+
+
+@dataclass
+class Attachment:
+    content: bytes = field(default_factory=lambda: os.urandom(2000).hex().encode())
+    name: str = ""
+    upload: Change = field(default_factory=Change)
+    deletion: Change = field(default_factory=Change)
+
+
+@dataclass
+class Ledger:
+    """What users have written, uploaded and deleted, and when."""
+
+    records: dict[str, Change] = field(default_factory=dict)
+    attachments: list[Attachment] = field(default_factory=list)
+
+    def write(self, session: Session) -> None:
+        self.records[reference := secrets.token_hex(8)] = change = Change()
+        with change.timed():
+            session.write(reference)
+
+    def upload(self, session: Session) -> Attachment:
+        attachment = Attachment()
+        with attachment.upload.timed():
+            attachment.name = session.upload(attachment.content)
+        self.attachments.append(attachment)
+        return attachment
+
+    def delete(self, session: Session, attachment: Attachment) -> None:
+        with attachment.deletion.timed():
+            session.delete(attachment.name)
+
+    def work(self, session: Session) -> None:
+        """Send one random request. Two of three attachments are eventually deleted."""
+        present = [each for each in self.attachments if each.deletion.sent == math.inf]
+        with suppress(*ERRORS):
+            if (choice := random.randrange(8)) < 3:
+                self.write(session)
+            elif choice < 6 or not present:
+                self.upload(session)
+            else:
+                self.delete(session, random.choice(present))
+
+    def assert_state(self, session: Session, at: float, lifetime_s: float = 0) -> None:
+        """Require the state of a Unix time, except attachments that existed for a shorter time."""
+        found = session.records()
+        before = {name for name, change in self.records.items() if change.acknowledged < at}
+        after = {name for name, change in self.records.items() if change.sent > at}
+        assert before and (before - found, after & found) == (set(), set())
+        expected = [
+            each
+            for each in self.attachments
+            if each.upload.acknowledged < at < each.deletion.sent
+            if each.deletion.sent - each.upload.acknowledged >= lifetime_s
+        ]
+        assert expected
+        assert [each.name for each in expected if session.download(each.name) != each.content] == []
