@@ -164,7 +164,7 @@ def init(
     The command writes the configuration, the cluster key, certificates and the settings of a
     secured ZooKeeper server to /etc/hamgr. It then starts the units and writes a bundle for `hamgr
     join`. With --ssh, it checks the other nodes first, joins them, and waits until the cluster has
-    formed. Without a VIP, there is no group yet.
+    formed. On a terminal, it asks for what no option gives. Without a VIP, there is no group yet.
 
     The command can be repeated, and never replaces a key or data. Without options on a configured
     node, it updates the ZooKeeper server's files from the configuration.
@@ -189,9 +189,9 @@ def init(
             )
             config = _validated_file(text, from_file)
         elif describes_cluster or ensemble or interval or changes.read(files.CONFIG) is None:
-            if not nodes and not witnesses:
-                raise click.UsageError("give each node as --node NAME=ADDRESS, or use --from-file")
-            text = config_text.compose(name or DEFAULT_NAME, [*nodes, *witnesses], vips)
+            text = _composed(name, [*nodes, *witnesses], vips, asks_vip=not ssh)
+            if is_live and not ssh and not nodes and screen.is_interactive():
+                ssh = click.confirm("Join the other nodes with ssh?", default=True)
             text = config_text.complete(
                 text, "the options", interval or _default_interval(), ensemble
             )
@@ -388,6 +388,39 @@ def _refusals() -> Iterator[None]:
 
 def _default_interval() -> TimeSpan:
     return config_text.PRESETS["virtual-machine" if host.is_virtual_machine() else "bare-metal"]
+
+
+def _composed(
+    name: str | None, nodes: list[NodeEntry], vips: Sequence[str], *, asks_vip: bool
+) -> str:
+    """Return the configuration that the options describe, asking for what they omit."""
+    if not screen.is_interactive():
+        if not nodes:
+            raise click.UsageError("give each node as --node NAME=ADDRESS, or use --from-file")
+        return config_text.compose(name or DEFAULT_NAME, nodes, vips)
+    if not nodes:
+        name = name or click.prompt("Cluster name", default=DEFAULT_NAME)
+        click.echo(
+            "Enter each node as NAME=ADDRESS, including this one. An empty line ends the list."
+        )
+        while entry := _ask_node(f"Node {len(nodes) + 1}", optional=bool(nodes)):
+            nodes.append(entry)
+        if len(nodes) == 2 and (entry := _ask_node("Witness (only votes)", optional=True)):
+            nodes.append(entry._replace(witness=True))
+    if asks_vip and not vips:
+        question = "VIP, such as 10.0.0.100/24 (empty for none)"
+        vips = click.prompt(question, default="", show_default=False).split()
+    return config_text.compose(name or DEFAULT_NAME, nodes, vips)
+
+
+def _ask_node(question: str, *, optional: bool) -> NodeEntry | None:
+    entry: NodeEntry | None = click.prompt(
+        question,
+        default="" if optional else None,
+        show_default=False,
+        value_proc=lambda text: _node_entry(text) if text else None,
+    )
+    return entry
 
 
 def _validated_file(text: str, source: Path) -> Config:

@@ -17,6 +17,7 @@ from hamgr.admin.nodes.config_editor import NodeEditor
 from hamgr.admin.provision import bundle, config_text, files, initial_members, zookeeper
 from hamgr.admin.provision.bundle import PendingJoin
 from hamgr.admin.provision.files import Changes
+from hamgr.cli import screen
 from hamgr.cli.main import main
 from hamgr.config.load import load, read
 from hamgr.options.secrets import client_context, expiry_dates
@@ -253,6 +254,15 @@ def test_a_damaged_bundle_writes_nothing_and_foreign_paths_are_ignored() -> None
         assert not Path("n2").exists()
     run("n2", "join", "-", answers=json.dumps(good | {"files": good["files"] | {"/evil": ""}}))
     assert not at("n2", "/evil").exists()
+
+
+def test_prompts_offer_a_witness_to_two_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(screen, "is_interactive", lambda: True)
+    answers = "crm\nn1=10.0.0.11\nmistake\nn2=10.0.0.12\n\nw=10.0.0.13\n10.0.0.100/24\n"
+    run("n1", "init", answers=answers)
+    config = load(at("n1", files.CONFIG))
+    assert config.group["crm"].nodes == ("n1", "n2") and config.node["w"].witness
+    assert zookeeper.server_id(config, "w") == 3
 
 
 @pytest.mark.parametrize(("count", "voters", "servers"), [(1, 1, 1), (4, 3, 3), (9, 7, 5)])
