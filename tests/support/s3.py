@@ -23,7 +23,7 @@ def s3_server(
     (directory / "data").mkdir(parents=True, exist_ok=True)
     if not (directory / f"{name}.pem").exists():
         certificates.make_ca(directory)
-        certificates.sign(directory, name)
+        certificates.sign(directory, name, [name])  # restic ignores the common name.
     user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
     (directory / "s3.json").write_text(json.dumps({"identities": [user | {"actions": ["Admin"]}]}))
     options = (
