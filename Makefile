@@ -187,7 +187,7 @@ bench-plots: $(VENV) ## redraw the plots in docs/images from RESULTS=build/bench
 	@$(BIN)/python -m tests.bench.plots $(RESULTS)
 
 crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
-	@.ci/setup --suites postgresql
+	@.ci/setup --suites postgresql install
 	@$(BIN)/python -m tests.bench.crm --rows "$(ROWS)" --runs $(RUNS) $(BENCH)
 
 users-bench: $(VENV) ## count the CRM's failed requests; ROWS=vip RUNS=3 for a part (needs root)

@@ -1,7 +1,7 @@
 """What the supervisor provides to a driver. What a driver implements is in `base`."""
 
 import asyncio
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -54,6 +54,11 @@ class LocalJobs(Protocol):
         """Return one job, or None if it is not configured."""
 
 
+async def poll_topology(within_s: float) -> None:
+    """Stand in for `DriverContext.topology_changed` where no engine announces the changes."""
+    await asyncio.sleep(min(within_s, 0.05))
+
+
 @dataclass(frozen=True, kw_only=True)
 class DriverContext:
     """The facilities of the agent that a driver instance may use."""
@@ -67,7 +72,7 @@ class DriverContext:
     topology: Callable[[], ClusterTopology]
     """Returns the current nodes and the locations of primaries and replicas."""
     runner: CommandRunner
-    """Runs commands outside the agent's process. Each driver has its own."""
+    """Runs commands outside the agent's process. All drivers share it."""
     secrets: ServiceSecrets
     """The values of the services' `secrets`. They are masked in the output of `runner`."""
     state_dir: Path
@@ -77,6 +82,8 @@ class DriverContext:
     """Directory in memory reserved for this driver, which is kept until the machine reboots. The
     driver creates it if needed. It may be mounted noexec."""
 
+    topology_changed: Callable[[float], Awaitable[None]] = poll_topology
+    """Returns when `topology` may have changed, and at the latest after this many seconds."""
     cluster_keys: Callable[[], tuple[bytes, ...]] = tuple
     """Returns the cluster keys, the signing key first. Derive keys of your own from them."""
     summary: Callable[[ServiceKey], Summary | None] = lambda service: None

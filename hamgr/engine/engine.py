@@ -129,6 +129,8 @@ class Engine:
         """Peers must receive a heartbeat immediately."""
         self._next_extra: Instant = NEVER
         """When the next additional heartbeat is due. NEVER unless packets are being lost."""
+        self.evaluations = 0
+        """How often the engine has evaluated its state."""
         self._steady = False
         """The result of `_is_steady` at the last evaluation."""
         self._changed = True
@@ -180,6 +182,7 @@ class Engine:
         elif must_evaluate:
             self.heartbeats.invalidate()
             self._decide(now, effects)
+            self.evaluations += 1
             effects = self._deadlines.track(effects, now)
             self._steady = self._is_steady()
             self._evaluate_by = now + self.view.detector.evaluation_interval()

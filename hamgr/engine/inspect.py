@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from hamgr.engine import recovery
 from hamgr.engine.apply import ConfigState
 from hamgr.engine.detector import Peer
-from hamgr.engine.engine import Engine
+from hamgr.engine.engine import BATCH_ABOVE, Engine
 from hamgr.engine.group_report import group_problem, has_orphans, unexpected_instance
 from hamgr.engine.leader.election import is_majority_reachable
 from hamgr.engine.leader.inputs import (
@@ -729,6 +729,15 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
         locate=lambda group, service: _service_locations(engine, group, service, now),
         instances=lambda group: tuple(_instances(engine, group, now)),
     )
+
+
+def topology_version(engine: Engine) -> int | None:
+    """Return a number that changes whenever `cluster_topology` may have, or None if there is none.
+
+    Only a voter has timers for its peers, and an engine with many groups postpones evaluations.
+    """
+    is_prompt = engine.view.is_voter and len(engine.controller.groups) <= BATCH_ABOVE
+    return engine.evaluations if is_prompt else None
 
 
 def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instance]:

@@ -62,7 +62,6 @@ class Cipher:
                     if self._idle is not None:
                         self._idle.cancel()
                     self._idle = asyncio.create_task(self.close(IDLE_S))
-                    await self._runner.open()
                 return await self._worker.call(request, bytes, TIMEOUT_S)
         except OSError as error:
             raise WorkerError(str(error) or "the encryption worker does not answer") from None

@@ -32,6 +32,8 @@ SUMMARY_CHARS_MAX = 2000
 STARTING_ACTIONS = ("start", "promote")
 """Actions whose commands may leave processes running, and so run in the group's control group."""
 _ABSENT = tuple(map(os.strerror, (errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ENOEXEC)))
+_TITLE_ROOM = " " * 128
+"""An argument that leaves room for the command line of a worker, which overwrites the runner's."""
 SUMMARY_LINES_MAX = 20
 """Maximum number of output lines in `CommandResult.summary`."""
 
@@ -119,7 +121,13 @@ class _Command:
 class CommandRunner:
     """Runs commands and reports the result of each exactly once, in the event loop's thread."""
 
-    def __init__(self, cgroup_parent: Path | None = None, mask: Callable[[str], str] = str) -> None:
+    def __init__(
+        self,
+        cgroup_parent: Path | None = None,
+        mask: Callable[[str], str] = str,
+        *,
+        is_for_workers: bool = False,
+    ) -> None:
         """The groups' control groups are created in `cgroup_parent`. With None, none are used.
 
         `mask` removes secrets from the output of each command.
@@ -129,16 +137,30 @@ class CommandRunner:
         self.slowness = 1.0
         """The factor for the fixed limits of the runner's commands (`Timing.slowness`)."""
         self.process: subprocess.Popen[bytes] | None = None
+        self.for_workers: CommandRunner = (
+            self if is_for_workers else CommandRunner(None, mask, is_for_workers=True)
+        )
+        """A second runner, whose imports would delay commands. It starts with the first worker."""
+        self.worker_modules = [runner.SERVER_MODULE] if is_for_workers else []
+        self.users = 1
+        """The number of calls of `close` that it takes to close the runner."""
+        self._opening = asyncio.Lock()
         self._last_number = 0
         self._running: dict[int, _Command] = {}
         self._socket: socket.socket | None = None
+
+    def share_modules(self, *names: str) -> None:
+        """Let later workers share the memory of modules, whose import must start no thread."""
+        self.for_workers.worker_modules += names
 
     async def open(self) -> None:
         """Start the runner process unless it is running. Raises OSError.
 
         A thread does this, because starting a process waits until the child has been scheduled.
         """
-        if self._socket is None:
+        async with self._opening:
+            if self._socket is not None:
+                return
             link, process = await asyncio.to_thread(_spawn)
             if self._socket is None:
                 self._attach(link, process)
@@ -186,6 +208,7 @@ class CommandRunner:
             "stdin": stdin,
             "kill_children": kill_children,
             "is_patient": is_patient,
+            "worker_modules": self.worker_modules,
             "cgroup": str(parent / cgroup_name(group)) if parent and group else "",
         }
 
@@ -216,13 +239,21 @@ class CommandRunner:
                 self._replace(f"cannot reach the command runner: {error}")
 
     async def close(self) -> None:
-        """Fail all running commands, and wait until the runner has killed them and exited."""
+        """Fail all running commands, and wait until the runner has killed them and exited.
+
+        Only the call of the last user does this, because the others may close with commands.
+        """
+        self.users -= 1
+        if self.users > 0:
+            return
         process = self.process
         for command in self._running.values():
             command.repeat = None
         self._abandon("the agent is stopping")
         if process is not None:
             await asyncio.to_thread(_wait_or_kill, process)
+        if self.for_workers is not self:
+            await self.for_workers.close()
 
     def _send(self, request: Mapping[str, object], attached: socket.socket | None = None) -> None:
         if self._socket is None:
@@ -302,7 +333,7 @@ def _spawn() -> "tuple[socket.socket, subprocess.Popen[bytes]]":
         with theirs:
             ours.setblocking(False)
             return ours, subprocess.Popen(
-                [sys.executable, "-I", "-S", runner.__file__, str(theirs.fileno())],
+                [sys.executable, "-I", "-S", runner.__file__, str(theirs.fileno()), _TITLE_ROOM],
                 pass_fds=(theirs.fileno(),),
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,

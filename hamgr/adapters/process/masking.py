@@ -4,6 +4,7 @@ import base64
 import json
 import re
 import shlex
+from functools import lru_cache
 from urllib.parse import quote, quote_plus
 
 MASK = "***"
@@ -42,6 +43,7 @@ def _safe_start(text: str, forms: list[str]) -> int:
     return start
 
 
+@lru_cache(maxsize=1024)
 def encoded_forms(secret: str) -> tuple[str, ...]:
     """Return a secret as it is, and as programs commonly quote or encode it."""
     return (

@@ -1,4 +1,4 @@
-"""A small helper process that runs commands for the agent. It uses only the standard library.
+"""A small helper process that runs commands and starts workers for the agent.
 
 The agent is large, memory-locked and runs at real-time priority. Forking it would delay its event
 loop, and an exec on a hung file system could block it until its lease expires. When the agent dies,
@@ -7,7 +7,8 @@ the runner sees the socket close and kills the commands that are still running.
 Each packet is one JSON object. `CommandRunner.start` and `CommandResult` describe the fields:
 
     request  {"run": 7, "argv": ["/bin/x"], "env": {}, "timeout": 5.0, "reported_timeout": 5.0,
-              "stdin": "", "kill_children": false, "is_patient": false, "cgroup": ""}
+              "stdin": "", "kill_children": false, "is_patient": false, "cgroup": "",
+              "worker_modules": []}
     request  {"cancel": 7}
     reply    {"run": 7, "pid": 4711}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
@@ -18,10 +19,16 @@ Each command gets its own session and process group. On timeout or cancellation,
 receives SIGTERM, and then SIGKILL once the command has exited or GRACE_S has passed. A command that
 exits by itself may leave daemons behind, unless "kill_children" is set. If they keep its
 output open, a cat(1) process discards that output until they close it. It outlives the agent.
+
+A request with "worker_modules" starts a worker: the runner imports these modules, and forks without
+an exec. The workers then share that memory, although each fails alone and chooses its own user.
+A runner that gets no such request uses only the standard library.
 """
 
 import contextlib
+import ctypes
 import errno
+import gc
 import json
 import math
 import os
@@ -31,6 +38,7 @@ import signal
 import socket
 import sys
 import time
+from importlib import import_module
 from typing import Any
 
 if __name__ == "__main__":  # The runner starts without site-packages, which saves time and memory.
@@ -52,6 +60,8 @@ NOT_STARTED = 127
 EXEC_FAILED_PREFIX = "cannot run "
 """Prefix of that child's output. It distinguishes the failure from a command that exits with 127.
 """
+SERVER_MODULE = "hamgr.adapters.process.worker_server"
+"""The main program of a worker."""
 _SOFT_LIMITS = {
     resource.RLIMIT_RTPRIO: 0,
     resource.RLIMIT_MEMLOCK: 8 << 20,
@@ -175,19 +185,22 @@ class RunnerProcess:
             self._start(request, descriptors)
 
     def _start(self, request: dict[str, Any], descriptors: list[int]) -> None:
+        if modules := request["worker_modules"]:
+            _import_for_workers(modules, request["env"]["PYTHONPATH"])
         output, theirs = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         os.set_blocking(theirs, True)
         stdin = descriptors[0] if descriptors else _stdin_descriptor(request["stdin"])
         pid = os.fork()
         if pid == 0:
             _join_cgroup(request["cgroup"])
-            _exec(request["argv"], {**_inherited_environment(), **request["env"]}, stdin, theirs)
+            env = {**_inherited_environment(), **request["env"]}
+            _exec(request["argv"], env, stdin, theirs, bool(modules))
         os.close(theirs)
         os.close(stdin)
         child = Child(request["run"], request["timeout"], pid, output, request["kill_children"])
         child.reported_timeout_s = request["reported_timeout"]
         child.cgroup = request["cgroup"]
-        if request.get("is_patient"):
+        if request["is_patient"]:
             child.limit = progress.CommandLimit(pid, request["timeout"])
             child.deadline = time.monotonic() + GRACE_S
         self._children[child.number] = child
@@ -283,7 +296,38 @@ def _join_cgroup(cgroup: str) -> None:
                 members.write("0")
 
 
-def _exec(argv: list[str], env: dict[str, str], stdin: int, output: int) -> None:
+def _import_for_workers(modules: list[str], path: str) -> None:
+    """Import modules from the agent's search path. Their import must start no thread."""
+    if "site" not in sys.modules:
+        sys.path[:0] = filter(None, path.split(os.pathsep))
+        import_module("site").main()
+    for name in modules:
+        with contextlib.suppress(Exception):  # A worker that needs the module reports the error.
+            import_module(name)
+    gc.freeze()  # A collection in a worker would write to all shared pages, and so copy them.
+
+
+def _become_worker(argv: list[str], env: dict[str, str]) -> None:
+    """Run a worker in the forked child as if `argv` had been executed. Never returns."""
+    try:
+        os.environ.clear()
+        os.environ.update(env)
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # A new interpreter ignores both.
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        with open("/proc/self/stat", "rb") as stat:  # arg_start and arg_end in proc_pid_stat(5)
+            start, end = map(int, stat.read().rpartition(b")")[2].split()[45:47])
+        title = os.fsencode("\0".join(argv))[: end - start - 1]
+        ctypes.memmove(start, title.ljust(end - start, b"\0"), end - start)
+        import_module(SERVER_MODULE).main(argv[-1])
+    except BaseException as error:
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        os._exit(1)
+
+
+def _exec(
+    argv: list[str], env: dict[str, str], stdin: int, output: int, is_worker: bool = False
+) -> None:
     """Execute the command in the forked child. Never returns."""
     try:
         os.setsid()
@@ -297,6 +341,9 @@ def _exec(argv: list[str], env: dict[str, str], stdin: int, output: int) -> None
             adjust.write("0")  # do not inherit the agent's protection from the OOM killer
         if problem := unsafe_command(argv):
             raise PermissionError(errno.EPERM, problem)
+        # After an upgrade of Python, the modules of this interpreter may no longer exist.
+        if is_worker and os.path.samefile(argv[0], "/proc/self/exe"):
+            _become_worker(argv, env)
         os.execvpe(argv[0], argv, env)
     except OSError as error:
         os.write(2, f"{EXEC_FAILED_PREFIX}{argv[0]}: {error.strerror}".encode())

@@ -1,7 +1,7 @@
 """The agent's interface to a worker process: a long-lived Python child at normal priority.
 
 Code that may block, allocate much memory or import a large library belongs in a worker, because a
-stall of the agent costs the node its lease. The command runner forks the worker, so the agent
+stall of the agent costs the node its lease. A command runner forks the worker, so the agent
 neither forks nor waits for an exec, and the runner kills the worker when the agent ends.
 
 The worker's side is a subclass of `worker_server.Handler`. Requests, results and events are msgspec
@@ -28,12 +28,12 @@ from msgspec import DecodeError, Raw, Struct, msgpack
 from hamgr.adapters.process import worker_protocol as protocol
 from hamgr.adapters.process.client import CommandResult, CommandRunner
 from hamgr.adapters.process.modules import child_environment
+from hamgr.adapters.process.runner import SERVER_MODULE
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import CRASH_WINDOW, SECOND, Instant
 
 log = logging.getLogger(__name__)
 
-SERVER_MODULE = "hamgr.adapters.process.worker_server"
 HANG_TIMEOUT_S = 10.0
 """Default time without an answer to pings after which a worker is replaced."""
 STARTUP_TIMEOUT_S = 60.0
@@ -236,10 +236,12 @@ class Worker:
     async def _run_process(self) -> str:
         """Run one process until it fails and has been killed. Return what happened to it."""
         exited: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
+        runner = self._runner.for_workers
+        await runner.open()
         ours, theirs = socket.socketpair()
         with theirs:
             reader, writer = await asyncio.open_unix_connection(sock=ours)
-            command = self._runner.start(
+            command = runner.start(
                 [sys.executable, "-P", "-m", SERVER_MODULE, self._handler],
                 child_environment(),
                 math.inf,
@@ -263,7 +265,7 @@ class Worker:
             try:
                 await asyncio.wait([exited], timeout=0.5)
             finally:
-                self._runner.cancel(command)
+                runner.cancel(command)
             await asyncio.wait([exited])
         return cause or f"ended ({exited.result().reason or 'exit status 0'})"
 

@@ -199,5 +199,10 @@ async def _main(handler: str) -> None:
     os._exit(0)  # An orderly exit would wait for hung threads and tasks.
 
 
+def main(handler: str) -> None:
+    """Serve the agent with the handler "module:class". The process exits when the agent closes."""
+    asyncio.run(_main(handler))
+
+
 if __name__ == "__main__":
-    asyncio.run(_main(sys.argv[1]))
+    main(sys.argv[1])

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -63,6 +63,7 @@ from hamgr.config.specs import drivers_config
 from hamgr.config.wiring import configured_devices, fence_device_digests, zookeeper_access
 from hamgr.control import LINKS
 from hamgr.drivers.checks.prober import Prober
+from hamgr.drivers.context import poll_topology
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
@@ -71,6 +72,7 @@ from hamgr.engine.inspect import (
     is_service_up,
     may_be_in_maintenance,
     running_operation,
+    topology_version,
 )
 from hamgr.model.archive import NodePaths
 from hamgr.model.codec import HeartbeatCodec
@@ -170,7 +172,9 @@ class Adapters:
         )
         self.watchdog = KernelWatchdog(startup.run_dir)
         self._configure_watchdog()
-        self.drivers = create_drivers(startup, post, attributes)
+        self._topology_version: int | None = None
+        self._evaluated = asyncio.Event()
+        self.drivers = create_drivers(startup, post, attributes, self._topology_changed)
         self.drivers.quiescing.connect(self.transport.channel)
         launcher = Launcher(config.cluster.name, startup.run_dir / "job-runs")
         self.jobs = JobScheduler(
@@ -262,6 +266,23 @@ class Adapters:
         self.prober.topology = self.jobs.topology = topology
         self.drivers.checks.is_service_up = is_up
         self._current_engine = current_engine
+
+    def announce_topology(self) -> None:
+        """Wake the drivers that wait for a change of the topology, if there may have been one."""
+        engine = self._current_engine()
+        version = None if engine is None else topology_version(engine)
+        if version != self._topology_version:
+            self._topology_version = version
+            self._evaluated.set()
+            self._evaluated.clear()
+
+    async def _topology_changed(self, within_s: float) -> None:
+        if self._topology_version is None or self._current_engine() is None:
+            await poll_topology(within_s)
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                await self._evaluated.wait()
 
     def check(self, record: ConfigRecord, plan: Plan | None) -> LoadedConfig:
         """Verify that this node can use a configuration record. Raises ConfigRefusedError or
@@ -503,6 +524,7 @@ class _Runtime:
         adapters.watchdog.progress(now)
         adapters.protections.awake(now)
         adapters.journal.awake(now)
+        adapters.announce_topology()
 
 
 class _Diagnostics:
@@ -589,7 +611,10 @@ def create_attributes(startup: StartupConfig) -> SharedAttributes:
 
 
 def create_drivers(
-    startup: StartupConfig, post: Post, attributes: SharedAttributes
+    startup: StartupConfig,
+    post: Post,
+    attributes: SharedAttributes,
+    topology_changed: Callable[[float], Awaitable[None]] = poll_topology,
 ) -> DriverManager:
     """Return the drivers for the services of the current and former configurations."""
     drivers = DriverManager(
@@ -599,6 +624,7 @@ def create_drivers(
         attributes,
         startup.state_dir,
         startup.run_dir,
+        topology_changed,
     )
     with suppress(SecretFileError):  # A cleanup must work without the keys.
         drivers.keys = read_keys(startup.config.cluster.key_file)

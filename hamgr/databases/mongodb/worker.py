@@ -9,7 +9,7 @@ from hamgr.databases.self_electing.worker import SelfElectingHandler
 class MongodbHandler(SelfElectingHandler):
     """Serves the requests of one service."""
 
-    preload = ("hamgr.databases.mongodb.server",)
+    preload = ("hamgr.databases.mongodb.server", "hamgr.adapters.certificates")
 
     def load(self, configure: Configure) -> tuple[MongodbSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""

@@ -9,7 +9,7 @@ from hamgr.databases.self_electing.worker import SelfElectingHandler
 class MysqlHandler(SelfElectingHandler):
     """Serves the requests of one service."""
 
-    preload = ("hamgr.databases.mysql.server",)
+    preload = ("hamgr.databases.mysql.server", "hamgr.adapters.certificates")
 
     def load(self, configure: Configure) -> tuple[MysqlSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""

@@ -1,6 +1,5 @@
 """The part of the driver `pgbouncer` that runs in the agent."""
 
-import asyncio
 import os
 import pwd
 import signal
@@ -44,7 +43,6 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
 
 HANDLER = "hamgr.databases.pgbouncer.worker:PgbouncerHandler"
-OBSERVE_INTERVAL_S = 0.05
 REPEAT_INTERVAL_S = 1.0
 CALL_TIMEOUT_S = 60.0
 _ACTIONS: dict[ServiceAction, Action] = {
@@ -145,6 +143,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
+        context.runner.share_modules("psycopg", "hamgr.drivers.units.jobs")
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
         self._primaries: dict[ServiceKey, NodeName] = {}
         """The node on which each pooler's database was last seen up."""
@@ -233,7 +232,8 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
                     await self._call(service, None, CALL_TIMEOUT_S)
                 except WorkerError as error:
                     self.report_details(key, ServiceDetails(warning=str(error)))
-            await asyncio.sleep(OBSERVE_INTERVAL_S)
+            else:
+                await self.context.topology_changed(due - time.monotonic())
 
     def _epoch(self, service: Service) -> Epoch | None:
         """Return `PoolerRequest.epoch`. Lost heartbeats do not prove that a primary is down."""

@@ -282,14 +282,11 @@ class Archiver:
 
     async def _archive_one(self, is_primary: Callable[[], bool], skip: int) -> bool:
         async with self.lock:
-            if is_primary():
-                await run_blocking(self.spool.hand_back)
             if not self._files:
                 self._progress_at = time.monotonic()
-            self._files = files = await run_blocking(self._review_spool)
+            files = await run_blocking(partial(self._review, is_primary()))
             self._configuration.has_linked_wal = bool(files)
             self.state.own[keys.HAS_SPOOL] = len(files)
-            await run_blocking(self._note_progress)
         # Two nodes must not write one file to a repository at once, so the primary goes first.
         if not files or (self._has_repository and not self.state.is_reported(keys.HAS_COPIED)):
             return False
@@ -310,8 +307,10 @@ class Archiver:
         self._progress_at = time.monotonic()
         return True
 
-    def _review_spool(self) -> list[Path]:
+    def _review(self, is_primary: bool) -> list[Path]:
         """Return the spooled files, after dropping the WAL files if they exceed the budget."""
+        if is_primary:
+            self.spool.hand_back()
         wal = [file for file in self.spool.files() if WAL_FILE.fullmatch(file.name)]
         for file in wal:
             self._segment_bytes = size = self._segment_bytes or file.stat().st_size
@@ -321,7 +320,9 @@ class Archiver:
             self._note_gap(f"{len(wal)} WAL files exceed archive_budget, and are dropped")
             for file in wal:
                 self.spool.remove(file.name)
-        return self.spool.files()
+        self._files = self.spool.files()
+        self._note_progress()
+        return self._files
 
     def _note_progress(self) -> None:
         """Record how far this node's timelines are archived. The caller holds the lock."""

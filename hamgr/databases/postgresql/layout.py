@@ -178,8 +178,11 @@ def file_parameters(file: Path, depth: int = 0) -> Iterator[tuple[str, str]]:
     if depth > _INCLUDE_DEPTH_MAX:
         return
     with suppress(OSError):  # The server reports a file that it needs and cannot read.
-        for line in file.read_text(errors="surrogateescape").splitlines():
-            name = "" if line.startswith("#") else parameter_name(line)
+        # Most of the 800 lines are comments, and the worker reads the file every second.
+        for line in re.findall(
+            r"\n([ \t]*[^#\s].*)", "\n" + file.read_text(errors="surrogateescape")
+        ):
+            name = parameter_name(line)
             if name.startswith("include"):
                 path = file.parent / parameter_value(line)
                 for each in sorted(path.glob("[!.]*.conf")) if name == "include_dir" else [path]:

@@ -25,8 +25,7 @@ from hamgr.databases.postgresql.backup import scratch
 from hamgr.databases.postgresql.backup.access import check_access
 from hamgr.databases.postgresql.backup.monitor import BackupMonitor
 from hamgr.databases.postgresql.backup.tasks import PostgresBackups
-from hamgr.databases.postgresql.configuration import RoleSettings, ServerFiles
-from hamgr.databases.postgresql.connections import observe_connections
+from hamgr.databases.postgresql.configuration import REPLICATION_USER, RoleSettings, ServerFiles
 from hamgr.databases.postgresql.handover import Handover
 from hamgr.databases.postgresql.layout import (
     MINIMAL_WAL,
@@ -381,23 +380,24 @@ class PostgresServer:
     async def _observe_server(self, seen: PromotionObservation) -> PromotionObservation:
         if self._periodic.connection_error:
             raise ServerError(self._periodic.connection_error)
+        was_connected = self._session.is_connected
         await self._connect()
-        query = self._session.query
-        [(is_replica, wait_type, wait_event, receiver_pid, receiver)] = await query(
+        if was_connected and self._seen.ready and not self._seen.in_recovery:
+            return await self._observe_primary(seen)  # Only a restart makes it a replica.
+        [activity], [(replayed, received)] = await self._session.results(
             "SELECT pg_is_in_recovery(), max(wait_event_type), max(wait_event), "
             # Unlike pg_stat_wal_receiver, this includes a process that is still connecting.
             "(SELECT max(pid) FROM pg_stat_get_activity(NULL) WHERE backend_type = 'walreceiver'), "
             # A new WAL receiver sets both times to the same value.
             "(SELECT ARRAY[pid, received_tli, (last_msg_send_time <> last_msg_receipt_time)::int] "
             "FROM pg_stat_wal_receiver WHERE status = 'streaming') "
-            "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'"
-        )
-        if not is_replica:
-            return await self._observe_primary(await observe_connections(self._session, seen))
-        # The offsets are read after the wait event, so that they cannot be outdated by it.
-        [(replayed, received)] = await query(
+            "FROM pg_stat_get_activity(NULL) WHERE backend_type = 'startup'; "
+            # The offsets are read after the wait event, so that they cannot be outdated by it.
             "SELECT pg_last_wal_replay_lsn() - '0/0', pg_last_wal_receive_lsn() - '0/0'"
         )
+        is_replica, wait_type, wait_event, receiver_pid, receiver = activity
+        if not is_replica:
+            return await self._observe_primary(seen)
         offset, settled = int(replayed), False
         pid, streaming, has_received = receiver or (0, 0, 0)
         if self._receiver_age.seconds(pid) < (STREAMING_S if has_received else SILENT_STREAMING_S):
@@ -435,12 +435,17 @@ class PostgresServer:
         )
 
     async def _observe_primary(self, seen: PromotionObservation) -> PromotionObservation:
-        rows = await self._session.query(
+        connections, rows, [(awaits_flush,)] = await self._session.results(
+            # These connections matter for a suspension (rule R11). The port of a Unix socket is -1.
+            # The server's own user and monitoring roles are no applications.
+            "SELECT DISTINCT host(client_addr), client_port "
+            "FROM pg_stat_get_activity(NULL) JOIN pg_authid ON oid = usesysid "
+            f"WHERE (client_port > 0 AND rolname = '{REPLICATION_USER}') "
+            "OR (client_port = -1 AND backend_type = 'client backend' AND rolname <> session_user "
+            "AND (rolsuper OR NOT pg_has_role(oid, 'pg_monitor', 'member'))) ORDER BY 1, 2; "
             "SELECT pg_current_wal_flush_lsn() - '0/0', application_name, flush_lsn - '0/0' "
             "FROM (SELECT) AS one LEFT JOIN pg_stat_replication "
-            "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL"
-        )
-        [(awaits_flush,)] = await self._session.query(
+            "ON state IN ('streaming', 'stopping') AND flush_lsn IS NOT NULL; "
             "SELECT count(*) > 0 FROM pg_stat_get_activity(NULL) WHERE lower(wait_event) IN "
             "('walwrite', 'walsync', 'walinitwrite', 'walinitsync', 'walinsert')"
         )
@@ -456,6 +461,8 @@ class PostgresServer:
             record_ends=frozenset(filter(wal.is_record_end, offsets)),
             serves_copies=self._periodic.serves_copies,
             awaits_flush=awaits_flush,
+            replica_connections=tuple((address, port) for address, port in connections if address),
+            has_local_clients=any(address is None for address, _ in connections),
         )
 
     async def _has_replayed_all(self, replayed: int, received: int | None) -> bool:

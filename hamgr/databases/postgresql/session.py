@@ -1,13 +1,14 @@
 """A database connection whose calls end on time even if the server hangs."""
 
 import asyncio
-import os
-import socket
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Any
 
 import psycopg
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, TransactionStatus
+from psycopg.pq.abc import PGconn, PGresult
 
 from hamgr.databases.runtime.system import ServerError
 
@@ -28,6 +29,8 @@ class PostgresqlSession:
     def __init__(self, conninfo: str) -> None:
         self._conninfo = conninfo
         self._connection: psycopg.AsyncConnection[Row] | None = None
+        self._transformer = Transformer()
+        self._lock = asyncio.Lock()
 
     @property
     def is_connected(self) -> bool:
@@ -56,7 +59,7 @@ class PostgresqlSession:
         except psycopg.Error as error:
             raise ServerError(_one_line(error)) from None
         self.close()
-        self._connection = connection
+        self._connection, self._transformer = connection, Transformer(connection)
         return connection
 
     async def query(
@@ -66,30 +69,55 @@ class PostgresqlSession:
         timeout_s: float | None = 5.0,
     ) -> list[Row]:
         """Execute a statement and return its rows. Raises ServerError."""
-        connection = self._connection or await self.reconnect()
+        return (await self.results(statement, parameters, timeout_s))[0]
 
-        async def execute() -> list[Row]:
-            cursor = await connection.execute(statement.encode(), parameters)
-            return await cursor.fetchall() if cursor.description else []
+    async def results(
+        self,
+        statements: str,
+        parameters: Sequence[object] | None = None,
+        timeout_s: float | None = 5.0,
+    ) -> list[list[Row]]:
+        """Like `query`, but return the rows of each statement. Only a single one has parameters."""
+        async with self._lock:
+            connection = self._connection or await self.reconnect()
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return await self._execute(connection.pgconn, statements, parameters)
+            except TimeoutError:
+                raise ServerError(f"the server did not answer in {timeout_s:g} s") from None
+            except psycopg.Error as error:
+                raise ServerError(_one_line(error)) from None
+            finally:
+                is_busy = connection.pgconn.transaction_status == TransactionStatus.ACTIVE
+                if (is_busy or connection.closed) and connection is self._connection:
+                    self.close()
 
-        task = asyncio.create_task(execute())
-        try:
-            await asyncio.wait([task], timeout=timeout_s)
-        finally:
-            if is_late := not task.done():
-                # psycopg would answer a cancellation by waiting for the server.
-                with suppress(OSError), socket.socket(fileno=os.dup(connection.fileno())) as link:
-                    link.shutdown(socket.SHUT_RDWR)
-                self._connection = None
-                task.add_done_callback(lambda _: _discard(task, connection))
-        if is_late:
-            raise ServerError(f"the server did not answer in {timeout_s:g} s")
-        try:
-            return task.result()
-        except psycopg.Error as error:
-            if connection.closed and connection is self._connection:
-                self.close()
-            raise ServerError(_one_line(error)) from None
+    async def _execute(
+        self, link: PGconn, text: str, parameters: Sequence[object] | None
+    ) -> list[list[Row]]:
+        """Use libpq's asynchronous interface (PostgreSQL manual, section of that name).
+
+        A cursor takes three times the CPU time, and waits for the server when it is cancelled.
+        """
+        convert = self._transformer
+        if parameters:
+            text %= tuple(f"${number + 1}" for number in range(len(parameters)))
+            values = convert.dump_sequence(parameters, [PyFormat.AUTO] * len(parameters))
+            link.send_query_params(text.encode(), values, convert.types, convert.formats)
+        else:
+            link.send_query(text.encode())
+        while link.flush():  # noqa: ASYNC110 - no statement is long enough to fill a socket
+            await asyncio.sleep(0.001)
+        results = []
+        while result := await _next_result(link):
+            results.append(result)
+        rows = []
+        for result in results:
+            if result.status == ExecStatus.FATAL_ERROR:
+                raise error_from_result(result)
+            convert.set_pgresult(result)
+            rows.append(convert.load_rows(0, result.ntuples, tuple))
+        return rows
 
     async def encrypt_password(self, user: str, password: str) -> str:
         """Return a SCRAM verifier, so that the password itself never reaches the server's log."""
@@ -104,10 +132,16 @@ class PostgresqlSession:
             self._connection = None
 
 
-def _discard(task: "asyncio.Task[list[Row]]", connection: "psycopg.AsyncConnection[Row]") -> None:
-    if not task.cancelled():
-        task.exception()
-    connection.pgconn.finish()
+async def _next_result(link: PGconn) -> PGresult | None:
+    while link.is_busy():
+        loop, descriptor, is_readable = asyncio.get_running_loop(), link.socket, asyncio.Event()
+        loop.add_reader(descriptor, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(descriptor)
+        link.consume_input()
+    return link.get_result()
 
 
 def _discard_attempt(attempt: "asyncio.Task[psycopg.AsyncConnection[Row]]") -> None:

@@ -12,14 +12,13 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from hamgr.adapters import certificates
 from hamgr.databases.runtime.messages import Configure
 from hamgr.files import make_directory, write_file
 
 _VALID_FROM = datetime.fromtimestamp(1, UTC)
 """A wrong clock must not stop replication. MongoDB rejects the time 0."""
-_LIFETIME = certificates.AUTHORITY_LIFETIME
-"""A shorter lifetime would protect nothing, because every member can derive the CA's key."""
+ISSUER_MODULE = "hamgr.adapters.certificates"
+"""It takes 10 MiB, so a worker imports it only to issue a certificate."""
 
 
 def authority_secrets(configure: Configure) -> list[bytes]:
@@ -49,11 +48,15 @@ class Identity:
         with suppress(FileNotFoundError):
             if all(file.read_bytes().startswith(header) for file in (self.ca_file, self.pem_file)):
                 return version
+        from hamgr.adapters import certificates
+
+        # A shorter lifetime would protect nothing, because every member can derive the CA's key.
+        lifetime = certificates.AUTHORITY_LIFETIME
         issuers = [
-            certificates.authority(certificates.derive_key(secret), _LIFETIME, _VALID_FROM)
+            certificates.authority(certificates.derive_key(secret), lifetime, _VALID_FROM)
             for secret in secrets
         ]
-        own = certificates.issue(issuers[0], node, addresses, _LIFETIME, _VALID_FROM)
+        own = certificates.issue(issuers[0], node, addresses, lifetime, _VALID_FROM)
         make_directory(self.directory)
         write_file(self.ca_file, header + "".join(each.certificate for each in issuers).encode())
         write_file(self.pem_file, header + own.combined.encode())

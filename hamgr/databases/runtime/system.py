@@ -6,8 +6,10 @@ import pwd
 import resource
 import signal
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from pathlib import Path
 
+from hamgr.databases.runtime.identity import ISSUER_MODULE
 from hamgr.drivers.units.processes import children, send_signal
 
 _OUTPUT_MAX = 8192
@@ -65,6 +67,9 @@ def last_lines(output: str) -> str:
 
 def change_user(user: pwd.struct_passwd) -> None:
     """Change to a user for good. Raises ServerError."""
+    program = Path(__file__)
+    if not (permits(program, user, 4) and all(permits(each, user, 1) for each in program.parents)):
+        import_module(ISSUER_MODULE)  # The user cannot read hamgr's files.
     try:
         _become(user)
     except PermissionError:

@@ -1,7 +1,6 @@
 """The worker process of a replicated service: connects a `Member` to its server, disk and peers."""
 
 import asyncio
-import contextlib
 import logging
 import time
 from pathlib import Path
@@ -128,10 +127,12 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         self._changed_at = time.monotonic()
         self._wake = asyncio.Event()
         """Set when the next observation is due."""
+        self._is_report_due = False
+        """The report is sent after the next observation, so that it has the latest offsets."""
         self._thread = ServerThread()
         self._last_flush = 0
         self._opener = handler
-        self._spawn(self._report_periodically())
+        self._spawn(self._keep_time())
         try:
             positions = PositionFile(Path(f"{configure.state_file}.position"))
         except OSError as error:
@@ -157,7 +158,6 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
                     self._handle_task = tasks.handle
                 self._spawn(self._control(server))
                 self._spawn(self._check_disk(server.disk_check))
-                self._spawn(self._supervise(server))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action."""
@@ -249,10 +249,13 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             self._wake.clear()
             seen = await self._thread.run(server.observe())
             action = self._member.decide(seen, time.monotonic_ns())
-            self._publish()
+            self._publish(periodic=self._is_report_due)
             if action is None:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._wake.wait(), self._pause_s(POLL_MIN_S))
+                if (pause_s := self._pause_s(POLL_MIN_S)) < POLL_MAX_S:
+                    timer = asyncio.get_running_loop().call_later(pause_s, self._wake.set)
+                    await self._wake.wait()
+                    timer.cancel()
+                await self._wake.wait()  # At the latest, `_keep_time` sets it.
                 continue
             began = time.monotonic()
             error = await self._perform(server, action)
@@ -286,23 +289,28 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         member = self._member
         await check.repeat(member.flush, lambda: member.local.seen.running, self._thread.run)
 
-    async def _supervise(self, server: Server) -> None:
+    def _supervise(self, server: Server) -> None:
         """Do the work that must not wait for an observation or an action."""
         member = self._member
-        while True:
-            if member.can_commit:
-                self._last_flush = int(time.time())
-            if member.supervise(time.monotonic_ns()) and server.kill():
-                log.warning("%s: killed the server, because it did not stop", self._config.name)
-                member.killed()
-                self._publish()
-            server.avoid(self._transport.unreachable_addresses())
-            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
+        if member.can_commit:
+            self._last_flush = int(time.time())
+        if member.supervise(time.monotonic_ns()) and server.kill():
+            log.warning("%s: killed the server, because it did not stop", self._config.name)
+            member.killed()
+            self._publish()
+        server.avoid(self._transport.unreachable_addresses())
 
-    async def _report_periodically(self) -> None:
+    async def _keep_time(self) -> None:
+        """Supervise, observe and report in one wake-up, which costs more than each of them."""
         while True:
-            await asyncio.sleep(self._pause_s(REPEAT_MIN_S))
-            self._publish(periodic=True)
+            await asyncio.sleep(pause_s := self._pause_s(REPEAT_MIN_S))
+            if self._server is not None:
+                self._supervise(self._server)
+            if self._is_report_due or pause_s < POLL_MAX_S:  # No observation may hold up reports.
+                self._publish(periodic=True)
+            if pause_s == POLL_MAX_S:
+                self._is_report_due = True
+            self._wake.set()
 
     async def _save_positions(self, file: PositionFile) -> None:
         """Save positions in a thread, so that a slow or failing disk does not stop a primary."""
@@ -343,6 +351,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             self._last_published, self._changed_at = without_offsets(report), time.monotonic()
             self._log_changes(report)
         if is_changed or periodic:
+            self._is_report_due = False
             self._send()
         score = scoring.score(member, now)
         status = Status(

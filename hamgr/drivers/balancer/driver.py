@@ -67,8 +67,8 @@ from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
 
 HANDLER = "hamgr.drivers.balancer.worker:BalancerHandler"
-OBSERVE_INTERVAL_S = 0.05
-"""How often the driver of a started balancer compares the cluster's state with the last one."""
+LAG_INTERVAL_S = 0.05
+"""How often the driver of a balancer for replicas compares their lags with the last ones."""
 REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
 UPDATE_TIMEOUT_S = 60.0
 HOLD_ANSWER_S = 2.0
@@ -117,9 +117,6 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
-        self._failing: dict[str, tuple[float, tuple[NodeName, ...]]] = {}
-        """For each backend group, a result of `_failing_nodes`, after the time of its expiry."""
-        self._is_started: dict[ServiceKey, bool] = {}
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
@@ -194,7 +191,6 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         return [each for each in self.services.values() if self.context.node in each.nodes]
 
     def _create_worker(self, key: ServiceKey) -> Worker:
-        self._is_started[key] = False
         return Worker(
             self.context.runner,
             "/".join(key),
@@ -205,18 +201,19 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         )
 
     async def _keep_informed(self, key: ServiceKey, worker: Worker) -> None:
-        sent, sent_at = None, 0.0
+        sent, due = None, 0.0
         while True:
             update = self._update(self.services[key])
-            if update != sent or time.monotonic() - sent_at >= REPEAT_INTERVAL_S:
-                sent, sent_at = update, time.monotonic()
+            if update != sent or time.monotonic() >= due:
+                sent, due = update, time.monotonic() + REPEAT_INTERVAL_S
                 try:
                     await worker.call(update, type(None), UPDATE_TIMEOUT_S)
                 except WorkerError as error:
                     self.report_details(key, ServiceDetails(problem=str(error)))
-            await asyncio.sleep(
-                OBSERVE_INTERVAL_S if self._is_started[key] else REPEAT_INTERVAL_S / 4
-            )
+            elif self.services[key].settings.backends.role == BackendRole.REPLICAS:
+                await asyncio.sleep(LAG_INTERVAL_S)
+            else:
+                await self.context.topology_changed(due - time.monotonic())
 
     def _update(self, service: ServiceConfig[SettingsT]) -> Update:
         topology, group = self.context.topology(), service.backend_group
@@ -252,17 +249,12 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         return listen.rpartition(":")[0].strip("[]") in service.vips
 
     def _failing_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:
-        expires_at, nodes = self._failing.get(group.name, (0.0, ()))
-        if group.clone and time.monotonic() >= expires_at:
-            names = {draining.fault_attribute((group.name, each)) for each in group.services}
-            attributes = self.context.attributes
-            nodes = tuple(each for each in group.addresses if names & attributes.of(each).keys())
-            self._failing[group.name] = time.monotonic() + REPEAT_INTERVAL_S, nodes
-        return nodes
+        names = {draining.fault_attribute((group.name, each)) for each in group.services}
+        attributes, nodes = self.context.attributes, group.addresses if group.clone else ()
+        return tuple(each for each in nodes if names & attributes.of(each).keys())
 
     def _on_report(self, key: ServiceKey, report: BalancerReport) -> None:
         if self._workers.get(key) is not None:
-            self._is_started[key] = report.in_use is not None
             self.report_details(key, report.details)
             if self.services[key].backend_group is not None:
                 draining.publish(self.context.attributes, self.context.node, key, report.in_use)

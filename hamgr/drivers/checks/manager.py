@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.adapters.process.client import CommandRunner
 from hamgr.drivers.checks.history import CheckHistory
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import (
@@ -58,10 +59,12 @@ class _Entry:
 class CheckManager:
     """Runs the checks of one node. Nothing runs before `start`."""
 
-    def __init__(self, cluster: str, node: NodeName, post: Post) -> None:
+    def __init__(
+        self, cluster: str, node: NodeName, post: Post, runner: CommandRunner | None = None
+    ) -> None:
         self._node, self._post = node, post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
-        self.sampler = CheckSampler(node)
+        self.sampler = CheckSampler(node, runner)
         self._wanted: dict[Use, tuple[Check, bool]] = {}
         """The settings of each use, and whether it is sampled continuously."""
         self._entries: dict[Use, _Entry] = {}

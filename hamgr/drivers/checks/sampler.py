@@ -30,9 +30,10 @@ HANG_TIMEOUT_S = 6.0
 class CheckSampler:
     """Runs commands through a command runner, and all other checks in a worker process."""
 
-    def __init__(self, node: NodeName) -> None:
+    def __init__(self, node: NodeName, runner: CommandRunner | None = None) -> None:
         self._node = node
-        self._runner = CommandRunner()
+        self._runner = runner or CommandRunner()
+        self._runner.share_modules(HANDLER.partition(":")[0])
         self._worker = Worker(self._runner, "health check", HANDLER, hang_timeout_s=HANG_TIMEOUT_S)
         self._startup_ends: float | None = None
         self.lacks_database: Callable[[GroupName, str], bool] = lambda group, service: False

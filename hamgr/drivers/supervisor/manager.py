@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.manager import CheckManager
 from hamgr.drivers.checks.settings import PrimaryRun
-from hamgr.drivers.context import LocalJobs, answer
+from hamgr.drivers.context import LocalJobs, answer, poll_topology
 from hamgr.drivers.draining import Draining
 from hamgr.drivers.protocols import Database, Proxy
 from hamgr.drivers.secrets import ServiceSecrets
@@ -98,6 +98,7 @@ class DriverManager:
         attributes: SharedAttributes,
         state_dir: Path,
         run_dir: Path,
+        topology_changed: Callable[[float], Awaitable[None]] = poll_topology,
     ) -> None:
         """Create the drivers. Each gets its own subdirectory of `state_dir` and of `run_dir`.
 
@@ -111,7 +112,8 @@ class DriverManager:
         self.keys: tuple[bytes, ...] = (os.urandom(32),)
         """The cluster keys. Until they are set, no peer can verify what the drivers sign."""
         self.jobs: LocalJobs | None = None
-        self._cgroup_mount = cgroup.mount_point()
+        self._topology_changed = topology_changed
+        self._cgroup_mount = mount = cgroup.mount_point()
         self._drivers: dict[str, Driver[Any]] = {}
         self._running: dict[int, str] = {}
         """The name of the driver of each action in progress, by `RunService.run`."""
@@ -122,7 +124,10 @@ class DriverManager:
         self._prolonging: dict[int, asyncio.Task[None]] = {}
         """The task that watches each start in progress."""
         self._secrets = ServiceSecrets()
-        self.checks = CheckManager(config.cluster, node, post)
+        self._runner = CommandRunner(
+            None if mount is None else mount / cgroup.current(), self._secrets.mask
+        )
+        self.checks = CheckManager(config.cluster, node, post, self._runner)
         self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)
         self._outages = DatabaseOutages(self._current_topology, self._summary)
@@ -402,11 +407,13 @@ class DriverManager:
         self.quiescing.close()
         await asyncio.gather(self._steps.close(), self.checks.close())
         await asyncio.gather(*map(close_driver, self._drivers))
+        self._runner.users = 1  # A faulty driver may not have closed the runner.
+        await self._runner.close()
         await self._attributes.close()
 
     def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
         """Create and configure the drivers. Return the errors of those in use, by name."""
-        self._config = config
+        self._config, self._runner.slowness = config, config.slowness
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
         self._outages.configure(config)
@@ -428,7 +435,7 @@ class DriverManager:
                 if name not in self._drivers:
                     context = self._context(config.cluster, name)
                     self._drivers[name] = registry.resolve(name)(context)
-                self._drivers[name].context.runner.slowness = config.slowness
+                    self._runner.users += 1
                 self._drivers[name].configure(services.get(name, ()))
                 monitored += monitored_services(self._drivers[name])
         self._monitors.configure(monitored)
@@ -480,16 +487,14 @@ class DriverManager:
         asyncio.get_running_loop().call_soon(report)
 
     def _context(self, cluster: str, driver: str) -> DriverContext:
-        mount = self._cgroup_mount
         return DriverContext(
             cluster=cluster,
             node=self._node,
             post=self._on_event,
             attributes=self._attributes,
             topology=self._current_topology,
-            runner=CommandRunner(
-                None if mount is None else mount / cgroup.current(), self._secrets.mask
-            ),
+            topology_changed=self._topology_changed,
+            runner=self._runner,
             secrets=self._secrets,
             cluster_keys=lambda: self.keys,
             summary=self._summary,

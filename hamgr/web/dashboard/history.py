@@ -13,7 +13,6 @@ from hamgr.model.event_log import Entry
 from hamgr.model.types import GroupName
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.incidents import Incident, distinct_entries
-from hamgr.web.monitoring.plots import plot_image
 from hamgr.web.monitoring.report import Report, parse_time
 from hamgr.web.queries import Queries
 
@@ -117,6 +116,8 @@ class ExcerptCache:
 
 
 def _plots(report: Report) -> dict[GroupName, Markup]:
+    from hamgr.web.monitoring.plots import plot_image  # Most nodes never draw a plot.
+
     return {
         group.name: Markup("".join(plot_image(report, plot) for plot in group.plots))
         for group in report.groups

@@ -16,15 +16,17 @@ from pathlib import Path
 import click
 
 from tests.bench.batches import benchmark_lock
+from tests.bench.crm import cost
 from tests.bench.crm.hamgr_system import Hamgr, running_hamgr
 from tests.bench.crm.patroni import Patroni, running_patroni
-from tests.bench.crm.rows import ROWS
+from tests.bench.crm.rows import APPLICATION_MEMORY, ROWS
 from tests.bench.crm.system import System
 from tests.lab.spec import LabError
 
 Results = dict[str, dict[str, list[float]]]
 """The measured values by system and row."""
 _OTHERS_END_WITHIN_S = 3600.0
+_SETUPS = ((False, False), (False, True), (True, False))
 _STEADY_S = 0.5
 _GOLDEN = 0.6180339887
 """Spreads the faults evenly over Patroni's one-second cycle, for any number of runs."""
@@ -55,29 +57,37 @@ def main(
     """Run the benchmark and print the results. Exit with status 1 if a run fails."""
     rows = tuple(row for row in rows if not (without_tryton and row == "tryton"))
     plans = _plans(rows, runs, patroni_runs)
-    starters: dict[str, Callable[..., AbstractContextManager[System]]] = {
-        Hamgr.name: partial(running_hamgr, not without_tryton),
-        Patroni.name: running_patroni,
-    }
+    has_application = bool(plans[Hamgr.name].pop(APPLICATION_MEMORY, 0))
     results: Results = {name: {} for name in plans}
     failures = 0
     try:
         with benchmark_lock(_OTHERS_END_WITHIN_S, _log):
-            for loop_disks, (name, plan) in itertools.product((False, True), plans.items()):
-                selected = {r: n for r, n in plan.items() if n and ROWS[r].loop_disks == loop_disks}
+            for setup, (name, plan) in itertools.product(_SETUPS, plans.items()):
+                selected = {r: n for r, n in plan.items() if n and _setup(r) == setup}
+                loop_disks, database_only = setup
+                start: Callable[..., AbstractContextManager[System]] = running_patroni
+                if name == Hamgr.name:
+                    start = partial(running_hamgr, not (without_tryton or database_only))
                 try:
                     if selected:
                         _log(f"starting {name}")
-                        with starters[name](loop_disks=loop_disks) as system:
+                        with start(loop_disks=loop_disks) as system:
                             _measure(system, selected, scale, results[name])
                 except (AssertionError, LabError, OSError) as error:
                     failures += 1
                     _log(f"{name} failed: {error}")
+            if has_application:
+                _log("installing an application")
+                results[Hamgr.name][APPLICATION_MEMORY] = [round(cost.application_memory_mib(), 3)]
     finally:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(results, indent=2) + "\n")
         click.echo("\n".join(_table(results)))
     sys.exit(bool(failures))
+
+
+def _setup(row: str) -> tuple[bool, bool]:
+    return ROWS[row].loop_disks, ROWS[row].database_only
 
 
 def _plans(rows: Iterable[str], runs: int, patroni_runs: int | None) -> dict[str, dict[str, int]]:

@@ -1,21 +1,19 @@
 """The measurements of the benchmark, and their targets."""
 
 import math
-import re
 import socket
 import statistics
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import click
 import psycopg
 
 from hamgr.model.types import SECOND
-from tests.bench.crm import conditions
+from tests.bench.crm import conditions, cost
 from tests.bench.crm.hamgr_system import Hamgr
 from tests.bench.crm.patroni import Patroni
 from tests.bench.crm.system import OUTAGE_MAX_S, WRITES_PER_SECOND, System
@@ -30,6 +28,8 @@ MOVE_HAS_HELPED_S = 9
 REPLICA_REMOVED_S = 6.5
 """By this time after a replica's failure, hamgr has removed the replica from the sync set."""
 API_WRITES_PER_SECOND = 10
+APPLICATION_MEMORY = "app-memory"
+"""The row that runs once, on installed nodes of its own."""
 
 
 def primary_cut(system: System) -> float:
@@ -152,13 +152,6 @@ def _commits(host: str) -> bool:
     return False
 
 
-def worker_memory(system: System) -> float:
-    """Return the greatest proportional set size of a driver's worker, in MiB."""
-    cluster = system.cluster
-    files = (Path(f"/proc/{cluster.worker(node)}/smaps_rollup") for node in cluster.nodes)
-    return max(int(re.findall(r"^Pss: +(\d+)", each.read_text(), re.M)[0]) for each in files) / 1024
-
-
 class Row(NamedTuple):
     """A measurement and its target."""
 
@@ -173,6 +166,8 @@ class Row(NamedTuple):
     unit: str = "s"
     loop_disks: bool = False
     """Whether the row needs a cluster on loop devices, which flush more slowly."""
+    database_only: bool = False
+    """Whether the row needs a cluster without Tryton, because Patroni runs nothing else either."""
 
 
 ROWS = {
@@ -215,7 +210,20 @@ ROWS = {
         (Hamgr.name, "primary-cut"),
         2,
     ),
-    "memory": Row("PSS of the driver's worker", worker_memory, 1, 40, summarize=max, unit="MiB"),
+    **{
+        name: Row(title, measure, 3, limit, (Patroni.name, name), 3, unit=unit, database_only=True)
+        for name, title, measure, limit, unit in (
+            ("cpu", "CPU time per node", cost.cpu_percent, 3, "% of a core"),
+            ("memory", "Memory per node (PSS)", cost.memory_mib, 2.5, "MiB"),
+        )
+    },
+    APPLICATION_MEMORY: Row(
+        "Memory per node with an application (PSS)",
+        lambda _: cost.application_memory_mib(),
+        1,
+        150,
+        unit="MiB",
+    ),
     "tryton": Row("Tryton's outage minus the SQL outage", api_outage_excess, 3, 2),
     "hung-disk": Row(
         "Hung data disk, worst", hung_disk, 5, 15, patroni_runs=2, summarize=max, loop_disks=True

@@ -8,7 +8,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-from hamgr.adapters.process.worker import SERVER_MODULE
+from hamgr.adapters.process.runner import SERVER_MODULE
 from tests.integration.install.nodes import Node
 from tests.lab.node import AGENT
 from tests.lab.spec import OwnerProcess
@@ -49,7 +49,7 @@ def sample(node: Node, at_s: float) -> Iterator[Sample]:
     for process in sorted(map(OwnerProcess.of, pids), key=lambda each: (each.started, each.pid)):
         directory = Path(f"/proc/{process.pid}")
         with suppress(OSError, KeyError):  # The process has exited meanwhile.
-            name = _name((directory / "cmdline").read_text(errors="replace"))
+            name = name_of((directory / "cmdline").read_text(errors="replace"))
             if process.started and name not in seen:
                 seen.add(name)
                 yield Sample(at_s, name, process, _usage(directory))
@@ -72,7 +72,7 @@ def restarts(samples: Sequence[Sample], name: str) -> int:
     return len(processes) - is_running
 
 
-def _name(command_line: str) -> str:
+def name_of(command_line: str) -> str:
     """Return the name of a long-lived hamgr process, or "" for any other process."""
     if handler := command_line.partition(f"{SERVER_MODULE}\0")[2]:
         return re.split(r"[.:]", handler.rstrip("\0"))[-1].removesuffix("Handler") + " worker"

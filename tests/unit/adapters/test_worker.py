@@ -85,7 +85,7 @@ def test_frozen_worker_of_a_lost_runner_is_replaced_and_gets_the_request(number,
         async with running(hang_timeout_s=1) as (worker, runner):
             pid = await worker.call(Do("pid"), int, LONG)
             os.kill(pid, signal.SIGSTOP)
-            runner.process.send_signal(number)
+            runner.for_workers.process.send_signal(number)
             assert await worker.call(Do("pid"), int, LONG, repeatable=True) != pid
             assert not is_alive(pid)
 
@@ -172,5 +172,23 @@ def test_a_slow_import_is_not_a_hang_and_a_missing_one_is_not_fatal(tmp_path, mo
         handler = "tests.support.worker_handler:Importing"
         async with running(handler, hang_timeout_s=3) as (worker, _):
             assert await worker.call(Do("import"), str, LONG) == "slow_library"
+
+    asyncio.run(main())
+
+
+def test_workers_of_one_runner_fail_alone_and_outlive_its_other_users():
+    async def main():
+        async with running() as (first, runner):
+            runner.users += 1
+            runner.share_modules("no_such_module")
+            second = Worker(runner, "other", "tests.support.worker_handler:Obedient")
+            pid = await first.call(Do("pid"), int, LONG)
+            assert "worker_handler:Obedient\0" in Path(f"/proc/{pid}/cmdline").read_text()  # noqa: ASYNC240
+            with pytest.raises(WorkerLostError):
+                await second.call(Do("exit"), int, LONG)
+            await second.close()
+            await runner.close()
+            assert await first.call(Do("pid"), int, LONG) == pid
+        assert runner.for_workers.process.poll() is not None
 
     asyncio.run(main())

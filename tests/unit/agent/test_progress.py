@@ -140,7 +140,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Work], Nod
         return CheckSample("recovering" if time.monotonic() * SECOND < WORK else "", 0.001)
 
     sampler = SimpleNamespace(prepare=lambda checks: None, sample=sample)
-    monkeypatch.setattr("hamgr.drivers.checks.manager.CheckSampler", lambda node: sampler)
+    monkeypatch.setattr("hamgr.drivers.checks.manager.CheckSampler", lambda node, runner: sampler)
 
     async def scenario(work: Work) -> Node:
         node = Node(work, tmp_path)

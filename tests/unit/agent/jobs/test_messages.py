@@ -72,7 +72,7 @@ def test_idle_worker_ends_and_starts_again(monkeypatch):
     async def main():
         own = cipher.Cipher(lambda: KEYS, b"test")
         data = await own.encrypt(b"text")
-        runner = own._runner.process
+        runner = own._runner.for_workers.process
         with monkeypatch.context() as patch, suppress(WorkerError):
             patch.setattr(cipher, "IDLE_S", 0.1)
             assert await own.encrypt(b"text") != data

@@ -63,7 +63,7 @@ class ScriptedSampler:
 
 def started(monkeypatch, script, *, tracked=(), monitors=(), ready=()):
     sampler, events = ScriptedSampler(script), []
-    monkeypatch.setattr(manager, "CheckSampler", lambda node: sampler)
+    monkeypatch.setattr(manager, "CheckSampler", lambda node, runner: sampler)
     checks = CheckManager("crm", "n1", events.append)
     checks.configure(ChecksConfig(checks={"web": CHECK}, tracked={"n1": tracked}), monitors, ready)
     checks.is_service_up = lambda group, service: True

@@ -49,7 +49,7 @@ def play(monkeypatch, script, *, is_service=True):
             return SAMPLES[step]
 
         sampler = SimpleNamespace(prepare=lambda checks: None, query=query)
-        monkeypatch.setattr(manager, "CheckSampler", lambda node: sampler)
+        monkeypatch.setattr(manager, "CheckSampler", lambda node, runner: sampler)
         monkeypatch.setattr(CheckManager, "_repeat", lambda *_: asyncio.Event().wait())
         checks = CheckManager("crm", "n1", events.append)
         config = ChecksConfig(
