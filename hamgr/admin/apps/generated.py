@@ -47,7 +47,8 @@ def generated_files(
     values = {name: secrets.value(name) for name in app.secret_names}
     files = copied_files(secrets)
     for name in values.keys() - {ADMIN_PASSWORD}:
-        files[app.secret_file(name)] = GeneratedFile(f"{values[name]}\n", 0o600)
+        # An adopted secret can begin with a space, for which a job would refuse its file.
+        files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
     files[app.certificate_file] = GeneratedFile(secrets.certificate, 0o600, needs_restart=False)
     if secrets.authority:
         files[app.authority_file] = GeneratedFile(secrets.authority, 0o644, needs_restart=False)

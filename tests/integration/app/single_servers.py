@@ -84,6 +84,8 @@ class SingleWordpress(SingleServer):
         lines = (f"define('{name}', '{value}');\n" for name, value in constants.items())
         node.write(f"/etc/wordpress/config-{HOST}.php", "<?php\n" + "".join(lines))
         node.write("/etc/apache2/sites-enabled/blog.conf", (self._FILES / "site.conf").read_text())
+        # Unlike a disk, the node's overlay file system cannot rename a directory of its image.
+        node.run(f"rmdir {self.files}; install -d -o www-data -g www-data {self.files}")
         node.write("/srv/install.php", (self._FILES / "install.php").read_text())
         node.run(
             'mariadb -e "CREATE DATABASE blog; GRANT ALL ON blog.* TO blog@localhost '

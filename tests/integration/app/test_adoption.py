@@ -31,11 +31,11 @@ from tests.integration.install.nodes import STORAGE, Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
-VIP = "10.0.0.100"
+VIP, CONTENT = "10.0.0.100", b"a file of plain text\n"
 WAIT_S = 30
 """How long users may wait in all, besides the application's start."""
-SLOW_S = 5
-"""Users who can write nothing for this long are waiting, even if no request fails."""
+SLOW_S = 3
+"""A longer request counts as an interruption, even if it succeeds."""
 NEW_SERVER = (
     "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
 )
@@ -117,8 +117,8 @@ def waited_s(staff: Staff, since: float) -> float:
     wait_written(staff)
     requests = sorted((r for r in staff.requests if r.ended > since), key=lambda r: r.ended)
     served = [since, *(each.ended for each in requests if each.reference and not each.error)]
-    failed = [each.ended for each in requests if each.error]
-    gaps = [b - a for a, b in pairwise(served) if b - a > SLOW_S or any(a < t < b for t in failed)]
+    failed = [each.ended for each in requests if each.error or each.ended - each.began > SLOW_S]
+    gaps = [b - a for a, b in pairwise(served) if any(a < t <= b for t in failed)]
     print("interruptions:", [round(each, 1) for each in gaps])  # noqa: T201
     return sum(gaps)
 
@@ -206,7 +206,7 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
         wait_written(staff)
         began = time.monotonic()
         print(run.result().stdout, run.result().stderr)  # noqa: T201
-        assert run.result().returncode == 0
+        assert run.result().returncode == 0 and "cannot be set up" not in run.result().stdout
         cutover_s = waited_s(staff, began)
     staff.assert_nothing_lost()
     assert restart_s + cutover_s <= limit_s
@@ -214,19 +214,19 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
 
 def test_old_installation_never_runs_again(cluster: AppCluster, old: SingleServer) -> None:
     n1, session = cluster.site["n1"], log_in(cluster, VIP)
-    name = session.upload(b"new")
+    name = session.upload(CONTENT)
     listing = f"find {old.files}* -type f"  # A directory that was in the way has a suffix.
     kept = n1.run(listing)
     cluster.wait_healthy()
     n1.power_off()
-    assert log_in(cluster, VIP).download(name) == b"new"
+    assert log_in(cluster, VIP).download(name) == CONTENT
     cluster.site.heal()
     n1.run(f"systemctl start {old.unit}")
     assert n1.attempt(f"systemctl is-active {old.unit}").returncode
     cluster.wait_healthy()
     n1.run(f"hamgr switchover crm-db --to n1 --yes; {adopt(old.product.profile)}", INSTALL_S)
     assert n1.attempt(f"{old.client} 'SELECT 1'").returncode
-    assert kept and n1.run(listing) == kept and session.download(name) == b"new"
+    assert kept and n1.run(listing) == kept and session.download(name) == CONTENT
 
 
 def hand_written(cluster: AppCluster, notes: SingleNotes) -> None:

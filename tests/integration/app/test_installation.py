@@ -118,7 +118,6 @@ def test_switchover_fails_no_request(app: App) -> None:
     staff.assert_no_failure()
 
 
-@pytest.mark.affected
 def test_firewall_cannot_open_the_private_ports(app: App) -> None:
     node = app.cluster.site["n3"]
     node.run("systemctl daemon-reexec; systemctl restart hamgr-zookeeper-filter")

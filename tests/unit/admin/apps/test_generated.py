@@ -49,6 +49,13 @@ def test_secret_is_in_no_public_file_and_on_no_command_line(image: str) -> None:
     subprocess.run(["sh", "-n"], input=files[app.launcher()].text, text=True, check=True)
 
 
+def test_adopted_secret_keeps_its_spaces_except_in_the_file_for_jobs() -> None:
+    app = application()
+    files = generated_files(app, AppSecrets(values={"secret.cookie": " a b "}))
+    assert files[app.secret_file("secret.cookie")].text == "a b\n"
+    assert shell(files[f"{DIRECTORY}/environment"].text + 'echo "$COOKIE"') == "it's  a b \n"
+
+
 def test_environment_survives_the_shell() -> None:
     text = generated_files(application(), SECRETS)[f"{DIRECTORY}/environment"].text
     assert shell(f'{text}echo "$COOKIE"') == f"it's {SECRETS.value('secret.cookie')}\n"

@@ -7,10 +7,17 @@ define('DB_PASSWORD', '{{database.password}}');
 define('DB_CHARSET', 'utf8mb4');
 define('WP_HOME', '{{url}}');
 define('WP_SITEURL', '{{url}}');
-define('AUTH_KEY', '{{secret.auth_key}}');
-define('SECURE_AUTH_KEY', '{{secret.secure_auth_key}}');
-define('LOGGED_IN_KEY', '{{secret.logged_in_key}}');
-define('NONCE_KEY', '{{secret.nonce_key}}');
+$hamgr_keys = [
+    'AUTH_KEY' => '{{secret.auth_key}}',
+    'SECURE_AUTH_KEY' => '{{secret.secure_auth_key}}',
+    'LOGGED_IN_KEY' => '{{secret.logged_in_key}}',
+    'NONCE_KEY' => '{{secret.nonce_key}}',
+];
+// WordPress ignores a value that two constants have. That would end the logins of an adopted site
+// with only SECRET_KEY, which Debian's setup creates.
+foreach (array_unique($hamgr_keys) as $hamgr_name => $hamgr_key) {
+    define(count(array_keys($hamgr_keys, $hamgr_key, true)) > 1 ? 'SECRET_KEY' : $hamgr_name, $hamgr_key);
+}
 define('AUTH_SALT', '{{secret.auth_salt}}');
 define('SECURE_AUTH_SALT', '{{secret.secure_auth_salt}}');
 define('LOGGED_IN_SALT', '{{secret.logged_in_salt}}');
