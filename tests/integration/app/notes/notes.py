@@ -36,7 +36,10 @@ def serve(port: int) -> None:
             return name
         if path.startswith(("/files/", "/delete/")):
             file = uploads / Path(path).name
-            return file.read_text() if path.startswith("/files/") else str(file.unlink())
+            text = file.read_text()
+            if path.startswith("/delete/"):
+                file.unlink()
+            return text
         if path == "/ticks":
             return sql("SELECT count(*) FROM ticks")
         if body:
@@ -65,8 +68,11 @@ def serve(port: int) -> None:
 
         do_POST = do_GET  # noqa: N815
 
-    server = ThreadingHTTPServer(("0.0.0.0", port), Handler)
-    if certificate := settings.get("certificate"):  # A single server has no proxy.
+    listen(ThreadingHTTPServer(("0.0.0.0", port), Handler), settings.get("certificate", ""))
+
+
+def listen(server: ThreadingHTTPServer, certificate: str) -> None:
+    if certificate:  # A single server has no proxy.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(certificate)
         server.socket = context.wrap_socket(server.socket, server_side=True)
