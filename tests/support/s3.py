@@ -11,6 +11,9 @@ from tests.support import certificates, conda
 
 PROGRAM = Path("/opt/hamgr-test/seaweedfs/bin/weed")
 KEY, SECRET, BUCKET, PORT = "test-access-key", "test-secret-key", "backups", 8443
+_MOUNTS = 'mount --bind . /mnt && cd /mnt && mount -t tmpfs tmpfs /tmp && exec "$@"'
+_OWN_TMP = ("unshare", "--mount", "sh", "-c", _MOUNTS, "sh")
+"""The server has sockets with fixed names in /tmp, so that two servers would mix their data."""
 
 
 @contextmanager
@@ -41,7 +44,7 @@ def s3_server(
         return not subprocess.run(argv, capture_output=True, check=False).returncode
 
     with open(directory / "log", "a") as log:
-        argv = [*prefix, str(PROGRAM), *options.split()]
+        argv = [*prefix, *_OWN_TMP, str(PROGRAM), *options.split()]
         server = subprocess.Popen(argv, cwd=directory, stdout=log, stderr=log)
     try:
         wait_for(lambda: [put(BUCKET), put(f"{BUCKET}/probe")][1], "the S3 server")
