@@ -113,7 +113,7 @@ def list_backups(group: str, as_json: bool, run_dir: Path) -> None:
             ("full" if each.is_full else "changes") + ", damaged pages" * each.has_page_errors,
             format_time(each.finished_at),
             format_size(each.database_bytes),
-            format_size(each.stored_bytes),
+            format_size(each.stored_bytes) if each.stored_bytes else "-",
         )
         for each in found.backups
     ]

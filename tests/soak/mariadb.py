@@ -9,19 +9,17 @@ from typing import Any, ClassVar
 
 import pymysql
 
-from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node
 from tests.soak.database import Database, example
 from tests.support.databases import mariadb
 from tests.support.databases.product import CLIENT_PASSWORD, CLIENT_USER, DATABASE
 
-BACKUPS = "/var/backups/mariadb"
 _BULK_ROWS, _ROW_BYTES = 1000, 20_000
 _START = re.compile(r"Setting GCS initial position to ([0-9a-f-]{36}):(-?\d+)")
 
 
 class Mariadb(Database):
-    """The shipped example: three members and a backup job."""
+    """The shipped example: three members."""
 
     driver, errors, server_pattern = "mariadb", mariadb.Client.errors, r"^\S*/mariadbd\b"
     data_volume = "/var/lib/mysql"
@@ -36,13 +34,7 @@ class Mariadb(Database):
     """Whether the writers read hamgr's table, to detect commits by a former writer."""
 
     def prepare(self, node: Node) -> None:
-        self.prepare_backups(node)
         node.run("systemctl disable --now mariadb haproxy; systemctl mask --now mariadb garb")
-
-    def prepare_backups(self, node: Node) -> None:
-        script = (ROOT / "etc/examples/mariadb/backup").read_text()
-        node.write("/usr/local/bin/backup-mariadb", script, 0o755)
-        node.run(f"install -d -m 700 -o mysql {BACKUPS}")
 
     def configuration(self) -> str:
         return example("mariadb") + self.options.keys

@@ -15,11 +15,12 @@ from hamgr.databases.runtime.driver import ReplicatedDriver
 from hamgr.databases.runtime.messages import Configure, Status
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.secrets import ServiceSecrets
-from hamgr.drivers.settings import JobConfig, ServiceConfig, ServiceKey, SettingsT
+from hamgr.drivers.settings import Diagnosis, JobConfig, ServiceConfig, ServiceKey, SettingsT
 from hamgr.model.database import backups
 from hamgr.model.database.backups import BACKUP_JOB, DRILL_JOB
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.types import SECOND
+from hamgr.options.secrets import SecretFileError, read_secret
 from hamgr.options.times import format_time
 
 Service = ServiceConfig[Any]
@@ -105,6 +106,18 @@ class BackupDriver(ReplicatedDriver[SettingsT]):
         """Return the settings as plain values."""
         values: dict[str, Any] = to_builtins(settings, enc_hook=_plain)
         return values
+
+
+def diagnose_secrets(service: Service) -> Iterator[Diagnosis]:
+    """Yield the secrets of the `backup` table that this node cannot read."""
+    backup = service.settings.backup
+    for name, path in backup.secret_files.items() if backup else ():
+        try:
+            read_secret(path)
+        except SecretFileError as error:
+            yield Diagnosis(
+                service.key, f"backup.{name}", str(error), "use one secret on all nodes"
+            )
 
 
 def _plain(value: int | str) -> int | str:

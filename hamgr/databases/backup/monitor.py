@@ -7,6 +7,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from hamgr.databases.backup.programs import execute
+from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database import backups, remedies
 from hamgr.model.database.backups import Period
 from hamgr.model.types import SECOND
@@ -37,6 +39,12 @@ def describe_foreign(*, is_served: bool) -> str:
         otherwise="set another backup.stanza, or see docs/how-to/backups.md",
     )
     return f"the repository has the backups of another cluster, so nothing is archived; {remedy}"
+
+
+async def require_writable(path: str) -> None:
+    """Raise ServerError unless this user can write to a directory, whose mount may hang."""
+    error = ServerError(f"it cannot write to {path}; check the mount and the owner")
+    await execute("test", "-w", path, error=lambda *_: error)
 
 
 class RecoveryMonitor(ABC):

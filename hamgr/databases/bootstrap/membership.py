@@ -33,6 +33,8 @@ CONSENT_TTL: Duration = 5 * SECOND
 """How long a consent binds a member. It exceeds PROPOSAL_TTL by more than any clock drift."""
 FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
+RESTORE_TTL: Duration = 300 * SECOND
+"""How long a member may take to become the founder for a restore (M27)."""
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 TURN_AFTER: Duration = 5 * SECOND
@@ -119,7 +121,7 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     donor_problem: str = ""
     """Why the member's data cannot be copied, and the remedy."""
     component: tuple[NodeName, ...] = ()
-    """The members of the last group in the server's data, if the database records them (M17)."""
+    """The members of the server's group or of the last one in its data, if known (M17, M27)."""
     has_arbitrator: bool = False
     """The server's group has a further vote on a node without data."""
     is_copying: bool = False
@@ -169,6 +171,8 @@ class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
     """False while a server outside hamgr's unit has not passed the adoption check (M14)."""
     is_blocked: bool = False
     """The server is a primary whose test commit is blocked (M12)."""
+    is_restoring: bool = False
+    """The member's next bootstrap replaces the data with a backup (M27)."""
 
     @property
     def is_valid_primary(self) -> bool:
@@ -197,6 +201,8 @@ class BootstrapStep(NamedTuple):
     """For START, the database must not be able to elect the server (M15)."""
     is_forced: bool = False
     """For BOOTSTRAP, other members may have transactions that this one lacks (M18)."""
+    is_restore: bool = False
+    """For BOOTSTRAP, the group begins with restored data (M27)."""
 
 
 class Choice(NamedTuple):
@@ -215,6 +221,8 @@ def choose(
 ) -> Choice:
     """Return the next step of a member outside the group, given the reachable peers' reports."""
     if working := [peer for peer in peers.values() if peer.server.phase in WORKING]:
+        if restoring := [peer.node for peer in working if peer.is_restoring]:
+            return Choice(problem=f"waiting until {restoring[0]} has restored the database")
         if sum(peer.server.is_copying for peer in peers.values()) >= len(working):
             return Choice(problem="waiting until another member's copy is complete")
         return _choose_join(own, working)
@@ -365,6 +373,7 @@ class SelfElectingMember:
         self._peers: dict[NodeName, tuple[BootstrapReport, Instant]] = {}
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
+        self._restoring_until: Instant = 0
         # An earlier process of this member may have given a consent. If this one joined a group at
         # once, the founder could use that consent to form a second group.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
@@ -475,6 +484,7 @@ class SelfElectingMember:
         own = self.report = replace(
             self.report,
             forced=now < self._forced_until,
+            is_restoring=now < self._restoring_until,
             record=keeper.record,
             is_behind=self._is_behind(now),
             progress=keeper.position.progress,
@@ -487,7 +497,8 @@ class SelfElectingMember:
             self._turn_since = now
         if keeper.is_verified:
             self._verified_at = now
-        if own.action is Action.JOIN and _awaits_bootstrap(peers) and not self.paused:
+        is_join_futile = own.action is Action.JOIN and _awaits_bootstrap(peers)
+        if (is_join_futile or _leaves_for_restore(own, peers)) and not self.paused:
             self.operation = self.operation or Action.STOP
         is_seeking = self.wanted and not (self.paused or self.operation) and own.is_idle_outside
         self.choice = choose(self.members, own, peers) if is_seeking else Choice()
@@ -514,6 +525,8 @@ class SelfElectingMember:
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
+            if step.action in _ENTERING:  # Otherwise the restore could discard later commits.
+                self._restoring_until = 0
         return step
 
     def completed(
@@ -577,6 +590,22 @@ class SelfElectingMember:
         self.operation = Action.SET_ASIDE
         return None
 
+    def restore_obstacle(self, now: Instant) -> str | None:
+        """Return why this member cannot replace the group's data now, or None."""
+        own = self.report
+        if self.paused:
+            return "the group is in maintenance"
+        if not own.is_valid_primary or self.operation:
+            return "a restore needs a working primary; see `hamgr status`, and repeat the command"
+        if silent := {*own.server.component} - {own.node, *self.peers(now)}:
+            return f"hamgr does not answer on {min(silent)}; start it there, or stop that server"
+        return None
+
+    def restore(self, now: Instant) -> None:
+        """End the group with this member last, so that it is the founder of the next (M27)."""
+        self._restoring_until = now + RESTORE_TTL
+        self.report = replace(self.report, is_restoring=True)
+
     def _has_primary(self, now: Instant) -> bool:
         return any(peer.is_valid_primary for peer in self.peers(now).values())
 
@@ -630,7 +659,8 @@ class SelfElectingMember:
             # know yet that the founder is behind.
             has_data = self.keeper.is_current or self.report.forced
             absent = tuple(n for n in self.members if n != self.report.node and n not in peers)
-            step = BootstrapStep(Action.BOOTSTRAP, absent=absent, is_forced=self.report.forced)
+            kind = {"is_forced": self.report.forced, "is_restore": self.report.is_restoring}
+            step = BootstrapStep(Action.BOOTSTRAP, None, absent, **kind)
             return step if has_data and self._has_consent(peers) else None
         return None if self._is_bound(peers, now) or self._awaits_turn(now) else self.choice.step
 
@@ -753,6 +783,14 @@ def _is_healthy(report: BootstrapReport) -> bool:
 def _intact(peers: Mapping[NodeName, BootstrapReport]) -> int:
     """Return the number of working peers that have the recorded position."""
     return sum(peer.is_verified and peer.server.phase in WORKING for peer in peers.values())
+
+
+def _leaves_for_restore(own: BootstrapReport, peers: Mapping[NodeName, BootstrapReport]) -> bool:
+    """Return whether it is the member's turn to leave a group whose data is replaced (M27)."""
+    if own.is_restoring:
+        return own.server.phase in WORKING and own.server.component == (own.node,)
+    is_member = own.server.phase in (ServerPhase.REPLICA, ServerPhase.RECOVERING) or own.is_entering
+    return is_member and any(peer.is_restoring and peer.is_valid_primary for peer in peers.values())
 
 
 def _awaits_bootstrap(peers: Mapping[NodeName, BootstrapReport]) -> bool:

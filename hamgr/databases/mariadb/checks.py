@@ -23,6 +23,13 @@ LIBRARIES = (
     "SELECT CONCAT(@@plugin_dir, '/', dl) "
     "FROM (SELECT dl FROM mysql.plugin UNION SELECT dl FROM mysql.func) AS used"
 )
+HAS_DATA = """
+SELECT schema_name FROM information_schema.schemata
+WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
+  AND LEFT(schema_name, 9) <> '#mysql50#' -- other directories, such as lost+found
+UNION ALL SELECT 1 FROM mysql.global_priv
+WHERE user NOT IN ('root', 'mariadb.sys', 'debian-sys-maint', 'PUBLIC', '', %s)
+"""
 _PACKAGES = {
     INSTALLER: "mariadb-server",
     "mariadb-backup": "mariadb-backup",

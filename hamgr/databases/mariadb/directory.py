@@ -11,6 +11,8 @@ from typing import NamedTuple, Self
 from hamgr.files import sync_directory, sync_tree, write_file
 
 PREVIOUS = ".hamgr-previous"
+WORK = ".hamgr-work"
+"""The directory for restic's cache and for temporary copies."""
 _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
 
@@ -61,6 +63,7 @@ class DataDirectory:
         self._staging, self._saved = path / ".sst", path / "grastate.dat"
         self._standalone = path / "multi-master.info"
         self._previous, self._component = path / PREVIOUS, path / "hamgr-component"
+        self._replaced = path / "hamgr-replaced"
 
     def is_incomplete(self) -> bool:
         """Return whether the data is being created or replaced, or that was interrupted."""
@@ -82,6 +85,31 @@ class DataDirectory:
             self._link(self._previous.iterdir(), self._path)
             self.finish()
         self._discard_previous()
+
+    def commit_restore(self, staged: Path, entries: Iterable[Path], kept: str, known: str) -> None:
+        """Make the next `roll_back` install flushed data, and keep `entries` under the name `kept`.
+
+        A power failure leaves either the old data, or the new data with the transactions `known`.
+        """
+        self._link({*entries} - {*self._cache_files()}, staged / kept)
+        write_file(staged / self._replaced.name, known.encode())
+        # Galera would take the data for that of a member which has stopped at the backup.
+        write_file(staged / self._standalone.name, b"")
+        self._discard_previous()
+        staged.rename(self._previous)
+        self._untouched.unlink(missing_ok=True)
+        sync_directory(self._path)
+        write_file(self._joining, b"")
+
+    def replaced_transactions(self) -> str:
+        """Return the transactions of restored data that has not begun its history yet, or ""."""
+        return self._replaced.read_text() if self._replaced.exists() else ""
+
+    def remove(self, pattern: str) -> None:
+        """Delete the files that match a pattern."""
+        for path in self._path.glob(pattern):
+            path.unlink()
+            sync_directory(self._path)
 
     def _link(self, entries: Iterable[Path], directory: Path) -> None:
         directory.mkdir(0o700, exist_ok=True)
@@ -123,7 +151,7 @@ class DataDirectory:
         if not self._joining.exists():
             return
         if self.is_incomplete():
-            sync_tree(self._path, skipped=("lost+found", PREVIOUS))
+            sync_tree(self._path, skipped=("lost+found", PREVIOUS, WORK))
         for marker in (self._joining, self._untouched):
             marker.unlink(missing_ok=True)
             sync_directory(self._path)
@@ -150,8 +178,8 @@ class DataDirectory:
 
     def forget_standalone(self) -> None:
         """Record that the cluster's history includes the changes of the standalone server."""
-        self._standalone.unlink(missing_ok=True)
-        sync_directory(self._path)
+        self.remove(self._standalone.name)
+        self.remove(self._replaced.name)
 
     def saved_position(self) -> GaleraPosition:
         """Return the position at the last clean shutdown. Its number is -1 after a crash."""

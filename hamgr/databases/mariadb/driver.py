@@ -2,11 +2,13 @@
 
 import os
 import re
+import shutil
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from hamgr.databases.backup.driver import BackupDriver, diagnose_secrets
 from hamgr.databases.mariadb import checks, options
 from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.databases.mysql.parameters import value_errors
@@ -16,6 +18,7 @@ from hamgr.databases.self_electing.driver import SelfElectingDriver
 from hamgr.drivers.settings import Diagnosis, Offer, Rehearsed, ServiceConfig
 from hamgr.drivers.units.definition import Profile
 from hamgr.model.types import NodeName
+from hamgr.options import backup
 from hamgr.options.issues import Issues
 
 _NODE_NAME_MAX = 31
@@ -24,7 +27,7 @@ _NODE_NAME_MAX = 31
 Service = ServiceConfig[MariadbSettings]
 
 
-class MariadbDriver(SelfElectingDriver[MariadbSettings]):
+class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSettings]):
     """Runs the members of a Galera cluster."""
 
     settings_type = MariadbSettings
@@ -36,9 +39,15 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
 
     @classmethod
     def start_settings(cls, settings: MariadbSettings) -> list[object]:
-        """Add Galera's options."""
+        """Add Galera's options and the binary log."""
         timeout = int(settings.suspect_timeout or 0)
-        return [*super().start_settings(settings), settings.provider_options, timeout]
+        log = [options.BINARY_LOG] if settings.backup else []
+        return [*super().start_settings(settings), settings.provider_options, timeout, *log]
+
+    @classmethod
+    def backup_program(cls, service: Service) -> tuple[str, str]:
+        """Return the module of the jobs, and the directory of the generated files."""
+        return "hamgr.databases.mariadb.backup.jobs", str(service.settings.run_directory)
 
     @classmethod
     def rehearse(cls, service: Service, directory: Path) -> Rehearsed:
@@ -58,7 +67,12 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
     @classmethod
     def offer(cls, settings: MariadbSettings) -> Offer:
         """Return the server's port."""
-        return Offer(port=settings.port, start_files=(settings.config_file,), is_database=True)
+        return Offer(
+            port=settings.port,
+            start_files=(settings.config_file,),
+            is_database=True,
+            has_backups=settings.backup is not None,
+        )
 
     @classmethod
     def profile(cls, settings: MariadbSettings) -> Profile:
@@ -77,6 +91,9 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
         yield from super().missing_prerequisites(services)
         for service in services:
             yield from (Diagnosis(service.key, *each) for each in checks.missing_programs())
+            if service.settings.backup and not shutil.which("restic"):
+                remedy = "install the package restic"
+                yield Diagnosis(service.key, "backup", "restic is not installed", remedy)
 
     @classmethod
     def test_settings(
@@ -99,6 +116,7 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
         """Yield the findings for `hamgr doctor`, including those about the data."""
         yield from super().diagnose(services)
         for service in services:
+            yield from diagnose_secrets(service)
             query = partial(checks.query_as_user, service.settings)
             try:
                 for hazard in checks.findings(
@@ -142,6 +160,25 @@ class MariadbDriver(SelfElectingDriver[MariadbSettings]):
             if used.count(settings.socket) > 1:
                 issues.error((*path, "socket"), "is also used by another service; choose another")
             _validate_cluster(service, issues)
+            if settings.backup is not None:
+                _validate_backup(service, settings.backup, issues)
+
+
+def _validate_backup(service: Service, table: backup.BackupSettings, issues: Issues) -> None:
+    path = (*service.path, "backup")
+    if table.repository.startswith("tls://"):
+        text = "is a repository host, which serves only PostgreSQL; use S3 or a mounted directory"
+        issues.error((*path, "repository"), text)
+        return
+    backup.validate(table, path, issues)
+    if not table.encryption_key_file:
+        issues.error(path, "has no encryption_key_file, which restic needs; set it")
+    if table.options:
+        issues.error((*path, "options"), "applies only to PostgreSQL; remove it")
+    for name in service.settings.parameters:
+        if name.replace("-", "_") in options.ARCHIVING:
+            text = "is set by the `backup` table; remove one of the two"
+            issues.error((*service.path, "parameters", name), text)
 
 
 def _validate_cluster(service: Service, issues: Issues) -> None:

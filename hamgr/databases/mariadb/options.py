@@ -4,10 +4,11 @@ Sources: "Galera Cluster System Variables", "wsrep_provider_options" and "mariad
 in the MariaDB documentation.
 """
 
+import os
 import re
 from pathlib import Path
 
-from hamgr.databases.mariadb.directory import PREVIOUS
+from hamgr.databases.mariadb.directory import PREVIOUS, WORK
 from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node
 from hamgr.databases.mysql.settings import arguments
 from hamgr.databases.runtime.messages import Configure
@@ -32,6 +33,19 @@ _DEFAULTS: dict[str, Scalar] = {
     "wsrep_mode": "REPLICATE_MYISAM,REPLICATE_ARIA",
     "wsrep_slave_threads": 4,
 }
+BINARY_LOG = "hamgr-bin"
+ARCHIVING: dict[str, Scalar] = {
+    "log_bin": BINARY_LOG,
+    "log_bin_index": f"{BINARY_LOG}.index",
+    "log_bin_compress": False,
+    "log_slave_updates": True,
+    "max_binlog_size": "8M",  # Each round of archiving reads the current file.
+    "expire_logs_days": 0,
+    "binlog_expire_logs_seconds": 0,
+    "loose_slave_connections_needed_for_purge": 0,  # Version 11 would wait for a replica.
+    "secure_timestamp": "SUPER",  # A client's false time would end a recovery early.
+}
+"""The options of a service with a `backup` table."""
 OTHER_DIRECTORIES = (
     "aria_log_dir_path",
     "innodb_data_home_dir",
@@ -67,11 +81,14 @@ def common(settings: MariadbSettings) -> list[str]:
     """Return the arguments of every start, which follow the option file. Raises OSError."""
     data = Path(settings.data_directory)
     paths: dict[str, Scalar] = {"datadir": str(data), "socket": settings.socket}
-    ignored = ("lost+found", PREVIOUS, *(path.name for path in data.glob(f"{KEPT_PREFIX}*")))
+    ignored = ("lost+found", PREVIOUS, WORK, *(path.name for path in data.glob(f"{KEPT_PREFIX}*")))
+    # The recovery after a crash needs the log, even if the table has just been removed.
+    has_log = settings.backup or os.path.exists(data / f"{BINARY_LOG}.index")
     return [
         "--skip-log-error",
         *arguments(_DEFAULTS),
         *arguments(settings.parameters),
+        *arguments(ARCHIVING if has_log else {}),
         *arguments(_REQUIRED | paths | {"port": settings.port}),
         *(f"--ignore_db_dirs={name}" for name in ignored),
     ]

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from pymysql.constants import CR, ER
@@ -59,13 +60,6 @@ _POLL_S = 0.05
 _COPY_RESERVE_MB = 64
 """The room that a full copy needs in addition to the tables, the redo log and the cache."""
 _STANDALONE = "standalone-"
-_HAS_DATA = """
-SELECT schema_name FROM information_schema.schemata
-WHERE schema_name NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')
-  AND LEFT(schema_name, 9) <> '#mysql50#' -- other directories, such as lost+found
-UNION ALL SELECT 1 FROM mysql.global_priv
-WHERE user NOT IN ('root', 'mariadb.sys', 'debian-sys-maint', 'PUBLIC', '', %s)
-"""
 _CLIENT_SETTINGS = (
     *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
     *("require_secure_transport", "skip_name_resolve", "sql_mode", "time_zone"),
@@ -74,7 +68,14 @@ _IS_FULL = """
 SELECT 1 FROM information_schema.global_status
 WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connections
 """
-_HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
+
+
+class Staged(NamedTuple):
+    """Restored data on the file system of the data directory."""
+
+    directory: Path
+    transactions: str
+    """What the restore adds to the transactions of the data that it replaces."""
 
 
 class MariadbServer(SelfElectingServer):
@@ -94,6 +95,8 @@ class MariadbServer(SelfElectingServer):
         """The last observation of a member."""
         self.is_stalled = False
         """The replica has stopped applying, and has not caught up since."""
+        self.staged: Staged | None = None
+        """The data for a restore. It is None again when it has been installed."""
         self._directory = DataDirectory(self.data)
         self._unreplicated = UnreplicatedTables(self.data)
         self._identity = Identity(self.settings.run_directory / "tls")
@@ -175,7 +178,7 @@ class MariadbServer(SelfElectingServer):
     def _observe_standalone(self) -> BootstrapObservation:
         if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
             with suppress(MariadbStatementError):
-                if not self._observer.query(_HAS_DATA, self.settings.user):
+                if not self._observer.query(checks.HAS_DATA, self.settings.user):
                     return BootstrapObservation(phase=ServerPhase.FAILED)
                 self._pid_with_data = pid
         return BootstrapObservation(
@@ -191,9 +194,10 @@ class MariadbServer(SelfElectingServer):
         if known:
             is_standalone = self._directory.has_run_standalone()
         else:
-            is_standalone = bool(session.query(_HAS_DATA, self.settings.user))
+            is_standalone = bool(session.query(checks.HAS_DATA, self.settings.user))
         if is_standalone:
-            known = transactions.union((known, f"{_STANDALONE}{token}:1"))
+            replaced = self._directory.replaced_transactions()
+            known = transactions.union((known, replaced, f"{_STANDALONE}{token}:1"))
         names = () if is_standalone else self._last_component()
         return BootstrapObservation(phase=ServerPhase.OUTSIDE, transactions=known, component=names)
 
@@ -233,6 +237,7 @@ class MariadbServer(SelfElectingServer):
             transactions=self._transactions(),
             system=member.cluster,
             term=max(member.claim.term, 1),
+            component=tuple(sorted({*member.component.values()} - {ARBITRATOR_NAME})),
             has_arbitrator=ARBITRATOR_NAME in member.component.values(),
             size_mb=self._usage.table_bytes >> 20,
             is_only_vote=member.votes == 1,
@@ -299,7 +304,7 @@ class MariadbServer(SelfElectingServer):
         """Commit a write. That also flushes all transactions that were visible before it."""
         before = self._position
         try:
-            state.write(self._committer, _HEARTBEAT)
+            state.write(self._committer, state.HEARTBEAT)
         except MariadbStatementError as error:
             # Clients can still commit if only hamgr's table is locked.
             is_unchanged, self._refused_at = before == self._refused_at, before
@@ -324,6 +329,8 @@ class MariadbServer(SelfElectingServer):
         await run_blocking(self._check_supported)
         await self._initialize()
         position = await self._recover()
+        if self.settings.backup is None:  # Later logs would seem to continue these.
+            await run_blocking(lambda: self._directory.remove(f"{options.BINARY_LOG}.*"))
         # The two names are unused without Galera, and let a later worker read these values.
         values = f"--wsrep_node_name={position}", f"--wsrep_cluster_name={secrets.token_hex(8)}"
         outside = "--wsrep_on=OFF", "--skip_log_bin", options.READ_ONLY_DATA, *values
@@ -391,6 +398,9 @@ class MariadbServer(SelfElectingServer):
             known, self._ancestors[position.history]
         )
         await self.stop()
+        if step.is_restore and (staged := self.staged):
+            is_new, known = True, transactions.union((known, staged.transactions))
+            await run_blocking(lambda: self._install(staged.directory, known))
         if is_new:
             position = GaleraPosition()
             await run_blocking(self._directory.discard_cache)
@@ -401,6 +411,12 @@ class MariadbServer(SelfElectingServer):
             self._ancestors[self._position.history] = known
             await run_blocking(self._save_ancestors)
         await run_blocking(self._directory.forget_standalone)
+
+    def _install(self, directory: Path, known: str) -> None:
+        self._unreplicated.copy_to(directory)
+        self._directory.commit_restore(directory, self.entries(), self.kept_name(), known)
+        self.staged = None
+        self._roll_back()
 
     def _check_absent(self, step: BootstrapStep) -> None:
         for node in step.absent:

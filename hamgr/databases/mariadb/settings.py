@@ -8,6 +8,7 @@ from msgspec import Struct, convert
 
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, NodeName
+from hamgr.options.backup import BackupSettings
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     UNPRIVILEGED_PORT,
@@ -40,6 +41,8 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
     """Time after which a primary [whose commits are blocked](self-electing.md#hung-servers) is
     killed. Raise it if a backup holds a global lock on the primary for longer."""
+    backup: BackupSettings | None = None
+    """[Backups](../how-to/backups.md) with `mariadb-backup`, binary logs and restic."""
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""

@@ -10,10 +10,12 @@ from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementErro
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
 UNLISTED = "the server does not know the cluster's members; run `hamgr database restart`"
+HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
 _TABLES = {
     "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",
     "heartbeat": "id int PRIMARY KEY, beats bigint",
     "history": "id char(36) PRIMARY KEY, ancestors text",
+    "archive": "id varchar(40) CHARACTER SET ascii PRIMARY KEY, archived_until bigint",
 }
 _STATUS = (
     *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
@@ -125,17 +127,22 @@ def ancestors(session: MariadbSession, history: str) -> str:
     return str(rows[0][0]) if rows else ""
 
 
-def write(session: MariadbSession, statement: str, *values: object) -> None:
-    """Change one of hamgr's tables, and create them if they are missing."""
+def archived(session: MariadbSession) -> dict[str, int]:
+    """Return the Unix time up to which each repository has the logs, by its checksum."""
+    return dict(_optional(session, "SELECT id, archived_until FROM hamgr.archive"))
+
+
+def write(session: MariadbSession, statement: str, *values: object) -> Rows:
+    """Run a statement that needs hamgr's tables, and create them if they are missing."""
     try:
-        session.query(statement, *values)
+        return session.query(statement, *values)
     except MariadbStatementError as error:
         if error.number not in MISSING:
             raise
         session.query("CREATE DATABASE IF NOT EXISTS hamgr")
         for name, columns in _TABLES.items():
             session.query(f"CREATE TABLE IF NOT EXISTS hamgr.{name} ({columns}) ENGINE InnoDB")
-        session.query(statement, *values)
+        return session.query(statement, *values)
 
 
 def set_provider_option(session: MariadbSession, option: str) -> None:

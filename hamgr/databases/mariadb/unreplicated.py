@@ -42,6 +42,10 @@ class UnreplicatedTables:
         """Read the marks of data that may have been replaced."""
         self.marks = self._file.read_text() if self._file.exists() else ""
 
+    def copy_to(self, data: Path) -> None:
+        """Give the marks to data that replaces this, so that the other members can join it."""
+        write_file(data / self._file.relative_to(self._data), self.marks.encode())
+
     def poll(self, writer: str) -> None:
         """Add a mark if such a table has existed since the last call.
 

@@ -19,6 +19,7 @@ from hamgr.model.database.summary import ERROR, WARNING
 from hamgr.model.types import NodeName
 
 if TYPE_CHECKING:
+    from hamgr.databases.mariadb.backup.tasks import MariadbBackups
     from hamgr.databases.mariadb.server import MariadbServer
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ log = logging.getLogger(__name__)
 class MariadbHandler(SelfElectingHandler):
     """Serves the requests of one service."""
 
-    preload = ("hamgr.databases.mariadb.server",)
+    preload = ("hamgr.databases.mariadb.backup.tasks",)
 
     def load(self, configure: Configure) -> tuple[MariadbSettings, type[SelfElectingServer]]:
         """Return the settings and the class of the server. Raises ImportError."""
@@ -48,6 +49,7 @@ class GaleraRuntime(SelfElectingRuntime):
         self._member.joins_in_turn = True
         self._reporting: Mapping[NodeName, BootstrapReport] = {}
         """A copy of the peers' reports for other threads."""
+        self._backups: MariadbBackups | None = None
         self._arbitrator = Arbitrator(lambda: self._config, self._member)
         self._spawn(self._arbitrator.supervise())
 
@@ -71,7 +73,20 @@ class GaleraRuntime(SelfElectingRuntime):
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
         self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
+        from hamgr.databases.mariadb.backup.tasks import MariadbBackups  # It needs PyMySQL.
+
+        self._backups = backups = MariadbBackups(server, self._member, self._acting)
+        self._handle_task = backups.handle
+        self._spawn(self._update_backups(backups))
+        self._spawn(backups.keep_space_free())
         return server
+
+    async def _update_backups(self, backups: "MariadbBackups") -> None:
+        role: tuple[object, bool, bool] = None, False, False
+        while True:
+            await self._until(lambda: backups.role() != role or None)  # noqa: B023
+            role = backups.role()
+            await backups.update(*role[1:])
 
     def _on_report(
         self, report: BootstrapReport, before: BootstrapReport | None, key: bytes
@@ -122,4 +137,4 @@ class GaleraRuntime(SelfElectingRuntime):
                 f"the arbitrator on {node} is not in the cluster, so the failure of a member can "
                 f"stop the database: {cause or 'check that node'}"
             )
-        return details
+        return (self._backups.details() if self._backups else {}) | details

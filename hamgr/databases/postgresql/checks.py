@@ -8,6 +8,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from hamgr.databases.backup.driver import diagnose_secrets
 from hamgr.databases.postgresql.layout import (
     MINIMAL_WAL,
     Layout,
@@ -28,7 +29,6 @@ from hamgr.databases.runtime.system import permits
 from hamgr.drivers.settings import Diagnosis, ServiceConfig
 from hamgr.drivers.units.definition import missing_systemd
 from hamgr.options.backup import BackupSettings
-from hamgr.options.secrets import SecretFileError, read_secret
 
 Service = ServiceConfig[PostgresqlSettings]
 PROGRAMS = ("initdb", "pg_basebackup", "pg_controldata", "pg_rewind", "pg_waldump")
@@ -133,7 +133,7 @@ def diagnose(service: Service) -> Iterator[Diagnosis]:
         if _parameter(service, layout, "wal_level", in_effect=True) == "minimal":
             yield Diagnosis(key, "data_directory", *MINIMAL_WAL)
     yield from _diagnose_data(service, layout)
-    yield from _diagnose_secrets(service)
+    yield from diagnose_secrets(service)
 
 
 def _diagnose_overrides(service: Service, layout: Layout) -> Iterator[Diagnosis]:
@@ -146,17 +146,6 @@ def _diagnose_overrides(service: Service, layout: Layout) -> Iterator[Diagnosis]
                 message = f"ALTER SYSTEM has set {name}, so a failover can lose commits"
                 remedy = f"run ALTER SYSTEM RESET {name}, and reload the server"
                 yield Diagnosis(service.key, "parameters", message, remedy, is_error=False)
-
-
-def _diagnose_secrets(service: Service) -> Iterator[Diagnosis]:
-    backup = service.settings.backup
-    for name, path in backup.secret_files.items() if backup else ():
-        try:
-            read_secret(path)
-        except SecretFileError as error:
-            yield Diagnosis(
-                service.key, f"backup.{name}", str(error), "use one secret on all nodes"
-            )
 
 
 def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:

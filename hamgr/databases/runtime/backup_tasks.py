@@ -83,7 +83,7 @@ class BackupTasks(ABC):
 
     @property
     @abstractmethod
-    def _origin(self) -> Ballot | None:
+    def _origin(self) -> Ballot:
         """See `TaskState.origin`."""
 
     @abstractmethod

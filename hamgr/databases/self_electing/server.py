@@ -315,9 +315,13 @@ class SelfElectingServer(ABC):
                 "standby and empty the directory"
             )
 
+    def kept_name(self) -> str:
+        """Return the name for a directory with the data that is replaced now."""
+        return f"{KEPT_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+
     def set_aside(self) -> None:
         """Move the stopped server's data into a hidden subdirectory."""
-        kept = self.data / f"{KEPT_PREFIX}{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        kept = self.data / self.kept_name()
         kept.mkdir()
         # The lock file goes first, so that the rest is never taken for a database.
         for path in sorted(self.entries(), key=lambda path: path.name != self.lock_file):

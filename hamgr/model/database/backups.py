@@ -30,6 +30,7 @@ class Backup(Struct, frozen=True, kw_only=True):
     finished_at: int
     database_bytes: int
     stored_bytes: int
+    """0 if the backups share their stored data."""
     has_page_errors: bool = False
 
 

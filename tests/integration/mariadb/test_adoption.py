@@ -26,7 +26,6 @@ class Standalone(adoption.Adopted, Mariadb):
     vendor_unit, reads_term = "mariadb.service", False
 
     def prepare(self, node: Node) -> None:
-        self.prepare_backups(node)
         node.write("/etc/mysql/mariadb.conf.d/70-crm.cnf", OPTIONS)
         node.run(f"echo {CLIENT_ADDRESS} web1 >>/etc/hosts; systemctl restart mariadb")
 

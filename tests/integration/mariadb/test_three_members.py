@@ -12,13 +12,11 @@ import pymysql
 import pytest
 
 from tests.integration.install.cluster import VIP, status
-from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera
 from tests.lab import netns
 from tests.lab.spec import LabError
 from tests.soak import health
-from tests.soak.mariadb import BACKUPS
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -383,23 +381,3 @@ def test_changes_of_a_standalone_server_are_noticed_and_a_copy_survives_power_cu
     node.power_on()
     cluster.wait_replicating()
     assert cluster.copies(node) == copies
-
-
-def test_backup_of_the_example_is_restored_as_the_manual_says(cluster: Galera):
-    holder, commits = cluster.holder(), cluster.writers[0].commits()
-    holder.run("hamgr job run crm/backup")
-    cluster.stop_writers()
-    cluster.sql(holder, "DROP TABLE crm.ledger")
-    page = (ROOT / "docs/reference/drivers/mariadb.md").read_text()
-    section = page.partition("### Restore a backup")[2].partition("\n## ")[0]
-    clear, restore, start, accept = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
-    backup = max(holder.file(BACKUPS).iterdir()).name
-    cluster.site.each(lambda node: node.run(clear))
-    holder.run(restore.replace("backup-TIME", backup))
-    cluster.site.each(lambda node: node.run(start))
-    wait_for(lambda: cluster.summary(holder).get("all_compared"), "the request for a decision")
-    assert cluster.summary(holder)["newest"] == holder.name
-    holder.run(f"{accept.strip().replace('n1', holder.name)} --yes")
-    cluster.start_writers()
-    cluster.wait_replicating()
-    assert not any(cluster.missing(node, commits) for node in cluster.nodes)

@@ -1,6 +1,7 @@
 """The membership model with Galera's components, for a bootstrap without all members (rule M17).
 
 A change of the members is a transaction. Only the writer and a donor are certain to have it.
+A restore is a transaction of the founder that counts as acknowledged at once (rule M27).
 """
 
 from msgspec.structs import replace
@@ -17,9 +18,10 @@ from tests.simulator.following.membership import NODES, Model
 class GaleraModel(Model):
     """Three members, of which one or two are often unreachable for a long time."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, restores: bool = False) -> None:
         super().__init__(seed)
-        self.partial_bootstraps = 0
+        self.partial_bootstraps = self.restores = 0
+        self._has_restores = restores
         self._components: list[tuple[str, ...]] = [()]
         """The members at each transaction."""
         self._away: list[str] = []
@@ -31,6 +33,10 @@ class GaleraModel(Model):
 
     def _disturb(self) -> None:
         super()._disturb()
+        if self._has_restores and self.rng.random() < 0.1:
+            member = self.members[self.rng.choice(NODES)]
+            if not member.restore_obstacle(self.now):
+                member.restore(self.now)
         if self.rng.random() < 0.02:
             self._away = self.rng.sample(NODES, self.rng.choice((0, 0, 1, 1, 2)))
         self._cut |= {pair for a in self._away for b in NODES for pair in ((a, b), (b, a))}
@@ -47,6 +53,8 @@ class GaleraModel(Model):
 
     def _observe(self, node: str) -> BootstrapObservation:
         component = self._components[self.servers[node].executed]
+        if self._has_restores and self.servers[node].group:
+            component = tuple(self.working())
         return replace(super()._observe(node), component=component)
 
     def _perform(self, node: str, step: BootstrapStep) -> str:
@@ -57,6 +65,8 @@ class GaleraModel(Model):
         if step.action is Action.BOOTSTRAP:
             self.partial_bootstraps += bool(step.absent)
             self._commit(node)
+            if step.is_restore:  # From now on, a bootstrap without this would bring old data back.
+                self.acknowledged, self.restores = self.servers[node].executed, self.restores + 1
         elif step.action is Action.JOIN and not error:
             self._commit(node, self.rng.choice(donors))
         return error

@@ -1,8 +1,8 @@
 """Finds out before a failover whether a replica could use the repository."""
 
+from hamgr.databases.backup.monitor import require_writable
 from hamgr.databases.postgresql.backup.monitor import BackupMonitor
 from hamgr.databases.postgresql.configuration import ServerFiles
-from hamgr.databases.postgresql.pgbackrest.repository import ProgramError, execute
 from hamgr.databases.runtime.system import ServerError
 
 
@@ -15,8 +15,4 @@ async def check_access(files: ServerFiles, monitor: BackupMonitor) -> None:
     if await repository.read_stanza() is None:
         raise ServerError(f"it finds no backups in {settings.repository}; mount the repository")
     if not settings.url.scheme:
-        path = f"{settings.url.path}/archive/{repository.stanza}"
-        try:
-            await execute("test", "-w", path)
-        except ProgramError:
-            raise ServerError(f"it cannot write to {path}; check the mount and the owner") from None
+        await require_writable(f"{settings.url.path}/archive/{repository.stanza}")

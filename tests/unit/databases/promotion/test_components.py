@@ -80,3 +80,26 @@ def test_mutant_that_ignores_the_component_is_detected():
     with mutant, pytest.raises(Violation):
         for seed in range(50):
             simulate(seed)
+
+
+def simulate_restores(seed):
+    with patch.object(RecordKeeper, "advance", lambda self: None):
+        model = GaleraModel(seed, restores=True)
+        model.run(300, faults=True)
+        model.run(90, faults=False)
+    assert model.working() == list(NODES)
+    return model.restores
+
+
+def test_restore_forms_no_second_cluster_and_old_data_does_not_return():
+    assert sum(map(simulate_restores, range(8)))
+
+
+def test_mutant_that_restores_without_being_the_founder_is_detected():
+    def mutant(members, own, peers, choose=membership.choose):
+        restoring = [each.node for each in (own, *peers.values()) if each.is_restoring]
+        return membership.Choice(founder=restoring[0]) if restoring else choose(members, own, peers)
+
+    with patch.object(membership, "choose", mutant), pytest.raises(Violation):
+        for seed in range(50):
+            simulate_restores(seed)

@@ -1,0 +1,1 @@
+"""Backups and restores with mariadb-backup, binary logs and restic."""

@@ -1,0 +1,234 @@
+"""Stores a member's backups and logs with restic. Methods raise ServerError or OSError."""
+
+import asyncio
+import fcntl
+import math
+import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, asynccontextmanager, closing, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from msgspec import ValidationError, convert, json
+from msgspec.structs import asdict, replace
+
+from hamgr.adapters import restic
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.databases.backup.monitor import DISAPPEARED, describe_foreign
+from hamgr.databases.backup.programs import TIMEOUT_S, execute
+from hamgr.databases.backup.scratch import scratch_directory
+from hamgr.databases.mariadb import checks, state
+from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
+from hamgr.databases.mariadb.directory import WORK
+from hamgr.databases.mariadb.options import BINARY_LOG
+from hamgr.databases.mariadb.session import MariadbSession
+from hamgr.databases.mariadb.settings import MariadbSettings, parse
+from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import write_file
+
+KEPT_S = 600
+"""How long archived logs are kept. This covers the difference of the members' clocks."""
+SERVICE_FILE = "service.json"
+_SLOWEST_BYTES_PER_S = 100_000
+_POLL_S = 0.2
+_MARKER = (
+    "BEGIN NOT ATOMIC START TRANSACTION; INSERT hamgr.archive VALUES (%s, 0); "
+    "DELETE FROM hamgr.archive WHERE id = %s; COMMIT; END"
+)
+"""It leaves no row, because a dump would repeat the marker."""
+
+
+class Identity(NamedTuple):
+    """What the local member's data descends from."""
+
+    history: str
+    ancestors: str
+
+    def foreign_histories(self, catalog: Catalog) -> set[str]:
+        """Return the histories in a repository that another cluster has written."""
+        found = {each.history for each in catalog.entries} - {self.history}
+        return {each for each in found if each not in self.ancestors}
+
+
+class Archive:
+    """The repository of a service with a `backup` table."""
+
+    def __init__(self, configure: Configure) -> None:
+        self.settings, self._configure = parse(configure.settings), configure
+        self.data = Path(self.settings.data_directory)
+        if (table := self.settings.backup) is None:
+            raise ServerError("the service has no `backup` table; add one to the configuration")
+        for key, path in table.secret_files.items():
+            if key not in configure.secrets:
+                raise ServerError(f"cannot read {path} (backup.{key}); see `hamgr doctor`")
+        name = f"mariadb/{table.stanza_name(configure.cluster, configure.name)}"
+        self.table = table
+        self.restic = restic.Restic(table, configure.secrets, name, self.data / WORK / "cache")
+
+    @classmethod
+    def load(cls, directory: Path) -> "Archive":
+        """Return the archive that `publish` has described."""
+        return cls(json.decode((directory / SERVICE_FILE).read_bytes(), type=Configure))
+
+    def publish(self) -> None:
+        """Describe the archive for the jobs."""
+        content = json.encode(replace(self._configure, keys=(b"",)))
+        write_file(self.settings.run_directory / SERVICE_FILE, content, durable=False)
+
+    async def run(self, *arguments: object, directory: Path | str = "/", **options: Any) -> str:
+        """Run restic in a directory, and return its output. The options are those of `execute`."""
+        argv = ("env", "-C", directory, *self.restic.command(*arguments))
+        options |= {"environment": self.restic.environment}
+        options |= {"error": lambda output, _: self.restic.error(output)}
+        try:
+            return await execute(*argv, **options)
+        except restic.LockedRepository:
+            await run_blocking(self.restic.remove_stale_locks)
+            return await execute(*argv, **options)
+
+    async def read(self) -> Catalog:
+        """List the repository without changing it. Raises MissingRepository."""
+        text = await self.run("snapshots", "--no-lock", "--json")
+        entries = []
+        for snapshot in restic.decoded(text, list[restic.Snapshot]):
+            tags = {
+                name: value for name in Entry.__struct_fields__ if (value := snapshot.value(name))
+            }
+            with suppress(ValidationError):  # hamgr has not written it.
+                entries.append(convert(tags | {"id": snapshot.id}, Entry, strict=False))
+        return Catalog(entries)
+
+    async def store(self, entry: Entry, directory: Path) -> None:
+        """Store the contents of a directory."""
+        tags = restic.tag_options(**{k: v for k, v in asdict(entry).items() if v})
+        limit_s = TIMEOUT_S + entry.size / _SLOWEST_BYTES_PER_S
+        await self.run(
+            "backup", "-q", "--force", *tags, ".", directory=directory, timeout_s=limit_s
+        )
+
+    async def query(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        """Run a statement in the cluster. It waits for schema changes."""
+
+        def query() -> list[tuple[Any, ...]]:
+            with closing(MariadbSession(self.settings, None, is_local=False)) as session:
+                return state.write(session, statement, *values)
+
+        return await run_blocking(query)
+
+    def identity(self) -> Identity:
+        """Return the identity of the member's data. Blocks."""
+        with closing(MariadbSession(self.settings)) as session:
+            if not (member := state.read(session)).is_ready:
+                raise ServerError("the member is not in a primary component")
+            return Identity(member.history, state.ancestors(session, member.history))
+
+    def was_used(self) -> bool:
+        """Return whether the cluster has archived to this location. Blocks."""
+        with closing(MariadbSession(self.settings)) as session:
+            return str(self.table.checksum) in state.archived(session)
+
+    def require_logs(self) -> None:
+        """Raise ServerError unless the server writes the binary log. Blocks."""
+        with closing(MariadbSession(self.settings)) as session:
+            if not session.query("SELECT 1 WHERE @@log_bin_basename LIKE %s", f"%/{BINARY_LOG}"):
+                raise ServerError("archiving needs a restart; run `hamgr database restart GROUP`")
+
+    @asynccontextmanager
+    async def locked(self) -> AsyncIterator[None]:
+        """Exclude this node's other writers of logs."""
+        with open(self.settings.run_directory / "archive-lock", "w") as lock:  # noqa: ASYNC230
+            while True:
+                with suppress(BlockingIOError):
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                await asyncio.sleep(_POLL_S)
+            yield
+
+    async def read_own(self) -> Catalog:
+        """Like `read`, but refuse the repository of another cluster."""
+        catalog = await self.read()
+        if (await run_blocking(self.identity)).foreign_histories(catalog):
+            has_data = await self.query(checks.HAS_DATA, self.settings.user)
+            raise ServerError(describe_foreign(is_served=bool(has_data)))
+        return catalog
+
+    async def create(self) -> None:
+        """Create the repository, unless the cluster has used one at its location."""
+        if await run_blocking(self.was_used):
+            raise ServerError(DISAPPEARED.format(self.table.repository))
+        await run_blocking(self.restic.create)
+
+    async def store_logs(self, *, is_final: bool = False) -> tuple[Catalog, Entry]:
+        """Commit a marker on the writer, and archive the logs that lead to it from the repository.
+
+        Return the resulting catalog and the new entry. That has no `start`, and is not stored, if
+        this member's logs do not reach back to the repository's.
+        """
+        await run_blocking(self.require_logs)
+        async with self.locked():
+            catalog, history = await self.read_own(), (await run_blocking(self.identity)).history
+            entry = Entry(end=binlog.new_marker(), time=int(time.time()), history=history)
+            await self.query(_MARKER, entry.end, entry.end)
+            if (end := await run_blocking(lambda: binlog.locate(self.data, entry.end))) is None:
+                raise ServerError("cannot read the binary log; remove the option encrypt_binlog")
+            if start := await run_blocking(lambda: self._start(catalog, history, end)):
+                with scratch(self.settings, "logs") as directory:
+                    size = await run_blocking(lambda: binlog.collect(start[1], end.file, directory))
+                    entry = replace(entry, start=start[0], size=size, is_final=is_final)
+                    await self.store(entry, directory)
+                catalog = Catalog([*catalog.entries, entry])
+            until = entry.time if start else 0  # A running backup may need any of the logs.
+            await self.query("REPLACE hamgr.archive VALUES (%s, %s)", self.table.checksum, until)
+        return catalog, entry
+
+    def _start(
+        self, catalog: Catalog, history: str, end: binlog.Position
+    ) -> tuple[str, Path] | None:
+        """Return the marker at which the next logs begin, and its file."""
+        # A standalone server, whose changes are in no log, is always followed by a new history.
+        stored = {each.end for each in catalog.entries if each.history == history}
+        for name, at in binlog.markers(self.data) if stored else ():
+            if name in stored:
+                # The snapshots of one file replace each other, so that a restore needs only one.
+                last = catalog.logs.get(name)
+                first = binlog.locate(self.data, last.start) if last and not last.is_final else None
+                return (last.start if last and first and first.file == end.file else name), at.file
+        return None
+
+
+def scratch(settings: MariadbSettings, purpose: str) -> AbstractContextManager[Path]:
+    """Yield an empty directory for "logs", "restore", "backup" or "drill". Blocks."""
+    path = Path(settings.data_directory, WORK, purpose)
+    path.parent.mkdir(0o700, exist_ok=True)
+    if purpose in ("backup", "drill") and settings.backup and settings.backup.drill_directory:
+        path = Path(settings.backup.drill_directory, f"hamgr-{purpose}-{settings.port}")
+    return scratch_directory(path, settings.run_directory / f"{purpose}-lock")
+
+
+def free_space(settings: MariadbSettings) -> None:
+    """Remove what killed jobs have left, and purge the logs that are archived. Blocks.
+
+    Other logs are purged while they are larger than the free space, so they cannot fill the disk.
+    """
+    data = Path(settings.data_directory)
+    for purpose in ("logs", "restore", "backup", "drill"):
+        if (path := data / WORK / purpose).exists():
+            lock = settings.run_directory / f"{purpose}-lock"
+            with suppress(BlockingIOError), scratch_directory(path, lock, wait=False):
+                pass
+    if len(logs := binlog.files(data)) < 2:
+        return
+    with closing(MariadbSession(settings)) as session:
+        until = math.inf
+        if settings.backup:
+            until = state.archived(session).get(str(settings.backup.checksum), 0)
+        statuses, count = [each.stat() for each in logs], 0
+        excess = (sum(each.st_size for each in statuses) - shutil.disk_usage(data).free) / 2
+        while count < len(logs) - 1 and (excess > 0 or statuses[count].st_mtime < until - KEPT_S):
+            excess -= statuses[count].st_size
+            count += 1
+        if count:
+            session.query("PURGE BINARY LOGS TO %s", logs[count].name)

@@ -1,0 +1,129 @@
+"""Reads a member's binary logs. The functions block, and raise OSError.
+
+All members log the same transactions in the same order, but in different files and, after a state
+transfer, with different GTIDs. A *marker* is a transaction with a random name, which identifies the
+same point in the log of every member.
+
+Source: "Binlog Event Header" in the MariaDB documentation.
+"""
+
+import os
+import re
+import secrets
+import shutil
+import struct
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from hamgr.databases.mariadb.options import BINARY_LOG
+
+_MAGIC = b"\xfebin"
+_HEADER = struct.Struct("<IB4xI6x")
+"""The time, the type and the size of an event."""
+_STOP, _ROTATE, _WRITE_ROWS, _GTID = 3, 4, 23, 162
+_MARKER = re.compile(rb"marker-[0-9a-f]{32}")
+_MARKER_BYTES_MAX = 128
+
+
+class Position(NamedTuple):
+    """The beginning of a transaction."""
+
+    file: Path
+    offset: int
+
+
+def new_marker() -> str:
+    """Return the name for a marker, which must insert a row with it."""
+    return f"marker-{secrets.token_hex(16)}"
+
+
+def files(directory: Path) -> list[Path]:
+    """Return the logs in a directory, oldest first."""
+    return sorted(directory.glob(f"{BINARY_LOG}.[0-9]*[0-9]"), key=_number)
+
+
+def markers(directory: Path) -> Iterator[tuple[str, Position]]:
+    """Yield the markers after which the logs have every transaction, newest first."""
+    following = None
+    for file in reversed(files(directory)):
+        try:
+            status = file.stat()
+            found, is_closed = _scan(file, status.st_size, status.st_mtime_ns)
+        except FileNotFoundError:  # It has just been purged.
+            return
+        # After a crash or a state transfer, the log can lack or repeat a part of the data.
+        if following and not (is_closed and _number(file) + 1 == _number(following)):
+            return
+        yield from ((name, Position(file, offset)) for name, offset in reversed(found))
+        following = file
+
+
+def locate(directory: Path, marker: str) -> Position | None:
+    """Return the position of one of the `markers`."""
+    return next((at for name, at in markers(directory) if name == marker), None)
+
+
+def collect(first: Path, last: Path, target: Path) -> int:
+    """Put a range of logs into a directory, where no purge removes them. Return their size."""
+    for number in range(_number(first), _number(last) + 1):
+        file = first.with_suffix(f".{number:06}")
+        try:
+            (target / file.name).hardlink_to(file)
+        except OSError:  # The target is on another file system.
+            shutil.copyfile(file, target / file.name)
+    return sum(each.stat().st_size for each in files(target))
+
+
+def first_since(start: Position, logs: Sequence[Path], at: int) -> Position | None:
+    """Return the first transaction from `start` on whose time is not before a Unix time.
+
+    That time is the whole second in which one of its statements began on the writer. The earlier
+    transactions in the log have thus begun before `at`, and no later one was acknowledged before.
+    """
+    for path in logs:
+        with open(path, "rb") as file:
+            first = start.offset if path == start.file else len(_MAGIC)
+            for offset, time, kind, _ in _events(file, first):
+                if kind == _GTID and time >= at:
+                    return Position(path, offset)
+    return None
+
+
+def truncate(directory: Path, end: Position) -> list[Path]:
+    """Remove everything from a position on from restored logs, and return the remaining ones."""
+    os.truncate(end.file, end.offset)
+    for file in files(directory):
+        if _number(file) > _number(end.file):
+            file.unlink()
+    return files(directory)
+
+
+def _number(file: Path) -> int:
+    return int(file.suffix[1:])
+
+
+@lru_cache(maxsize=4096)
+def _scan(path: Path, *_version: int) -> tuple[list[tuple[str, int]], bool]:
+    """Return the markers of a file, and whether the server has closed it."""
+    found, begin, kind = [], 0, 0
+    with open(path, "rb") as file:
+        for offset, _, kind, size in _events(file, len(_MAGIC)):
+            if kind == _GTID:
+                begin = offset
+            elif kind == _WRITE_ROWS and size <= _MARKER_BYTES_MAX:
+                names = _MARKER.findall(file.read(size - _HEADER.size))
+                found += [(name.decode(), begin) for name in names]
+    return found, kind in (_STOP, _ROTATE)
+
+
+def _events(file: BinaryIO, offset: int) -> Iterator[tuple[int, int, int, int]]:
+    """Yield the offset and the header of each event. The file is then at the event's body."""
+    file.seek(offset)
+    while len(header := file.read(_HEADER.size)) == _HEADER.size:
+        time, kind, size = _HEADER.unpack(header)
+        if size < _HEADER.size:  # A power failure has torn the end of the file.
+            return
+        yield offset, time, kind, size
+        offset = file.seek(offset + size)

@@ -1,0 +1,147 @@
+"""The commands of the backup job and of the restore drill. They run on the writer, as its user.
+
+Usage: python -m hamgr.databases.mariadb.backup.jobs DIRECTORY (backup [full] [repeated] | drill)
+"""
+
+import asyncio
+import math
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.restic import LockedRepository, MissingRepository, ResticError
+from hamgr.databases.backup import job
+from hamgr.databases.backup.programs import execute
+from hamgr.databases.backup.scratch import copy_reserve, keeping_free
+from hamgr.databases.mariadb import state
+from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup.archive import SERVICE_FILE, Archive, scratch
+from hamgr.databases.mariadb.backup.recovery import (
+    DATA,
+    LOGS,
+    Recovery,
+    backup_position,
+    program_error,
+    require_space,
+)
+from hamgr.databases.mariadb.directory import DataDirectory
+from hamgr.databases.mariadb.session import MariadbSession
+from hamgr.databases.runtime.backup_tasks import Progress
+from hamgr.databases.runtime.system import ServerError
+from hamgr.model.types import SECOND
+from hamgr.options.backup import DAY
+
+_PROGRAM = "mariadb-backup"
+_BEATS = "SELECT beats FROM hamgr.heartbeat"
+
+
+async def back_up(archive: Archive, arguments: Sequence[str], progress: Progress) -> str:
+    """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
+    await run_blocking(archive.require_logs)
+    try:
+        await archive.read_own()
+    except MissingRepository:
+        job.require_request(arguments)
+        await run_blocking(archive.restic.create)
+    try:
+        # A repository that stalls would block the commits while mariadb-backup holds its lock, so
+        # the backup is first written to a local disk.
+        with scratch(archive.settings, "backup") as directory:
+            label = await _store_backup(archive, directory, progress)
+    except ResticError:
+        with suppress(OSError):  # The repository may be full.
+            await _expire(archive)
+        raise
+    result = await job.finish_backup(archive.settings.run_directory, label)
+    progress("removing expired backups")
+    await _expire(archive)
+    try:
+        await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
+    except ResticError as error:
+        remedy = "set another backup.stanza, because new backups would share the damaged data"
+        raise ServerError(
+            f"the repository fails its check; if that lasts, {remedy}: {error}"
+        ) from None
+    return result
+
+
+async def _store_backup(archive: Archive, directory: Path, progress: Progress) -> str:
+    settings, target = archive.settings, f"--target-dir={directory / DATA}"
+
+    async def run(*arguments: str) -> None:
+        argv = (_PROGRAM, *arguments, target, "--open-files-limit=65535")
+        await execute(*argv, timeout_s=None, on_line=lambda line: None, error=program_error)
+
+    progress("copying the data")
+    require_space(directory, DataDirectory(archive.data).usage().table_bytes)
+    copy = run(
+        *(f"--defaults-file={settings.config_file}", "--backup", f"--datadir={archive.data}"),
+        *(
+            f"--socket={settings.socket}",
+            f"--user={settings.user}",
+            "--databases-exclude=lost+found",
+        ),
+    )
+    await keeping_free(copy_reserve(directory), [directory], copy)
+    # The backup includes the logs up to a marker, with which those of any member can continue it.
+    _, entry = await archive.store_logs(is_final=True)
+    start, end = backup_position(directory, archive.data), binlog.locate(archive.data, entry.end)
+    if end is None:
+        raise ServerError("the server has restarted during the backup; repeat it")
+    (directory / LOGS).mkdir()
+    binlog.collect(start.file, end.file, directory / LOGS)
+    await run("--prepare")
+    progress("storing the backup")
+    size = await run_blocking(lambda: sum(each.stat().st_size for each in directory.rglob("*")))
+    await archive.store(replace(entry, start="", size=size), directory)
+    return entry.label
+
+
+async def _expire(archive: Archive) -> None:
+    async with archive.locked():
+        since = time.time() - archive.table.retention_days * DAY / SECOND
+        if expired := [each.id for each in (await archive.read_own()).expired(since)]:
+            with suppress(LockedRepository):  # The lock of a failed writer lasts half an hour.
+                await run_blocking(lambda: archive.restic.remove(expired))
+
+
+async def drill(archive: Archive, progress: Progress) -> str:
+    """Commit, restore that commit, and return a line that says so. Raises like `back_up`."""
+    began = time.monotonic()
+    progress("archiving a new commit")
+    await archive.query(state.HEARTBEAT)
+    committed, target = await archive.query(_BEATS), math.floor(time.time()) + 1
+    await asyncio.sleep(target - time.time() + 0.01)
+    await archive.store_logs()
+    chain = (await archive.read()).choose(target)
+
+    def examine(restored: MariadbSession) -> None:
+        if restored.query(_BEATS) < committed:
+            raise ServerError("the restored database lacks a new commit; take a new backup")
+
+    with scratch(archive.settings, "drill") as directory:
+        await Recovery(archive, chain, target).run(directory, progress, examine)
+    return job.describe_drill(target, chain[0].label, began)
+
+
+async def main(directory: str, command: str, *arguments: str) -> int:
+    """Run a job, and return its exit status."""
+
+    async def work(progress: Progress) -> str:
+        if not await job.wait(Path(directory, SERVICE_FILE).exists):
+            raise ServerError("the primary does not archive its logs; see `hamgr status`")
+        archive = Archive.load(Path(directory))
+        if command == "drill":
+            return await drill(archive, progress)
+        return await back_up(archive, arguments, progress)
+
+    return await job.run(work)
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main(*sys.argv[1:])))

@@ -1,0 +1,185 @@
+"""Restores a backup into a new directory, and replays the logs in a private server.
+
+That server has no network and no Galera, so it cannot act in the name of the real database. The
+coroutines raise ServerError or OSError.
+"""
+
+import asyncio
+import re
+import shlex
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+from pymysql.constants import CR
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.restic import ResticError
+from hamgr.databases.backup.programs import execute
+from hamgr.databases.backup.scratch import copy_reserve, keeping_free
+from hamgr.databases.mariadb import options
+from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup.archive import Archive
+from hamgr.databases.mariadb.backup.catalog import Entry
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
+from hamgr.databases.mariadb.settings import MariadbSettings
+from hamgr.databases.mysql.settings import arguments
+from hamgr.databases.runtime.backup_tasks import Progress
+from hamgr.databases.runtime.system import ServerError, last_lines
+from hamgr.options.times import format_time
+
+DATA, LOGS = "data", "logs"
+"""The directories in the snapshot of a backup."""
+_REDO_BYTES = 128 << 20
+_PACKET_MAX = "--max_allowed_packet=1G"
+_POLL_S = 0.1
+
+
+def program_error(output: str, _: int) -> ServerError:
+    """Return the exception for a failed program of MariaDB. Later errors result from the first."""
+    errors = [line for line in output.splitlines() if re.search(r"(?i)(^|\[|\d )error\b", line)]
+    return ServerError(last_lines("\n".join(errors[:2]) or output))
+
+
+def require_space(directory: Path, size: int) -> None:
+    """Raise ServerError unless a directory has room for a copy of a database. Blocks."""
+    needed = size + _REDO_BYTES + copy_reserve(directory)
+    if needed > (free := shutil.disk_usage(directory).free):
+        raise ServerError(
+            f"a copy of the database needs about {needed >> 20} MB, but {directory} has "
+            f"{free >> 20} MB free; free some space"
+        )
+
+
+def backup_position(directory: Path, logs: Path) -> binlog.Position:
+    """Return where the backup in a directory ends, with the file's name in `logs`. Blocks."""
+    for file in (directory / DATA).glob(
+        "*backup_binlog_info"
+    ):  # The prefix depends on the version.
+        name, offset, *_ = file.read_text().split()
+        return binlog.Position(logs / Path(name).name, int(offset))
+    raise ServerError("the backup has no position in the binary log; take a new backup")
+
+
+class PrivateServer:
+    """The commands for the restored data below a directory."""
+
+    def __init__(self, settings: MariadbSettings, directory: Path) -> None:
+        data, socket = str(directory / DATA), str(directory / "mysqld.sock")
+        self.settings = replace(settings, data_directory=data, socket=socket, backup=None)
+        self.client = ("mariadb", "--no-defaults", f"--socket={socket}", f"--user={settings.user}")
+        own = dict.fromkeys(options.OTHER_DIRECTORIES, data) | {
+            "tmpdir": str(
+                directory
+            ),  # A starting server deletes the temporary tables that it finds.
+            "pid_file": str(directory / "mysqld.pid"),
+            "innodb_buffer_pool_size": "128M",  # The memory is meant for the real server.
+            "innodb_flush_log_at_trx_commit": "0",
+        }
+        off = dict.fromkeys(("wsrep_on", "read_only", "general_log", "slow_query_log"), False)
+        self.command = (
+            *(settings.program, *options.offline(self.settings), *arguments({**own, **off})),
+            *("--skip_log_bin", "--skip_log_error", _PACKET_MAX),
+        )
+
+
+class Recovery:
+    """One restore. `target` is a whole second, or None for the end of the chain."""
+
+    def __init__(self, archive: Archive, chain: Sequence[Entry], target: int | None) -> None:
+        self._archive, self._chain, self._target = archive, chain, target
+
+    async def run(
+        self,
+        directory: Path,
+        progress: Progress,
+        finish: Callable[[MariadbSession], None] = lambda session: None,
+    ) -> PrivateServer:
+        """Leave a cleanly stopped database in DATA. The blocking `finish` can use its server."""
+        await run_blocking(lambda: require_space(directory, self._chain[0].size))
+        server = PrivateServer(self._archive.settings, directory)
+        work = self._recover(server, directory, progress, finish)
+        await keeping_free(copy_reserve(directory), [directory], work)
+        return server
+
+    async def _recover(
+        self,
+        server: PrivateServer,
+        directory: Path,
+        progress: Progress,
+        finish: Callable[[MariadbSession], None],
+    ) -> None:
+        progress(f"restoring backup {self._chain[0].label}")
+        await self._fetch(self._chain[0], directory)
+        # The server ignores the signal with which `execute` would end it if this process dies.
+        argv = ("setpriv", "--pdeathsig", "KILL", "--", *server.command)
+        process = asyncio.create_task(execute(*argv, timeout_s=None, error=program_error))
+        try:
+            with closing(MariadbSession(server.settings, None)) as session:
+                while not await run_blocking(lambda: _answers(session)):
+                    if (await asyncio.wait([process], timeout=_POLL_S))[0]:
+                        raise ServerError(f"the restored data is unusable: {process.exception()}")
+                for number, entry in enumerate(self._chain):
+                    progress(f"replaying logs: {number * 20 // len(self._chain) * 5}%")
+                    if number:
+                        await self._fetch(entry, directory / LOGS)
+                    if await self._replay(server, entry, directory):
+                        break
+                await run_blocking(lambda: finish(session))
+                with suppress(MariadbStatementError):  # The server may end the session first.
+                    await run_blocking(lambda: session.query("SHUTDOWN"))
+            await process
+        finally:
+            if process.cancel():
+                await asyncio.wait([process])
+
+    async def _fetch(self, entry: Entry, target: Path) -> None:
+        try:
+            restore = ("restore", "--no-lock", "--verify", f"--target={target}", entry.id)
+            await self._archive.run(*restore, timeout_s=None)
+        except ResticError as error:
+            damaged = f"backup {entry.label} is damaged or unreadable; choose another with --backup"
+            if entry.start:
+                at = format_time(entry.time)
+                damaged = f"the logs up to {at} are damaged or unreadable; choose an earlier time"
+            raise ServerError(f"{damaged}, and take a new backup: {error}") from None
+
+    async def _replay(self, server: PrivateServer, entry: Entry, directory: Path) -> bool:
+        """Apply and remove the fetched logs. Return whether they have reached the target."""
+        logs = directory / LOGS
+
+        def select() -> tuple[int, list[Path], bool]:
+            start = (
+                binlog.locate(logs, entry.start)
+                if entry.start
+                else backup_position(directory, logs)
+            )
+            end = binlog.locate(logs, entry.end)
+            if not (start and end and start.file == binlog.files(logs)[0]):
+                raise ServerError(f"snapshot {entry.id[:8]} is incomplete; choose an earlier time")
+            files = binlog.truncate(logs, end)
+            stop = None if self._target is None else binlog.first_since(start, files, self._target)
+            return start.offset, binlog.truncate(logs, stop) if stop else files, bool(stop)
+
+        offset, files, has_reached = await run_blocking(select)
+        read = ("mariadb-binlog", "--no-defaults", "--skip-gtid-strict-mode", f"-j{offset}")
+        client = (*server.client, "--binary-mode", _PACKET_MAX)
+        script = f"{shlex.join([*read, *(each.name for each in files)])} | {shlex.join(client)}"
+        await execute(
+            *("env", "-C", logs, "bash", "-o", "pipefail", "-c", script),
+            timeout_s=None,
+            error=program_error,
+        )
+        await run_blocking(lambda: shutil.rmtree(logs))
+        return has_reached
+
+
+def _answers(session: MariadbSession) -> bool:
+    try:
+        return bool(session.query("SELECT 1"))
+    except MariadbStatementError as error:
+        if error.number != CR.CR_CONN_HOST_ERROR:
+            raise
+        return False

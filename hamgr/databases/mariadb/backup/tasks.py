@@ -1,0 +1,292 @@
+"""The worker's part of the backups: the rounds of archiving, and the operators' tasks.
+
+Everything that touches a disk or the repository runs outside the worker's event loop.
+"""
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import cached_property
+from pathlib import Path
+
+from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.restic import MissingRepository
+from hamgr.databases.backup.monitor import NO_BACKUP, AccessCheck, RecoveryMonitor, require_writable
+from hamgr.databases.backup.scratch import claim_directory, remove_tree
+from hamgr.databases.bootstrap import transactions
+from hamgr.databases.bootstrap.membership import WORKING, Action, SelfElectingMember, ServerPhase
+from hamgr.databases.mariadb.backup.archive import Archive, Identity, free_space, scratch
+from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
+from hamgr.databases.mariadb.backup.recovery import DATA, Recovery, require_space
+from hamgr.databases.mariadb.server import MariadbServer, Staged
+from hamgr.databases.mariadb.session import MariadbSession
+from hamgr.databases.runtime.backup_tasks import (
+    FOREIGN,
+    LISTED_MAX,
+    OLD_SITE_RUNS,
+    BackupTasks,
+    Progress,
+)
+from hamgr.databases.runtime.server_thread import ServerThread
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import sync_tree
+from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
+from hamgr.model.database.state import Ballot
+from hamgr.model.database.summary import WARNING
+from hamgr.options.times import format_time
+
+log = logging.getLogger(__name__)
+
+FREE_SPACE_S = 10.0
+_RESTORED = "restored-"
+"""Each restore adds a transaction whose source has this prefix."""
+_KEPT_TABLES = (
+    *("mysql.global_priv", "mysql.db", "mysql.tables_priv", "mysql.columns_priv"),
+    *("mysql.procs_priv", "mysql.proxies_priv", "mysql.roles_mapping", "hamgr.writer"),
+)
+"""The present rows of these tables replace the restored ones."""
+_READING = (TaskKind.LIST, TaskKind.CHECK, TaskKind.COPY)
+_ACCESS_CHECK_EVERY = 10
+"""Each command of restic spends half a second on its key."""
+_POLL_S = 0.05
+
+
+class LogMonitor(RecoveryMonitor):
+    """Archives the writer's logs, and verifies that a backup reaches them."""
+
+    def __init__(self, server: MariadbServer) -> None:
+        self._server = server
+        directory = server.settings.run_directory
+        super().__init__(server.config.name, directory, lambda: server.settings.backup)
+
+    async def _verify(self, note: str) -> None:
+        archive = Archive(self._server.config)
+        archive.publish()
+        try:
+            catalog, entry = await archive.store_logs()
+        except MissingRepository:
+            self._period, self._last_backup = None, 0
+            await archive.create()
+            catalog, entry = await archive.store_logs()
+        self._set_period(next(reversed(catalog.periods), None))
+        self._last_backup = catalog.backups[-1].time if catalog.backups else 0
+        self._needs_backup, self._error = entry.end not in catalog.bases, ""
+        if not catalog.backups:
+            self._error = NO_BACKUP
+        elif self._needs_backup:
+            self._error = (
+                "no backup reaches the latest commits, because of a restore, or because this "
+                "member's logs do not continue the repository's; hamgr takes a new backup"
+            )
+
+
+class MariadbBackups(BackupTasks):
+    """The backups of one member."""
+
+    def __init__(
+        self, server: MariadbServer, member: SelfElectingMember, acting: asyncio.Lock
+    ) -> None:
+        """The member's steps hold `acting`."""
+        super().__init__()
+        self._server, self._member, self._acting = server, member, acting
+        self._monitor = LogMonitor(server)
+        self._access = AccessCheck(
+            lambda: server.settings.backup, self._check_access, _ACCESS_CHECK_EVERY
+        )
+        self._transactions = ""
+        """The last that are known. A restarting server has none."""
+
+    @cached_property
+    def _monitor_thread(self) -> ServerThread:
+        return ServerThread()
+
+    @cached_property
+    def _task_thread(self) -> ServerThread:
+        return ServerThread()
+
+    def details(self) -> dict[str, str]:
+        """Return the values for `hamgr status`."""
+        details = self._monitor.details() | {WARNING: self._access.warning}
+        return {name: value for name, value in details.items() if value}
+
+    def role(self) -> tuple[object, bool, bool]:
+        """Return the values at whose change `update` is due."""
+        report, table = self._member.report, self._server.settings.backup
+        is_replica = report.server.phase is ServerPhase.REPLICA
+        return table, bool(table and report.is_valid_primary), bool(table and is_replica)
+
+    async def update(self, is_primary: bool, is_replica: bool) -> None:
+        """Start or stop the rounds and the checks."""
+
+        async def update() -> None:
+            self._monitor.update(is_primary=is_primary)
+            self._access.update(is_replica=is_replica)
+
+        await self._monitor_thread.run(update())
+
+    async def keep_space_free(self) -> None:
+        """Purge logs until cancelled, also in maintenance."""
+        while True:
+            await asyncio.sleep(FREE_SPACE_S)
+            if self._member.report.server.phase in WORKING:
+                try:
+                    await run_blocking(lambda: free_space(self._server.settings))
+                except (ServerError, OSError) as error:
+                    log.warning("%s: cannot purge the logs: %s", self._server.config.name, error)
+
+    async def _check_access(self) -> None:
+        archive = Archive(self._server.config)
+        await run_blocking(archive.require_logs)
+        if await run_blocking(archive.was_used):  # Otherwise the writer reports what is missing.
+            await archive.read()
+            if not archive.table.url.scheme:
+                await require_writable(f"{archive.restic.location}/snapshots")
+
+    def handle(self, task: Task) -> TaskState:
+        """Start or cancel a task, and return its state. A restore needs the true origin."""
+        is_known = self._transactions or self._member.report.server.transactions
+        if is_known or task.id in self._states or task.kind in _READING:
+            return super().handle(task)
+        return TaskState(error="the member is starting; repeat the command")
+
+    @property
+    def _origin(self) -> Ballot:
+        report = self._member.report
+        # A new history gets its ancestors only at the end of the bootstrap.
+        if report.server.transactions and report.action is not Action.BOOTSTRAP:
+            self._transactions = report.server.transactions
+        return Ballot(self._transactions.count(_RESTORED), 0)
+
+    async def _execute(self, task: Task, progress: Progress) -> TaskResult:
+        if task.kind is TaskKind.IGNORE:
+            raise ServerError("MariaDB has no timelines, and no copy can archive its logs")
+        return await self._task_thread.run(self._inspect(task, progress))
+
+    async def _inspect(self, task: Task, progress: Progress) -> TaskResult:
+        archive = Archive(self._server.config)
+        if task.target is not None and 0 < (early_s := task.target - time.time()) <= 1:
+            await asyncio.sleep(early_s + 0.01)
+        if task.kind is not TaskKind.COPY:
+            await self._archive_latest(archive)
+        catalog, identity = await archive.read(), None
+        with suppress(ServerError):  # A copy needs no running server.
+            identity = await run_blocking(archive.identity)
+        listed = catalog.backups[-LISTED_MAX:]
+        if task.kind is TaskKind.COPY:
+            return await self._copy(archive, task, _choose(catalog, task, identity), progress)
+        if task.kind is TaskKind.CHECK:
+            listed = _choose(catalog, task, identity)[:1]
+            await run_blocking(lambda: require_space(archive.data, listed[0].size))
+        return TaskResult(
+            backups=tuple(each.describe() for each in listed),
+            periods=catalog.periods[-LISTED_MAX:],
+            is_foreign=bool(identity and identity.foreign_histories(catalog)),
+        )
+
+    async def _archive_latest(self, archive: Archive) -> None:
+        if self._member.report.is_valid_primary:
+            with suppress(ServerError, OSError):  # A full repository must not prevent a restore.
+                await archive.store_logs()
+
+    async def _copy(
+        self, archive: Archive, task: Task, chain: list[Entry], progress: Progress
+    ) -> TaskResult:
+        directory = await run_blocking(Path(task.directory).resolve)
+        if directory.is_relative_to(archive.data.resolve()):
+            raise ServerError(f"{directory} belongs to the database; choose another directory")
+        claim_directory(directory, archive.settings.user)
+        try:
+            server = await Recovery(archive, chain, _target(task)).run(directory, progress)
+        except BaseException:
+            await run_blocking(lambda: remove_tree(directory))
+            raise
+        network = ("--skip_networking=OFF", "--bind_address=127.0.0.1", f"--port={task.port}")
+        # The server ignores SIGINT, so that signal ends the shell, whose end kills the server.
+        shell = ("/bin/sh", "-c", 'setpriv --pdeathsig KILL -- "$@" & wait $!', "sh")
+        return TaskResult(
+            start_command=(*shell, *server.command, *(network if task.serves_app else ())),
+            ready_command=(*server.client, "--execute=DO 0"),
+            client_command=server.client,
+        )
+
+    async def _restore(self, task: Task, progress: Progress) -> None:
+        self._require_ready(task)
+        loop = asyncio.get_running_loop()
+
+        def install(staged: Staged) -> "asyncio.Future[None]":
+            work = self._install(task, staged, progress)
+            return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
+        await self._task_thread.run(self._stage(task, progress, install))
+
+    def _require_ready(self, task: Task) -> None:
+        if self._origin != task.origin:
+            raise ServerError("another restore has replaced the data meanwhile")
+        if refusal := self._member.restore_obstacle(time.monotonic_ns()):
+            raise ServerError(refusal)
+
+    async def _stage(
+        self, task: Task, progress: Progress, install: Callable[[Staged], "asyncio.Future[None]"]
+    ) -> None:
+        archive = Archive(self._server.config)
+        catalog, identity = await archive.read(), await run_blocking(archive.identity)
+        if (foreign := identity.foreign_histories(catalog)) and not task.is_old_site_down:
+            raise ServerError(FOREIGN)
+        recovery = Recovery(archive, _choose(catalog, task, identity), _target(task))
+        with scratch(archive.settings, "restore") as directory:
+            await recovery.run(directory, progress, self._keep_accounts)
+            await run_blocking(lambda: sync_tree(directory))
+            await self._release(task)
+            if foreign and {*(await archive.read()).logs} - {*catalog.logs}:
+                raise ServerError(OLD_SITE_RUNS)
+            await self._archive_latest(archive)  # A later restore can then undo this one.
+            # With the foreign histories among its ancestors, the data owns the repository.
+            sources = (*foreign, f"{_RESTORED}{secrets.token_hex(4)}")
+            await install(Staged(directory / DATA, ",".join(f"{each}:1" for each in sources)))
+
+    def _keep_accounts(self, restored: MariadbSession) -> None:
+        with closing(MariadbSession(self._server.settings)) as present:
+            for table in _KEPT_TABLES:
+                for row in present.query(f"SELECT * FROM {table}"):
+                    restored.query(f"REPLACE {table} VALUES %s", row)
+
+    async def _install(self, task: Task, staged: Staged, progress: Progress) -> None:
+        """Have the member bootstrap the cluster with the staged data (rule M27)."""
+        member, server = self._member, self._server
+        self._require_ready(task)
+        log.warning("replacing the database with a backup, at an operator's request")
+        self._installing, server.staged = task.id, staged
+        member.restore(time.monotonic_ns())
+        progress("restarting the cluster with the restored data")
+        while member.report.is_restoring or member.report.action is Action.BOOTSTRAP:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        async with self._acting:  # An interrupted step may still be moving the files.
+            is_installed, server.staged = server.staged is None, None
+        if not is_installed:
+            raise ServerError(
+                "the cluster has not restarted from this member, so the data was not replaced; see "
+                "`hamgr database status`, and repeat the command"
+            )
+        self._transactions = transactions.union((self._transactions, staged.transactions))
+
+
+def _target(task: Task) -> int | None:
+    if task.target is not None and task.target % 1:
+        at = int(task.target)
+        raise ServerError(
+            f"MariaDB's logs have whole seconds; choose {format_time(at)} or {format_time(at + 1)}"
+        )
+    return None if task.target is None else int(task.target)
+
+
+def _choose(catalog: Catalog, task: Task, identity: Identity | None) -> list[Entry]:
+    chain = catalog.choose(_target(task), task.backup)
+    if task.target is None and identity and chain[-1].history in identity.ancestors:
+        raise ServerError(
+            "the repository has no commit since the last restore; wait for the next backup, or "
+            f"for the replaced data give a time up to {format_time(chain[-1].time)}"
+        )
+    return chain
