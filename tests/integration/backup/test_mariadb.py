@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from datetime import datetime
-from pathlib import Path
 
 import pytest
 
@@ -57,7 +56,7 @@ class BackedUp(Galera):
 
     def prepare_site(self) -> None:
         self.storage = self.cleanup.enter_context(ExitStack())
-        directory = Path(self.site.directory, "s3")
+        directory = self.site.directory / "s3"
         server = s3.s3_server(directory, "s3.test", CLIENT_ADDRESS, self.site.client_command())
         authority = self.storage.enter_context(server).read_text()
         self.site.each(lambda node: node.write(TABLE["ca_file"], authority))
