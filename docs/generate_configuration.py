@@ -226,7 +226,12 @@ def render() -> str:
         keys = driver_table(name, settings, described)
         lines += [f"## Driver {name}", "", summary, "", *keys, ""]
         for key, nested in nested_tables(settings):
-            lines += [f"The keys of the `{key}` table are:", "", *key_table(nested), ""]
+            lines += [
+                f"The keys of the `{key}` table are:",
+                "",
+                *driver_table(name, nested, described),
+                "",
+            ]
     return "\n".join(lines)
 
 

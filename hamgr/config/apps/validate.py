@@ -88,8 +88,6 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
     if app.product not in profile.database.products:
         products = " or ".join(f'"{each}"' for each in profile.database.products)
         issues.error((*path, "database"), f"the profile does not support it; write {products}")
-    if table.backup and app.product != POSTGRESQL:
-        issues.error((*path, "backup"), "is possible only with PostgreSQL; remove it")
     if table.backup:
         _check_backup(app, (*path, "backup"), issues)
     found = (app.product, app.database_name, app.database_user, app.database_port)

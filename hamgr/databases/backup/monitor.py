@@ -47,7 +47,7 @@ async def require_writable(path: str) -> None:
     await execute("test", "-w", path, error=lambda *_: error)
 
 
-class RecoveryMonitor(ABC):
+class ArchiveMonitor(ABC):
     """Runs a round in each `archive_interval`, while the server is the primary."""
 
     def __init__(self, name: str, directory: Path, configured: Configured) -> None:

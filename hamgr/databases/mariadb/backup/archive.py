@@ -93,7 +93,7 @@ class Archive:
         """List the repository without changing it. Raises MissingRepository."""
         text = await self.run("snapshots", "--no-lock", "--json")
         entries = []
-        for snapshot in restic.decoded(text, list[restic.Snapshot]):
+        for snapshot in restic.decoded(text, list[restic.ResticSnapshot]):
             tags = {
                 name: value for name in Entry.__struct_fields__ if (value := snapshot.value(name))
             }

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.restic import MissingRepository
-from hamgr.databases.backup.monitor import NO_BACKUP, AccessCheck, RecoveryMonitor, require_writable
+from hamgr.databases.backup.monitor import NO_BACKUP, AccessCheck, ArchiveMonitor, require_writable
 from hamgr.databases.backup.scratch import claim_directory, remove_tree
 from hamgr.databases.bootstrap import transactions
 from hamgr.databases.bootstrap.membership import WORKING, Action, SelfElectingMember, ServerPhase
@@ -54,7 +54,7 @@ _ACCESS_CHECK_EVERY = 10
 _POLL_S = 0.05
 
 
-class LogMonitor(RecoveryMonitor):
+class LogMonitor(ArchiveMonitor):
     """Archives the writer's logs, and verifies that a backup reaches them."""
 
     def __init__(self, server: MariadbServer) -> None:

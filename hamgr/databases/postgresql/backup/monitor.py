@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.databases.backup.monitor import DISAPPEARED, NO_BACKUP, RecoveryMonitor, describe_foreign
+from hamgr.databases.backup.monitor import DISAPPEARED, NO_BACKUP, ArchiveMonitor, describe_foreign
 from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
@@ -65,7 +65,7 @@ async def archive_commit(session: PostgresqlSession, wal: Path, within_s: float)
     return True
 
 
-class BackupMonitor(RecoveryMonitor):
+class BackupMonitor(ArchiveMonitor):
     """Runs while the server is the primary."""
 
     def __init__(self, files: ServerFiles, archiver: Archiver) -> None:

@@ -1,0 +1,105 @@
+"""Which logs continue each other, which times can be restored, and how data is installed."""
+
+import struct
+
+import pytest
+
+from hamgr.databases.mariadb import directory as directories
+from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
+from hamgr.databases.mariadb.directory import DataDirectory
+from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.backups import Period
+
+pytestmark = pytest.mark.quick
+
+STOP, ROTATE, WRITE_ROWS, GTID = 3, 4, 23, 162
+
+
+def entry(start, end, time, **fields):
+    return Entry(id=start + end, start=start, end=end, time=time, history="h", **fields)
+
+
+ENTRIES = [
+    entry("", "a", 10),
+    entry("a", "b", 20),
+    entry("a", "c", 30, is_final=True),
+    entry("", "c", 30),
+    entry("c", "d", 40),
+    entry("x", "y", 55),  # The logs before these are lost.
+    entry("", "e", 60),
+    entry("e", "f", 70),
+]
+
+
+def test_only_linked_logs_count_as_recoverable():
+    assert Catalog(ENTRIES).periods == (Period(11, 40), Period(61, 70))
+
+
+@pytest.mark.parametrize(
+    ("target", "chain"),
+    [(11, "a ab"), (30, "a ac"), (31, "c cd"), (None, "e ef"), (10, ""), (50, ""), (71, "")],
+)
+def test_chain_of_a_time(target, chain):
+    try:
+        assert [each.id for each in Catalog(ENTRIES).choose(target)] == chain.split()
+    except ServerError:
+        assert not chain
+
+
+def test_earlier_backup_can_be_chosen():
+    assert [each.id for each in Catalog(ENTRIES).choose(35, ENTRIES[0].label)] == ["a", "ac", "cd"]
+
+
+@pytest.mark.parametrize(("since", "start"), [(0, 11), (30, 11), (31, 31)])
+def test_expiry_keeps_the_retention(since, start):
+    expired = Catalog(ENTRIES).expired(since)
+    assert ENTRIES[1] in expired
+    assert Catalog({*ENTRIES} - {*expired}).periods == (Period(start, 40), Period(61, 70))
+
+
+def write_log(directory, number, last, time=0):
+    """Write a log with one marker, and return its name."""
+    name, content = binlog.new_marker(), b"\xfebin"
+    for kind, body in ((GTID, b""), (WRITE_ROWS, name.encode()), (last, b"")):
+        content += struct.pack("<IB4xI6x", time, kind, 19 + len(body)) + body
+    (directory / f"hamgr-bin.{number:06}").write_bytes(content)
+    return name
+
+
+@pytest.mark.parametrize(
+    ("last", "number", "continues"),
+    [(ROTATE, 2, True), (STOP, 2, True), (GTID, 2, False), (ROTATE, 3, False)],
+)
+def test_logs_do_not_continue_after_a_crash_or_a_missing_file(tmp_path, last, number, continues):
+    old, new = write_log(tmp_path, 1, last), write_log(tmp_path, number, GTID)
+    assert [name for name, _ in binlog.markers(tmp_path)] == [new, old][: 1 + continues]
+
+
+@pytest.mark.parametrize("writes", range(5))
+def test_interrupted_installation_leaves_all_old_or_all_new_data(tmp_path, monkeypatch, writes):
+    staged, data, remaining = tmp_path / ".work", DataDirectory(tmp_path), iter(range(writes))
+    staged.mkdir()
+    for name in ("a", "b"):
+        (tmp_path / name).write_text("old")
+        (staged / name).write_text("new")
+
+    def entries():
+        return [*tmp_path.glob("[!.]*")]
+
+    def write_file(*arguments, write=directories.write_file):
+        next(remaining)
+        write(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(directories, "write_file", write_file)
+        try:
+            data.commit_restore(staged, entries(), ".kept", "h:1-9")
+            data.roll_back(entries())
+        except StopIteration:
+            pass
+    data.roll_back(entries())
+    is_new = writes >= 3
+    assert {(tmp_path / name).read_text() for name in "ab"} == {"new" if is_new else "old"}
+    assert data.has_run_standalone() == bool(data.replaced_transactions()) == is_new
+    assert [each.read_text() for each in tmp_path.glob(".kept/*")] == ["old"] * 2 * is_new
