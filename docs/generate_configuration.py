@@ -194,12 +194,15 @@ def driver_table(name: str, struct: type[Struct], described: dict[str, str]) -> 
         yield f"\nIt also has these keys of [{other}](#driver-{other}): {keys}."
 
 
-def nested_tables(settings: type[Struct]) -> Iterator[tuple[str, type[Struct]]]:
-    """Yield the key and the struct of each optional table among a driver's keys."""
-    for key, annotation in get_type_hints(settings).items():
-        for table in get_args(annotation):
-            if isinstance(table, type) and issubclass(table, Struct):
-                yield key, table
+def nested_tables(driver: str) -> list[tuple[str, type[Struct]]]:
+    """Return the key and the struct of each optional table that no earlier driver has."""
+    first: dict[type[Struct], tuple[str, str]] = {}
+    for name in registry.BUILTIN:
+        for key, annotation in get_type_hints(registry.load(name).settings_type).items():
+            for table in get_args(annotation):
+                if isinstance(table, type) and issubclass(table, Struct):
+                    first.setdefault(table, (name, key))
+    return [(key, table) for table, (name, key) in first.items() if name == driver]
 
 
 def section_lines(sections: tuple[tuple[str, str, type[Struct]], ...]) -> Iterator[str]:
@@ -225,13 +228,8 @@ def render() -> str:
         summary = f'Additional keys of a service with [`driver = "{name}"`](drivers/{page}.md).'
         keys = driver_table(name, settings, described)
         lines += [f"## Driver {name}", "", summary, "", *keys, ""]
-        for key, nested in nested_tables(settings):
-            lines += [
-                f"The keys of the `{key}` table are:",
-                "",
-                *driver_table(name, nested, described),
-                "",
-            ]
+        for key, nested in nested_tables(name):
+            lines += [f"The keys of the `{key}` table are:", "", *key_table(nested), ""]
     return "\n".join(lines)
 
 

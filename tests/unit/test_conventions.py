@@ -44,6 +44,7 @@ THREAD_USERS = {
     "hamgr/drivers/checks/probes.py:abandonable": "each probe has its own socket",
     "hamgr/drivers/balancer/worker.py:abandonable": "a probe has its own socket",
     "hamgr/drivers/balancer/worker.py:abandonable:2": "a drain takes the reconciler's lock",
+    "hamgr/databases/mariadb/backup/tasks.py:wrap_future": "an installation is not cancelled",
     "hamgr/databases/pgbouncer/server.py:abandonable": "psycopg locks its connection",
     "hamgr/databases/postgresql/server.py:interrupt": "repairs wait for the interrupted tasks",
     "hamgr/databases/runtime/worker.py:abandonable": "the check of a copy only reads",

@@ -42,7 +42,7 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     """Time after which a primary [whose commits are blocked](self-electing.md#hung-servers) is
     killed. Raise it if a backup holds a global lock on the primary for longer."""
     backup: BackupSettings | None = None
-    """[Backups](../how-to/backups.md) with `mariadb-backup`, binary logs and restic."""
+    """[Backups](drivers/mariadb.md#backups), with [PostgreSQL's keys](#driver-postgresql)."""
     limits: dict[str, int] = {}
     """[Limits of the server's unit](systemd-units.md#limits), such as `open_files`. They apply when
     the server starts."""

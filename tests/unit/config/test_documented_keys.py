@@ -227,7 +227,12 @@ VALUES: dict[str, list[str]] = {
         'tls = { ca_file = "/etc/ca.pem", cert_file = "/etc/c.pem", key_file = "/etc/k.pem" }',
         'socket = "/run/mysqld/a.sock"\nconfig_file = "/etc/my.cnf"',
     ],
-    "mariadb": [*SERVER, 'provider_options."gcache.size" = "1G"', 'suspect_timeout = "4s"'],
+    "mariadb": [
+        *SERVER,
+        'provider_options."gcache.size" = "1G"',
+        'suspect_timeout = "4s"',
+        'backup = { repository = "/srv/backups", encryption_key_file = "/etc/backup.key" }',
+    ],
     "mongodb": [
         'parameters."net.maxIncomingConnections" = 200',
         LIMITS,
@@ -268,7 +273,7 @@ def documented_tables() -> Iterator[tuple[str, type[Struct]]]:
     for name in registry.BUILTIN:
         settings = registry.load(name).settings_type
         yield name, settings
-        yield from ((f"{name}.{key}", each) for key, each in GENERATOR["nested_tables"](settings))
+        yield from ((f"{name}.{key}", each) for key, each in GENERATOR["nested_tables"](name))
 
 
 def table_at(tree: Any, path: tuple[str | int, ...]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from hamgr.databases.backup.programs import TIMEOUT_S, execute
 from hamgr.databases.backup.scratch import scratch_directory
 from hamgr.databases.mariadb import checks, state
 from hamgr.databases.mariadb.backup import binlog
-from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
+from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.directory import WORK
 from hamgr.databases.mariadb.options import BINARY_LOG
 from hamgr.databases.mariadb.session import MariadbSession
@@ -41,19 +41,19 @@ _MARKER = (
 """It leaves no row, because a dump would repeat the marker."""
 
 
-class Identity(NamedTuple):
+class Ancestry(NamedTuple):
     """What the local member's data descends from."""
 
     history: str
     ancestors: str
 
-    def foreign_histories(self, catalog: Catalog) -> set[str]:
+    def foreign_histories(self, catalog: SnapshotCatalog) -> set[str]:
         """Return the histories in a repository that another cluster has written."""
         found = {each.history for each in catalog.entries} - {self.history}
         return {each for each in found if each not in self.ancestors}
 
 
-class Archive:
+class LogArchive:
     """The repository of a service with a `backup` table."""
 
     def __init__(self, configure: Configure) -> None:
@@ -69,7 +69,7 @@ class Archive:
         self.restic = restic.Restic(table, configure.secrets, name, self.data / WORK / "cache")
 
     @classmethod
-    def load(cls, directory: Path) -> "Archive":
+    def load(cls, directory: Path) -> "LogArchive":
         """Return the archive that `publish` has described."""
         return cls(json.decode((directory / SERVICE_FILE).read_bytes(), type=Configure))
 
@@ -89,19 +89,21 @@ class Archive:
             await run_blocking(self.restic.remove_stale_locks)
             return await execute(*argv, **options)
 
-    async def read(self) -> Catalog:
+    async def read(self) -> SnapshotCatalog:
         """List the repository without changing it. Raises MissingRepository."""
         text = await self.run("snapshots", "--no-lock", "--json")
         entries = []
         for snapshot in restic.decoded(text, list[restic.ResticSnapshot]):
             tags = {
-                name: value for name in Entry.__struct_fields__ if (value := snapshot.value(name))
+                name: value
+                for name in ArchiveEntry.__struct_fields__
+                if (value := snapshot.value(name))
             }
             with suppress(ValidationError):  # hamgr has not written it.
-                entries.append(convert(tags | {"id": snapshot.id}, Entry, strict=False))
-        return Catalog(entries)
+                entries.append(convert(tags | {"id": snapshot.id}, ArchiveEntry, strict=False))
+        return SnapshotCatalog(entries)
 
-    async def store(self, entry: Entry, directory: Path) -> None:
+    async def store(self, entry: ArchiveEntry, directory: Path) -> None:
         """Store the contents of a directory."""
         tags = restic.tag_options(**{k: v for k, v in asdict(entry).items() if v})
         limit_s = TIMEOUT_S + entry.size / _SLOWEST_BYTES_PER_S
@@ -118,12 +120,12 @@ class Archive:
 
         return await run_blocking(query)
 
-    def identity(self) -> Identity:
-        """Return the identity of the member's data. Blocks."""
+    def ancestry(self) -> Ancestry:
+        """Return the ancestry of the member's data. Blocks."""
         with closing(MariadbSession(self.settings)) as session:
             if not (member := state.read(session)).is_ready:
                 raise ServerError("the member is not in a primary component")
-            return Identity(member.history, state.ancestors(session, member.history))
+            return Ancestry(member.history, state.ancestors(session, member.history))
 
     def was_used(self) -> bool:
         """Return whether the cluster has archived to this location. Blocks."""
@@ -147,10 +149,10 @@ class Archive:
                 await asyncio.sleep(_POLL_S)
             yield
 
-    async def read_own(self) -> Catalog:
+    async def read_own(self) -> SnapshotCatalog:
         """Like `read`, but refuse the repository of another cluster."""
         catalog = await self.read()
-        if (await run_blocking(self.identity)).foreign_histories(catalog):
+        if (await run_blocking(self.ancestry)).foreign_histories(catalog):
             has_data = await self.query(checks.HAS_DATA, self.settings.user)
             raise ServerError(describe_foreign(is_served=bool(has_data)))
         return catalog
@@ -161,7 +163,7 @@ class Archive:
             raise ServerError(DISAPPEARED.format(self.table.repository))
         await run_blocking(self.restic.create)
 
-    async def store_logs(self, *, is_final: bool = False) -> tuple[Catalog, Entry]:
+    async def store_logs(self, *, is_final: bool = False) -> tuple[SnapshotCatalog, ArchiveEntry]:
         """Commit a marker on the writer, and archive the logs that lead to it from the repository.
 
         Return the resulting catalog and the new entry. That has no `start`, and is not stored, if
@@ -169,8 +171,8 @@ class Archive:
         """
         await run_blocking(self.require_logs)
         async with self.locked():
-            catalog, history = await self.read_own(), (await run_blocking(self.identity)).history
-            entry = Entry(end=binlog.new_marker(), time=int(time.time()), history=history)
+            catalog, history = await self.read_own(), (await run_blocking(self.ancestry)).history
+            entry = ArchiveEntry(end=binlog.new_marker(), time=int(time.time()), history=history)
             await self.query(_MARKER, entry.end, entry.end)
             if (end := await run_blocking(lambda: binlog.locate(self.data, entry.end))) is None:
                 raise ServerError("cannot read the binary log; remove the option encrypt_binlog")
@@ -179,13 +181,13 @@ class Archive:
                     size = await run_blocking(lambda: binlog.collect(start[1], end.file, directory))
                     entry = replace(entry, start=start[0], size=size, is_final=is_final)
                     await self.store(entry, directory)
-                catalog = Catalog([*catalog.entries, entry])
+                catalog = SnapshotCatalog([*catalog.entries, entry])
             until = entry.time if start else 0  # A running backup may need any of the logs.
             await self.query("REPLACE hamgr.archive VALUES (%s, %s)", self.table.checksum, until)
         return catalog, entry
 
     def _start(
-        self, catalog: Catalog, history: str, end: binlog.Position
+        self, catalog: SnapshotCatalog, history: str, end: binlog.LogPosition
     ) -> tuple[str, Path] | None:
         """Return the marker at which the next logs begin, and its file."""
         # A standalone server, whose changes are in no log, is always followed by a new history.

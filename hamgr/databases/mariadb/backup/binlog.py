@@ -27,7 +27,7 @@ _MARKER = re.compile(rb"marker-[0-9a-f]{32}")
 _MARKER_BYTES_MAX = 128
 
 
-class Position(NamedTuple):
+class LogPosition(NamedTuple):
     """The beginning of a transaction."""
 
     file: Path
@@ -44,7 +44,7 @@ def files(directory: Path) -> list[Path]:
     return sorted(directory.glob(f"{BINARY_LOG}.[0-9]*[0-9]"), key=_number)
 
 
-def markers(directory: Path) -> Iterator[tuple[str, Position]]:
+def markers(directory: Path) -> Iterator[tuple[str, LogPosition]]:
     """Yield the markers after which the logs have every transaction, newest first."""
     following = None
     for file in reversed(files(directory)):
@@ -56,11 +56,11 @@ def markers(directory: Path) -> Iterator[tuple[str, Position]]:
         # After a crash or a state transfer, the log can lack or repeat a part of the data.
         if following and not (is_closed and _number(file) + 1 == _number(following)):
             return
-        yield from ((name, Position(file, offset)) for name, offset in reversed(found))
+        yield from ((name, LogPosition(file, offset)) for name, offset in reversed(found))
         following = file
 
 
-def locate(directory: Path, marker: str) -> Position | None:
+def locate(directory: Path, marker: str) -> LogPosition | None:
     """Return the position of one of the `markers`."""
     return next((at for name, at in markers(directory) if name == marker), None)
 
@@ -76,7 +76,7 @@ def collect(first: Path, last: Path, target: Path) -> int:
     return sum(each.stat().st_size for each in files(target))
 
 
-def first_since(start: Position, logs: Sequence[Path], at: int) -> Position | None:
+def first_since(start: LogPosition, logs: Sequence[Path], at: int) -> LogPosition | None:
     """Return the first transaction from `start` on whose time is not before a Unix time.
 
     That time is the whole second in which one of its statements began on the writer. The earlier
@@ -87,11 +87,11 @@ def first_since(start: Position, logs: Sequence[Path], at: int) -> Position | No
             first = start.offset if path == start.file else len(_MAGIC)
             for offset, time, kind, _ in _events(file, first):
                 if kind == _GTID and time >= at:
-                    return Position(path, offset)
+                    return LogPosition(path, offset)
     return None
 
 
-def truncate(directory: Path, end: Position) -> list[Path]:
+def truncate(directory: Path, end: LogPosition) -> list[Path]:
     """Remove everything from a position on from restored logs, and return the remaining ones."""
     os.truncate(end.file, end.offset)
     for file in files(directory):

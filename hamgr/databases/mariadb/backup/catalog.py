@@ -16,7 +16,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Backup, Period
 
 
-class Entry(Struct, frozen=True, kw_only=True):
+class ArchiveEntry(Struct, frozen=True, kw_only=True):
     """A backup, or a range of logs. The fields other than `id` are the tags of its snapshot."""
 
     id: str = ""
@@ -47,17 +47,17 @@ class Entry(Struct, frozen=True, kw_only=True):
         )
 
 
-class Catalog:
+class SnapshotCatalog:
     """The contents of a repository. All lists are ordered by time."""
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Iterable[ArchiveEntry]) -> None:
         self.entries = sorted(entries, key=lambda each: each.time)
         self.backups = [each for each in self.entries if not each.start]
         self.logs = {each.end: each for each in self.entries if each.start}
-        self._following: defaultdict[str, list[Entry]] = defaultdict(list)
+        self._following: defaultdict[str, list[ArchiveEntry]] = defaultdict(list)
         for log in self.logs.values():
             self._following[log.start].append(log)
-        self.bases: dict[str, Entry] = {}
+        self.bases: dict[str, ArchiveEntry] = {}
         """The oldest backup that reaches each marker."""
         for backup in self.backups:
             pending = [backup]
@@ -73,9 +73,11 @@ class Catalog:
         found = (Period(self.bases[each.end].time + 1, each.time) for each in reached)
         return periods.merge(each for each in found if each.start <= each.end)
 
-    def choose(self, target: int | None, label: str = "") -> list[Entry]:
+    def choose(self, target: int | None, label: str = "") -> list[ArchiveEntry]:
         """Return a backup and its logs up to a time, or with None all. Raises ServerError."""
-        usable = Catalog(each for each in self.entries if each.start or label in ("", each.label))
+        usable = SnapshotCatalog(
+            each for each in self.entries if each.start or label in ("", each.label)
+        )
         if not (known := usable.periods):
             raise ServerError(
                 f"the repository has no backup {label}".strip()
@@ -87,7 +89,7 @@ class Catalog:
                 return chain
         raise periods.outside(at, known)
 
-    def _chain(self, marker: str, at: int) -> list[Entry]:
+    def _chain(self, marker: str, at: int) -> list[ArchiveEntry]:
         backups, logs = {each.end: each for each in self.backups if each.time < at}, []
         while marker not in backups:
             if marker not in self.logs:
@@ -96,11 +98,11 @@ class Catalog:
             marker = logs[-1].start
         return [backups[marker], *reversed(logs)]
 
-    def expired(self, since: float) -> list[Entry]:
+    def expired(self, since: float) -> list[ArchiveEntry]:
         """Return the entries that no restore to a time from `since` on needs."""
         oldest = max((each.time for each in self.backups if each.time < since), default=-math.inf)
 
-        def is_replaced(log: Entry) -> bool:
+        def is_replaced(log: ArchiveEntry) -> bool:
             is_needed = log.is_final or self._following.get(log.end)
             return not is_needed and self._following[log.start][-1].time > log.time
 

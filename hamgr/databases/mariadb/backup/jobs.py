@@ -20,11 +20,11 @@ from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.mariadb import state
 from hamgr.databases.mariadb.backup import binlog
-from hamgr.databases.mariadb.backup.archive import SERVICE_FILE, Archive, scratch
+from hamgr.databases.mariadb.backup.archive import SERVICE_FILE, LogArchive, scratch
 from hamgr.databases.mariadb.backup.recovery import (
     DATA,
     LOGS,
-    Recovery,
+    LogRecovery,
     backup_position,
     program_error,
     require_space,
@@ -40,7 +40,7 @@ _PROGRAM = "mariadb-backup"
 _BEATS = "SELECT beats FROM hamgr.heartbeat"
 
 
-async def back_up(archive: Archive, arguments: Sequence[str], progress: Progress) -> str:
+async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progress) -> str:
     """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
     await run_blocking(archive.require_logs)
     try:
@@ -70,7 +70,7 @@ async def back_up(archive: Archive, arguments: Sequence[str], progress: Progress
     return result
 
 
-async def _store_backup(archive: Archive, directory: Path, progress: Progress) -> str:
+async def _store_backup(archive: LogArchive, directory: Path, progress: Progress) -> str:
     settings, target = archive.settings, f"--target-dir={directory / DATA}"
 
     async def run(*arguments: str) -> None:
@@ -102,7 +102,7 @@ async def _store_backup(archive: Archive, directory: Path, progress: Progress) -
     return entry.label
 
 
-async def _expire(archive: Archive) -> None:
+async def _expire(archive: LogArchive) -> None:
     async with archive.locked():
         since = time.time() - archive.table.retention_days * DAY / SECOND
         if expired := [each.id for each in (await archive.read_own()).expired(since)]:
@@ -110,7 +110,7 @@ async def _expire(archive: Archive) -> None:
                 await run_blocking(lambda: archive.restic.remove(expired))
 
 
-async def drill(archive: Archive, progress: Progress) -> str:
+async def drill(archive: LogArchive, progress: Progress) -> str:
     """Commit, restore that commit, and return a line that says so. Raises like `back_up`."""
     began = time.monotonic()
     progress("archiving a new commit")
@@ -125,7 +125,7 @@ async def drill(archive: Archive, progress: Progress) -> str:
             raise ServerError("the restored database lacks a new commit; take a new backup")
 
     with scratch(archive.settings, "drill") as directory:
-        await Recovery(archive, chain, target).run(directory, progress, examine)
+        await LogRecovery(archive, chain, target).run(directory, progress, examine)
     return job.describe_drill(target, chain[0].label, began)
 
 
@@ -135,7 +135,7 @@ async def main(directory: str, command: str, *arguments: str) -> int:
     async def work(progress: Progress) -> str:
         if not await job.wait(Path(directory, SERVICE_FILE).exists):
             raise ServerError("the primary does not archive its logs; see `hamgr status`")
-        archive = Archive.load(Path(directory))
+        archive = LogArchive.load(Path(directory))
         if command == "drill":
             return await drill(archive, progress)
         return await back_up(archive, arguments, progress)

@@ -21,8 +21,8 @@ from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.mariadb import options
 from hamgr.databases.mariadb.backup import binlog
-from hamgr.databases.mariadb.backup.archive import Archive
-from hamgr.databases.mariadb.backup.catalog import Entry
+from hamgr.databases.mariadb.backup.archive import LogArchive
+from hamgr.databases.mariadb.backup.catalog import ArchiveEntry
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.mysql.settings import arguments
@@ -53,13 +53,13 @@ def require_space(directory: Path, size: int) -> None:
         )
 
 
-def backup_position(directory: Path, logs: Path) -> binlog.Position:
+def backup_position(directory: Path, logs: Path) -> binlog.LogPosition:
     """Return where the backup in a directory ends, with the file's name in `logs`. Blocks."""
     for file in (directory / DATA).glob(
         "*backup_binlog_info"
     ):  # The prefix depends on the version.
         name, offset, *_ = file.read_text().split()
-        return binlog.Position(logs / Path(name).name, int(offset))
+        return binlog.LogPosition(logs / Path(name).name, int(offset))
     raise ServerError("the backup has no position in the binary log; take a new backup")
 
 
@@ -85,10 +85,12 @@ class PrivateServer:
         )
 
 
-class Recovery:
+class LogRecovery:
     """One restore. `target` is a whole second, or None for the end of the chain."""
 
-    def __init__(self, archive: Archive, chain: Sequence[Entry], target: int | None) -> None:
+    def __init__(
+        self, archive: LogArchive, chain: Sequence[ArchiveEntry], target: int | None
+    ) -> None:
         self._archive, self._chain, self._target = archive, chain, target
 
     async def run(
@@ -135,7 +137,7 @@ class Recovery:
             if process.cancel():
                 await asyncio.wait([process])
 
-    async def _fetch(self, entry: Entry, target: Path) -> None:
+    async def _fetch(self, entry: ArchiveEntry, target: Path) -> None:
         try:
             restore = ("restore", "--no-lock", "--verify", f"--target={target}", entry.id)
             await self._archive.run(*restore, timeout_s=None)
@@ -146,7 +148,7 @@ class Recovery:
                 damaged = f"the logs up to {at} are damaged or unreadable; choose an earlier time"
             raise ServerError(f"{damaged}, and take a new backup: {error}") from None
 
-    async def _replay(self, server: PrivateServer, entry: Entry, directory: Path) -> bool:
+    async def _replay(self, server: PrivateServer, entry: ArchiveEntry, directory: Path) -> bool:
         """Apply and remove the fetched logs. Return whether they have reached the target."""
         logs = directory / LOGS
 

@@ -18,9 +18,9 @@ from hamgr.databases.backup.monitor import NO_BACKUP, AccessCheck, ArchiveMonito
 from hamgr.databases.backup.scratch import claim_directory, remove_tree
 from hamgr.databases.bootstrap import transactions
 from hamgr.databases.bootstrap.membership import WORKING, Action, SelfElectingMember, ServerPhase
-from hamgr.databases.mariadb.backup.archive import Archive, Identity, free_space, scratch
-from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
-from hamgr.databases.mariadb.backup.recovery import DATA, Recovery, require_space
+from hamgr.databases.mariadb.backup.archive import Ancestry, LogArchive, free_space, scratch
+from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
+from hamgr.databases.mariadb.backup.recovery import DATA, LogRecovery, require_space
 from hamgr.databases.mariadb.server import MariadbServer, Staged
 from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.runtime.backup_tasks import (
@@ -63,7 +63,7 @@ class LogMonitor(ArchiveMonitor):
         super().__init__(server.config.name, directory, lambda: server.settings.backup)
 
     async def _verify(self, note: str) -> None:
-        archive = Archive(self._server.config)
+        archive = LogArchive(self._server.config)
         archive.publish()
         try:
             catalog, entry = await archive.store_logs()
@@ -138,7 +138,7 @@ class MariadbBackups(BackupTasks):
                     log.warning("%s: cannot purge the logs: %s", self._server.config.name, error)
 
     async def _check_access(self) -> None:
-        archive = Archive(self._server.config)
+        archive = LogArchive(self._server.config)
         await run_blocking(archive.require_logs)
         if await run_blocking(archive.was_used):  # Otherwise the writer reports what is missing.
             await archive.read()
@@ -166,40 +166,40 @@ class MariadbBackups(BackupTasks):
         return await self._task_thread.run(self._inspect(task, progress))
 
     async def _inspect(self, task: Task, progress: Progress) -> TaskResult:
-        archive = Archive(self._server.config)
+        archive = LogArchive(self._server.config)
         if task.target is not None and 0 < (early_s := task.target - time.time()) <= 1:
             await asyncio.sleep(early_s + 0.01)
         if task.kind is not TaskKind.COPY:
             await self._archive_latest(archive)
-        catalog, identity = await archive.read(), None
+        catalog, ancestry = await archive.read(), None
         with suppress(ServerError):  # A copy needs no running server.
-            identity = await run_blocking(archive.identity)
+            ancestry = await run_blocking(archive.ancestry)
         listed = catalog.backups[-LISTED_MAX:]
         if task.kind is TaskKind.COPY:
-            return await self._copy(archive, task, _choose(catalog, task, identity), progress)
+            return await self._copy(archive, task, _choose(catalog, task, ancestry), progress)
         if task.kind is TaskKind.CHECK:
-            listed = _choose(catalog, task, identity)[:1]
+            listed = _choose(catalog, task, ancestry)[:1]
             await run_blocking(lambda: require_space(archive.data, listed[0].size))
         return TaskResult(
             backups=tuple(each.describe() for each in listed),
             periods=catalog.periods[-LISTED_MAX:],
-            is_foreign=bool(identity and identity.foreign_histories(catalog)),
+            is_foreign=bool(ancestry and ancestry.foreign_histories(catalog)),
         )
 
-    async def _archive_latest(self, archive: Archive) -> None:
+    async def _archive_latest(self, archive: LogArchive) -> None:
         if self._member.report.is_valid_primary:
             with suppress(ServerError, OSError):  # A full repository must not prevent a restore.
                 await archive.store_logs()
 
     async def _copy(
-        self, archive: Archive, task: Task, chain: list[Entry], progress: Progress
+        self, archive: LogArchive, task: Task, chain: list[ArchiveEntry], progress: Progress
     ) -> TaskResult:
         directory = await run_blocking(Path(task.directory).resolve)
         if directory.is_relative_to(archive.data.resolve()):
             raise ServerError(f"{directory} belongs to the database; choose another directory")
         claim_directory(directory, archive.settings.user)
         try:
-            server = await Recovery(archive, chain, _target(task)).run(directory, progress)
+            server = await LogRecovery(archive, chain, _target(task)).run(directory, progress)
         except BaseException:
             await run_blocking(lambda: remove_tree(directory))
             raise
@@ -231,11 +231,11 @@ class MariadbBackups(BackupTasks):
     async def _stage(
         self, task: Task, progress: Progress, install: Callable[[Staged], "asyncio.Future[None]"]
     ) -> None:
-        archive = Archive(self._server.config)
-        catalog, identity = await archive.read(), await run_blocking(archive.identity)
-        if (foreign := identity.foreign_histories(catalog)) and not task.is_old_site_down:
+        archive = LogArchive(self._server.config)
+        catalog, ancestry = await archive.read(), await run_blocking(archive.ancestry)
+        if (foreign := ancestry.foreign_histories(catalog)) and not task.is_old_site_down:
             raise ServerError(FOREIGN)
-        recovery = Recovery(archive, _choose(catalog, task, identity), _target(task))
+        recovery = LogRecovery(archive, _choose(catalog, task, ancestry), _target(task))
         with scratch(archive.settings, "restore") as directory:
             await recovery.run(directory, progress, self._keep_accounts)
             await run_blocking(lambda: sync_tree(directory))
@@ -257,6 +257,8 @@ class MariadbBackups(BackupTasks):
         """Have the member bootstrap the cluster with the staged data (rule M27)."""
         member, server = self._member, self._server
         self._require_ready(task)
+        if self._running[task.id].cancelling():  # The other thread is about to remove the data.
+            raise ServerError("the command was cancelled")
         log.warning("replacing the database with a backup, at an operator's request")
         self._installing, server.staged = task.id, staged
         member.restore(time.monotonic_ns())
@@ -282,9 +284,9 @@ def _target(task: Task) -> int | None:
     return None if task.target is None else int(task.target)
 
 
-def _choose(catalog: Catalog, task: Task, identity: Identity | None) -> list[Entry]:
+def _choose(catalog: SnapshotCatalog, task: Task, ancestry: Ancestry | None) -> list[ArchiveEntry]:
     chain = catalog.choose(_target(task), task.backup)
-    if task.target is None and identity and chain[-1].history in identity.ancestors:
+    if task.target is None and ancestry and chain[-1].history in ancestry.ancestors:
         raise ServerError(
             "the repository has no commit since the last restore; wait for the next backup, or "
             f"for the replaced data give a time up to {format_time(chain[-1].time)}"

@@ -6,7 +6,7 @@ import pytest
 
 from hamgr.databases.mariadb import directory as directories
 from hamgr.databases.mariadb.backup import binlog
-from hamgr.databases.mariadb.backup.catalog import Catalog, Entry
+from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Period
@@ -17,7 +17,7 @@ STOP, ROTATE, WRITE_ROWS, GTID = 3, 4, 23, 162
 
 
 def entry(start, end, time, **fields):
-    return Entry(id=start + end, start=start, end=end, time=time, history="h", **fields)
+    return ArchiveEntry(id=start + end, start=start, end=end, time=time, history="h", **fields)
 
 
 ENTRIES = [
@@ -33,7 +33,7 @@ ENTRIES = [
 
 
 def test_only_linked_logs_count_as_recoverable():
-    assert Catalog(ENTRIES).periods == (Period(11, 40), Period(61, 70))
+    assert SnapshotCatalog(ENTRIES).periods == (Period(11, 40), Period(61, 70))
 
 
 @pytest.mark.parametrize(
@@ -42,20 +42,24 @@ def test_only_linked_logs_count_as_recoverable():
 )
 def test_chain_of_a_time(target, chain):
     try:
-        assert [each.id for each in Catalog(ENTRIES).choose(target)] == chain.split()
+        assert [each.id for each in SnapshotCatalog(ENTRIES).choose(target)] == chain.split()
     except ServerError:
         assert not chain
 
 
 def test_earlier_backup_can_be_chosen():
-    assert [each.id for each in Catalog(ENTRIES).choose(35, ENTRIES[0].label)] == ["a", "ac", "cd"]
+    assert [each.id for each in SnapshotCatalog(ENTRIES).choose(35, ENTRIES[0].label)] == [
+        "a",
+        "ac",
+        "cd",
+    ]
 
 
 @pytest.mark.parametrize(("since", "start"), [(0, 11), (30, 11), (31, 31)])
 def test_expiry_keeps_the_retention(since, start):
-    expired = Catalog(ENTRIES).expired(since)
+    expired = SnapshotCatalog(ENTRIES).expired(since)
     assert ENTRIES[1] in expired
-    assert Catalog({*ENTRIES} - {*expired}).periods == (Period(start, 40), Period(61, 70))
+    assert SnapshotCatalog({*ENTRIES} - {*expired}).periods == (Period(start, 40), Period(61, 70))
 
 
 def write_log(directory, number, last, time=0):
