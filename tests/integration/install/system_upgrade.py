@@ -25,3 +25,28 @@ def offer_debian_13(node: Node) -> None:
         (directory / "Packages").write_text(index)
     source = f"deb [trusted=yes] file:{REPOSITORY}/trixie ./\n"
     node.write("/etc/apt/sources.list.d/trixie.list", source)
+
+
+def unpacked(*packages: str) -> Path:
+    """Return a cached directory with packages of Debian 13 and all that they need.
+
+    Raises LabError.
+    """
+    directory = Path("/opt/hamgr-test", f"trixie-{packages[0]}")
+    if not directory.exists():
+        options = {"Dir::State::status": "/dev/null", "APT::Install-Recommends": "false"}
+        with tempfile.TemporaryDirectory() as scratch:
+            apt = ("install", "-dy", *packages)
+            images.private_apt(Path(scratch), "trixie", *apt, options=options)
+            for package in Path(scratch).glob("archives/*.deb"):
+                run("dpkg-deb", "--extract", str(package), f"{scratch}/root")
+            run("install", "-d", str(directory.parent))
+            shutil.move(f"{scratch}/root", directory)
+    return directory
+
+
+def launcher(directory: Path, program: str) -> str:
+    """Return a script that runs a program of `unpacked` with the libraries of its release."""
+    [loader] = directory.glob("usr/lib/*-linux-gnu/ld-linux-*")
+    options = f'--library-path {loader.parent} --argv0 "$0"'
+    return f'#!/bin/sh\nexec {loader} {options} {directory}{program} "$@"\n'
