@@ -504,7 +504,7 @@ class DatabaseCommand(_Command, frozen=True, tag="database"):
     operation: str
     """One of "accept-loss", "reinit" and "restart", or a `model.database.backups.Task` as JSON.
     The answer to a task that has reached the member is a `TaskState` as JSON.
-    "pause-poolers" needs no node."""
+    "pause-poolers" and "resume-poolers" need no node."""
     node: NodeName
 
 

@@ -6,7 +6,9 @@ from typing import Any
 
 import click
 
+from hamgr.admin import backups
 from hamgr.admin.operations.database import RestartDatabase
+from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.cli import backup, completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
@@ -22,10 +24,12 @@ from hamgr.cli.options import (
 from hamgr.client import agent
 from hamgr.client.database import (
     DatabaseClient,
+    DatabaseError,
     all_databases,
     notes,
 )
-from hamgr.model.database.state import State
+from hamgr.model.database.backups import TaskKind
+from hamgr.model.database.state import NO_BALLOT, State
 from hamgr.model.database.summary import Summary
 from hamgr.status.databases import database_problems
 from hamgr.status.formatting import format_size
@@ -121,6 +125,30 @@ def restart(group: str, node: str, pending: bool, **options: Any) -> None:
     if node and pending:
         raise click.UsageError("--node cannot be combined with --pending")
     run_operation(RestartDatabase(group, node, pending), **options)
+
+
+@database.command(epilog=EXIT_HELP, short_help="Upgrade PostgreSQL to a new major version.")
+@click.argument("group", default="", shell_complete=completion.groups)
+@click.option("--to", required=True, type=click.IntRange(16), metavar="VERSION", help="Such as 17.")
+@click.option("--rehearse", is_flag=True, help="Only upgrade copies, and predict the pause.")
+@operation_options
+def upgrade(group: str, to: int, rehearse: bool, **options: Any) -> None:
+    """Rehearse on each member, run pg_upgrade on the primary, and rebuild the replicas.
+
+    Install the new version on all nodes first. Writes pause during pg_upgrade, and a failure or
+    cancellation until then leaves the old version. GROUP can be omitted if there is one database.
+    """
+    with reported_errors():
+        target = DatabaseClient.find(options["run_dir"], group)
+        if target.summary().self_electing:
+            raise DatabaseError(f"upgrade {target} one node at a time; see docs/how-to/upgrade.md")
+        node, poll = backups.acting_member(target), backups.new_task(TaskKind.POLL)
+        origin = backups.send(target, node, poll).origin or NO_BALLOT
+        apps = StatusInputs.from_agent(agent.status(target.run_dir)).expected.applications
+    app = "".join(each.name for each in apps if each.parts["database"][0] == target.group)
+    member = (target.group, target.service, node, poll.id)
+    procedure = UpgradeDatabase(*member, origin=origin, version=to, is_rehearsal=rehearse, app=app)
+    run_operation(procedure, **options)
 
 
 @database.command("accept-loss", epilog=EXIT_HELP, short_help="Force the promotion of a node.")

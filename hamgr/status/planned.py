@@ -56,7 +56,8 @@ def _downtime(inputs: StatusInputs) -> tuple[str, list[GroupName]] | None:
             is_running = request.operation_state is OperationState.RUNNING
             if is_running and now < operation.checkpoint.planned_until:
                 name, apps = operation.arguments.get("app"), inputs.expected.applications
-                return operation.title, [g for app in apps if app.name == name for g in app.groups]
+                groups = [g for app in apps if app.name == name for g in app.groups]
+                return operation.title, groups or [str(operation.arguments.get("group"))]
     return None
 
 

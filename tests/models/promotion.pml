@@ -1,4 +1,4 @@
-/* The promotion of a database: rules R1 to R5, R7 and R14 of docs/reference/replication.md.
+/* The promotion of a database: rules R1 to R5, R7, R14 and R15 of docs/reference/replication.md.
 
    There are three nodes. Any member may begin a promotion at any time, and the former primary is
    not told. Each step lets one node see the state of one other, and a candidate keeps what it has
@@ -30,6 +30,9 @@
 #ifndef RESTORES
 #define RESTORES 0
 #endif
+#ifndef UPGRADE
+#define UPGRADE false   /* The restores are upgrades, which must keep every commit. */
+#endif
 #ifndef SETUP
 #define SETUP false     /* Node 0 has just set up the database, and only it has a record. */
 #endif
@@ -43,7 +46,7 @@ mtype = {
   none, old_primary_followed, read_from_minority, too_few_positions, promoted_before_commit,
   barrier_skipped, setting_before_commit, empty_voter_counted, first_record_from_candidate,
   first_record_from_minority, followed_without_record, two_voters_changed, replaced_data_counted,
-  installed_without_mark, members_before_voters
+  installed_without_mark, members_before_voters, replaced_primary_upgraded
 };
 mtype = { replica, reading, writing, primary, restoring, installing };
 
@@ -166,8 +169,8 @@ inline promote(n) {
   promoted = promoted | BIT(promised[n]);
   began_with[promised[n]] = log[n]; began_from[promised[n]] = origin[n];
   for (i : 1 .. promised[n] - 1) {
-    assert(began_from[i] < origin[n] ||
-           began_from[i] == origin[n] && IS_SUBSET(acknowledged[i], log[n]))
+    assert(!UPGRADE && began_from[i] < origin[n] ||
+           began_from[i] <= origin[n] && IS_SUBSET(acknowledged[i], log[n]))
   }
 }
 
@@ -175,7 +178,7 @@ inline promote(n) {
 inline acknowledge(n, commits) {
   acknowledged[promised[n]] = acknowledged[promised[n]] | commits;
   for (i : promised[n] + 1 .. BALLOTS) {
-    assert(!HAS(promoted, i) || began_from[i] > origin[n] ||
+    assert(!HAS(promoted, i) || !UPGRADE && began_from[i] > origin[n] ||
            IS_SUBSET(acknowledged[promised[n]], began_with[i]))
   }
 }
@@ -273,11 +276,15 @@ inline decide(n) {
   :: BUG == two_voters_changed && MAY_CHANGE(n) -> record[n].voters = BIT(n); next_version(n)
 
   /* R14. The backup has none of the writes. A promise of a higher ballot interrupts each step. */
-  :: n < MEMBERS && record[n].ballot && restores < RESTORES && ballots < BALLOTS ->
+  :: n < MEMBERS && record[n].ballot && restores < RESTORES && ballots < BALLOTS &&
+     (!UPGRADE || role[n] == primary) ->
        restores++; ballots++; promise(n, ballots); role[n] = restoring; read_record(n, n)
   /* Without the mark, the member would offer the backup as its copy of the commits. */
-  :: role[n] == restoring && HAS_READ_RECORD(n) ->
-       role[n] = installing; log[n] = 0; wrote[n] = (BUG == installed_without_mark -> wrote[n] : 0)
+  :: role[n] == restoring && HAS_READ_RECORD(n) &&
+     /* R15: only the author of the newest record has every commit. */
+     (!UPGRADE || UNLESS(replaced_primary_upgraded, newest[n].author == n)) ->
+       role[n] = installing; log[n] = (UPGRADE -> log[n] : 0);
+       wrote[n] = (BUG == installed_without_mark -> wrote[n] : 0)
   :: role[n] == installing ->
        role[n] = replica; wrote[n] = promised[n]; origin[n] = promised[n];
        write_record(n, BIT(n), promised[n])

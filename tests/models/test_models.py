@@ -21,6 +21,7 @@ SMALL = [
     "grants BUMPS=1 CHANGES=1 FALLBACKS=1",
     "promotion FORGETFUL=4 VERSIONS=1",
     "promotion RESTORES=1 VERSIONS=0",
+    "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=0",
 ]
 LARGE = [
     "promotion VOTERS_MIN=1 BALLOTS=2",
@@ -34,6 +35,7 @@ LARGE = [
     "promotion VOTERS_MIN=1 VERSIONS=1",
     "promotion RESTORES=1 BALLOTS=4 VERSIONS=0 FORGETFUL=4",
     "promotion RESTORES=1 MEMBERS=3 VERSIONS=0",
+    "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=1",
 ]
 BUGS = {
     "lease_too_long": "lease",
@@ -67,6 +69,7 @@ BUGS = {
     "two_voters_changed": "promotion VOTERS_MIN=1 BALLOTS=2",
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
     "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
+    "replaced_primary_upgraded": "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=0",
     "joined_unrecorded": "copies",
     "recorded_by_one": "copies",
     "recorded_without_mark": "copies",

@@ -3,6 +3,7 @@
 from hamgr.admin.operations.app_restore import RestoreApp
 from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.database import RestartDatabase
+from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.admin.operations.groups import (
     RestartGroup,
@@ -24,6 +25,7 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     RestartDatabase,
     RestartPending,
     RestoreDatabase,
+    UpgradeDatabase,
     DrillCleanup,
     StopApp,
     RestartApp,

@@ -29,6 +29,11 @@ SILENCE_S = 60.0
 """How long the restoring node may not answer."""
 _ASK_ORIGIN = Task(kind=TaskKind.POLL, id="")
 """The reply about an unknown task has an error and the origin."""
+_Poll = Callable[[StatusInputs], None]
+
+
+def _ignore(inputs: StatusInputs) -> None:
+    """Do nothing between two polls."""
 
 
 class RestoreDatabase(Procedure, frozen=True):
@@ -65,19 +70,22 @@ class RestoreDatabase(Procedure, frozen=True):
         """Restore the database."""
         run.remember("unchanged", lambda: self._require_unchanged(run))
         self.install(run, f"restoring on {self.node}, beside the present data")
-        run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
-        run.step(
-            "taking a new backup",
-            lambda: self._wait(run, self._missing_backup, self._is_backing_up),
-        )
+        absent = self.await_members(run)
         self.require_replaced(run)  # The first check may have asked an outdated primary.
         point = "the last archived commit" if self.target is None else format_time(self.target)
-        text = f"{self.group}/{self.service} is at {point}; `hamgr doctor` lists the replaced data"
-        if absent := [
-            m.node for m in self._members(run.inputs()) if m.state in (None, State.STOPPED)
-        ]:
-            text += f"; {', '.join(absent)} will be rebuilt on return"
-        return text
+        name = f"{self.group}/{self.service}"
+        return f"{name} is at {point}; `hamgr doctor` lists the replaced data{absent}"
+
+    def await_members(self, run: OperationAttempt, has_backups: bool = True) -> str:
+        """Run the steps that follow `install`. Return a clause about absent members, or ""."""
+        run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
+        if has_backups:
+            run.step(
+                "taking a new backup",
+                lambda: self._wait(run, self._missing_backup, self._is_backing_up),
+            )
+        absent = [m.node for m in self._members(run.inputs()) if m.state in (None, State.STOPPED)]
+        return f"; {', '.join(absent)} will be rebuilt on return" if absent else ""
 
     def undo(self, run: OperationAttempt) -> str:
         """Cancel the task unless it has begun to replace the data, and say which data is in use."""
@@ -132,35 +140,41 @@ class RestoreDatabase(Procedure, frozen=True):
 
     def require_replaced(self, run: OperationAttempt) -> None:
         """Wait for a primary. After an interruption, it may have the old data (rule R14)."""
-        database = DatabaseClient(run.run_dir, self.group, self.service)
+        if self.primary_origin(run) == self.origin:
+            raise OperationError("the primary has the former data; repeat the command")
+
+    def primary_origin(self, run: OperationAttempt) -> Ballot | None:
+        """Wait for a primary, and return the origin of its data."""
+        database, origin = DatabaseClient(run.run_dir, self.group, self.service), None
 
         def obstacle(inputs: StatusInputs) -> str:
+            nonlocal origin
             if (primary := self._primary(inputs)) is None:
                 return "the database has no primary"
             try:
-                state = backups.send(database, primary.node, _ASK_ORIGIN)
+                origin = backups.send(database, primary.node, _ASK_ORIGIN).origin
             except (DatabaseError, AgentDown, AgentRefused) as error:
                 return str(error)
-            if state.origin == self.origin:
-                raise OperationError(
-                    f"{primary.node} was promoted with the former data; repeat the command"
-                )
             return ""
 
         run.require(obstacle)
+        return origin
 
-    def _restore(self, run: OperationAttempt, task: Task) -> None:
-        state = self._finish(run, task, SILENCE_S)
+    def _restore(self, run: OperationAttempt, task: Task, meanwhile: _Poll = _ignore) -> None:
+        state = self._finish(run, task, SILENCE_S, meanwhile)
         if state.error and state.origin == self.origin:
             raise OperationError(state.error)
 
-    def _finish(self, run: OperationAttempt, task: Task, silence_s: float) -> TaskState:
+    def _finish(
+        self, run: OperationAttempt, task: Task, silence_s: float, meanwhile: _Poll = _ignore
+    ) -> TaskState:
         """Send a task until it has ended. A restarted member thus begins it again."""
         database = DatabaseClient(run.run_dir, self.group, self.service)
         state, last_contact = TaskState(), time.monotonic()
 
-        def obstacle(_: StatusInputs) -> str:
+        def obstacle(inputs: StatusInputs) -> str:
             nonlocal state, last_contact
+            meanwhile(inputs)
             try:
                 state, last_contact = backups.send(database, self.node, task), time.monotonic()
             except (DatabaseError, AgentDown, AgentRefused) as error:

@@ -60,12 +60,24 @@ class Spool:
     """The files that hamgr has yet to archive. All methods block, and raise OSError."""
 
     def __init__(self, layout: Layout) -> None:
-        self._layout, self._wal = layout, layout.data / "pg_wal"
-        self._status = self._wal / "archive_status"
-        self._outer = layout.sibling("unarchived")
-        self._inner = self._wal / "hamgr-unarchived"
+        self._layout = layout
+
+    @property
+    def _status(self) -> Path:
+        return self._layout.wal / "archive_status"
+
+    @property
+    def _outer(self) -> Path:
+        return self._layout.sibling("unarchived")
+
+    @property
+    def _inner(self) -> Path:
         """The spool on a separate WAL volume, where hamgr may own no other directory."""
-        self._timeline = layout.sibling("hamgr-timeline")
+        return self._layout.wal / "hamgr-unarchived"
+
+    @property
+    def _timeline(self) -> Path:
+        return self._layout.sibling("hamgr-timeline")
 
     def files(self) -> list[Path]:
         """Return the spooled files, oldest first."""
@@ -90,8 +102,8 @@ class Spool:
         """Return the incomplete WAL file of a stopped primary that was archiving."""
         with suppress(FileNotFoundError):
             timeline = self._timeline.read_text()
-            own = [name for name in segments.written(self._wal) if name[:8] == timeline]
-            return self._wal / own[-1] if own else None
+            own = [name for name in segments.written(self._layout.wal) if name[:8] == timeline]
+            return self._layout.wal / own[-1] if own else None
         return None
 
     def note_timeline(self, timeline: str) -> None:
@@ -106,10 +118,10 @@ class Spool:
         with suppress(FileNotFoundError):
             # PostgreSQL does not flush a .ready marker, so a power cut can remove it.
             timeline = self._timeline.read_text()
-            own = [name for name in segments.written(self._wal) if name[:8] == timeline]
+            own = [name for name in segments.written(self._layout.wal) if name[:8] == timeline]
             complete = [*own[:-1], f"{timeline}.history"]
             names |= {name for name in complete if not (self._status / f"{name}.done").exists()}
-        return [file for name in sorted(names) if (file := self._wal / name).exists()]
+        return [file for name in sorted(names) if (file := self._layout.wal / name).exists()]
 
     def take(self, files: list[Path]) -> None:
         """Take over the result of `unarchived` from the stopped server."""
@@ -148,7 +160,7 @@ class Spool:
                 write_file(self._outer / file.name, file.read_bytes())
                 file.unlink()
             elif file.name in overwritten and self._is_shared(file):
-                write_file(self._wal.resolve() / file.name, file.read_bytes())
+                write_file(self._layout.wal.resolve() / file.name, file.read_bytes())
 
     def after_rewind(self) -> None:
         """Discard what pg_rewind has copied of the source's backlog, which the source archives."""
@@ -166,7 +178,7 @@ class Spool:
 
     def _is_shared(self, file: Path) -> bool:
         with suppress(FileNotFoundError):
-            return file.samefile(self._wal / file.name)
+            return file.samefile(self._layout.wal / file.name)
         return False
 
 
@@ -194,7 +206,7 @@ class Archiver:
         """Held while the spool is read or changed."""
         self.fitting_bytes = math.inf
         """The budget that fits the disk."""
-        self._configuration, self._wal = configuration, configuration.layout.data / "pg_wal"
+        self._configuration, self._layout = configuration, configuration.layout
         self._files: list[Path] = []
         self._error = ""
         self._progress_at = time.monotonic()
@@ -327,7 +339,7 @@ class Archiver:
     def _note_progress(self) -> None:
         """Record how far this node's timelines are archived. The caller holds the lock."""
         waiting = self.spool.ready() | {file.name for file in self.spool.files()}
-        if not (self._wal / "archive_status").exists():
+        if not (self._layout.wal / "archive_status").exists():
             self._completed.clear()  # The waiting files have disappeared with the data.
         for timeline, end in self._completed.items():
             names = (n for n in waiting if WAL_FILE.fullmatch(n) and timeline_of(n) == timeline)
@@ -387,7 +399,7 @@ class Archiver:
                 continue  # The server's archiver has these files.
             if timeline > 1:
                 with suppress(ServerError):  # The archive probably has it.
-                    await self._run_command(self._wal / history_name(timeline))
+                    await self._run_command(self._layout.wal / history_name(timeline))
             await self._archive_span(lineage, timeline, span)
         if self._inherited():
             raise ServerError("files of a former primary are missing")
@@ -396,7 +408,7 @@ class Archiver:
         """A file that cannot be archived is tried again, because the former primary may return."""
         is_complete, failures = True, 0
         for offset in span:
-            file = self._wal / lineage.file_at(offset, span.step)
+            file = self._layout.wal / lineage.file_at(offset, span.step)
             if file.name not in self._copied and file.exists() and failures < REJECTIONS_MAX:
                 try:
                     if await run_blocking(partial(segments.is_written, file)):
@@ -427,7 +439,7 @@ class Archiver:
         timeline, self._segment_bytes = timeline_of(current), size
         if self._lineage is None or self._lineage.timeline != timeline:
             await run_blocking(lambda: self.spool.note_timeline(current[:8]))
-            self._lineage = await run_blocking(lambda: Lineage.read(self._wal, timeline))
+            self._lineage = await run_blocking(lambda: Lineage.read(self._layout.wal, timeline))
             self._takeover_at = time.monotonic() + TAKEOVER_S
         async with self.lock:
             ready = await run_blocking(self.spool.ready)
@@ -460,7 +472,7 @@ class Archiver:
         """Close the gap if the history file of a later base backup is in pg_wal."""
         if self._gap_seen[0] != self.state[keys.GAP]:
             self._gap_seen = self.state[keys.GAP], current
-        newest = max((file.name for file in self._wal.glob("*.backup")), default="0")
+        newest = max((file.name for file in self._layout.wal.glob("*.backup")), default="0")
         if newest >= self._gap_seen[1]:
             self.state.merge({keys.CLOSED_GAP: self._gap_seen[0]})
         if timeline_of(newest) == timeline_of(current) and time.monotonic() > self._takeover_at:

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec import DecodeError, json
 
@@ -49,11 +50,15 @@ class ArchiveState:
         """The values that describe this member at present."""
         self.keep_from = 0
         """The last value of KEEP_FROM from a primary, or 0."""
-        self._file, self._service = layout.sibling("hamgr-archive"), service
+        self._layout, self._service = layout, service
         self._values: dict[str, int] = {}
         self._saved: dict[str, int] = {}
         self._peers: dict[str, tuple[Mapping[str, int], float]] = {}
         self._lock = threading.Lock()
+
+    @property
+    def _file(self) -> Path:
+        return self._layout.sibling("hamgr-archive")
 
     def __getitem__(self, key: str) -> int:
         return self._values.get(key, 0)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from hamgr.databases.backup.driver import diagnose_secrets
 from hamgr.databases.postgresql.layout import (
+    DEBIAN_DATA,
     MINIMAL_WAL,
     Layout,
     LayoutError,
@@ -149,12 +150,12 @@ def _diagnose_overrides(service: Service, layout: Layout) -> Iterator[Diagnosis]
 
 
 def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:
-    data = layout.data
+    data, pattern = layout.data, f"{layout.data.name}.kept-*"
 
     def warning(message: str, remedy: str) -> Diagnosis:
         return Diagnosis(service.key, "data_directory", message, remedy, is_error=False)
 
-    for kept in sorted(data.parent.glob(f"{data.name}.kept-*")):
+    for kept in sorted({*data.parent.glob(pattern), *DEBIAN_DATA.glob(f"*/{pattern}")}):
         yield warning(
             f"{kept} contains data that the primary may lack",
             "recover what you need from it, and then remove it",

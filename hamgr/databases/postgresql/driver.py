@@ -26,7 +26,6 @@ class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
     settings_type = PostgresqlSettings
     suspendable = True
     immutable_keys = (
-        "version",
         "cluster",
         "port",
         "user",
@@ -78,6 +77,8 @@ class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
         """Say when changed settings take effect."""
         if old != new:
             yield "the servers reload their configuration and are not restarted"
+        if old.version != new.version:
+            yield "existing data keeps its version, which only `hamgr database upgrade` changes"
         if old.pg_hba != new.pg_hba:
             yield "without an end_to_end_check, the trial can miss that pg_hba locks a client out"
         if old.limits != new.limits:

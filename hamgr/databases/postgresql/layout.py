@@ -4,19 +4,23 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from hamgr.databases.postgresql.settings import PostgresqlSettings
-from hamgr.files import write_file
+from hamgr.databases.runtime.system import ServerError
+from hamgr.files import make_directory, sync_directory, write_file
 
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
 DISCOVERED_KEYS = ("version", "bin_directory", "data_directory", "config_directory")
+ANALYZE_FILE, PREDECESSOR_FILE = "hamgr.analyze", "hamgr.predecessor"
+"""Files in the data directory: it lacks statistics; it may follow this entry of the stanza."""
 _INCLUDE_DEPTH_MAX = 10
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
@@ -33,8 +37,9 @@ class LayoutError(Exception):
         self.key, self.message, self.remedy = key, message, remedy
 
 
-class Layout(NamedTuple):
-    """The locations of one server's files."""
+@dataclass
+class Layout:
+    """The locations of one server's files. They change with the major version of its data."""
 
     bin: Path
     data: Path
@@ -42,6 +47,19 @@ class Layout(NamedTuple):
     sockets: Path
     log: Path | None
     """None stands for the journal."""
+    name: str = field(default="", compare=False)
+    configured: tuple[str, ...] = field(default=(), compare=False)
+    """Those of DISCOVERED_KEYS that the configuration sets."""
+
+    @property
+    def version(self) -> int:
+        """The major version of Debian's programs, or 0 for others."""
+        return int(self.bin.parent.name) if self.bin.parent.parent == DEBIAN_PROGRAMS else 0
+
+    @property
+    def wal(self) -> Path:
+        """The directory of the WAL, which may be a link."""
+        return self.data / "pg_wal"
 
     @property
     def staging(self) -> Path:
@@ -62,12 +80,71 @@ class Layout(NamedTuple):
         """Return a path next to the data directory, which a rewind or copy leaves alone."""
         return self.data.with_name(f"{self.data.name}.{suffix}")
 
+    def for_version(self, version: int) -> "Layout":
+        """Return the layout for data of a major version. Raises ServerError or OSError."""
+        if self.version in (0, version):
+            return self
+        programs, data, config = (
+            Path(*(str(version) if part == str(self.version) else part for part in path.parts))
+            for path in (self.bin, self.data, self.config)
+        )
+        if not (programs / "postgres").exists():
+            raise ServerError(f"{programs} is missing; run `apt-get install postgresql-{version}`")
+        parent = next(filter(Path.exists, data.parents))
+        is_near = parent.stat().st_dev == self.data.parent.stat().st_dev
+        if "data_directory" in self.configured or not (is_near and os.access(parent, os.W_OK)):
+            data = self.data
+        config = data if self.config.resolve() == self.data else config
+        for key, changes in (("bin_directory", True), ("config_directory", config != self.config)):
+            if changes and key in self.configured:
+                raise ServerError(f"{key} names version {self.version}; remove that key")
+        other = read_parameter(config / "postgresql.conf", "data_directory") or data
+        for path in {data, Path(other).resolve()} - {self.data}:
+            if any(path.glob("*")):
+                raise ServerError(
+                    f"{path} belongs to another cluster; unless you need its data, run "
+                    f"`pg_dropcluster --stop {version} {config.name}`"
+                )
+        return Layout(programs, data, config, self.sockets, self.log, self.name, self.configured)
+
+    def copy_configuration(self, target: "Layout") -> None:
+        """Create the Debian cluster for a result of `for_version`. Blocks, and raises OSError."""
+        if target.config in (self.config, target.data):
+            return
+        for file in self.config.rglob("*"):
+            copy = target.config / file.relative_to(self.config)
+            make_directory(copy if file.is_dir() else copy.parent, 0o755)
+            if file.is_file() and os.access(file, os.R_OK):
+                text = file.read_bytes().replace(bytes(self.data), bytes(target.data))
+                for form in ("{}/{}/pg_", "'{}/{}'", "/{}-{}.pid"):
+                    old, new = (form.format(e.version, self.config.name) for e in (self, target))
+                    text = text.replace(old.encode(), new.encode())
+                write_file(copy, text, file.stat().st_mode & 0o777)
+
+    def move(self, target: "Layout") -> None:
+        """Change to `target` durably, while there is no data. Blocks, and raises OSError."""
+        if target == self:
+            return
+        make_directory(target.data.parent, 0o755)
+        for suffix in ("hamgr-tls", "hamgr-archive", "unarchived"):
+            with suppress(OSError):
+                self.sibling(suffix).rename(target.sibling(suffix))
+        values = (target.version, *map(str, (target.bin, target.data, target.config)))
+        _write_record(self.name, dict(zip(DISCOVERED_KEYS, values, strict=True)))
+        former = self.config / "postgresql.conf"
+        self.bin, self.data, self.config = target.bin, target.data, target.config
+        # Debian would run the former version's clients, and purge the data with its package.
+        if former.parent != self.config and former.exists():
+            former.rename(former.with_suffix(".conf.replaced"))
+            sync_directory(former.parent)
+
 
 def find_layout(settings: PostgresqlSettings, name: str = "") -> Layout:
     """Return the layout of the service "GROUP.SERVICE". Raises LayoutError.
 
     What is not configured is as in `record_layout`, or else as in Debian.
     """
+    configured = tuple(key for key in DISCOVERED_KEYS if getattr(settings, key))
     settings = _in_effect(settings, name)
     programs = Path(settings.bin_directory)
     if not (programs / "postgres").exists():
@@ -80,6 +157,8 @@ def find_layout(settings: PostgresqlSettings, name: str = "") -> Layout:
         config=Path(settings.config_directory),
         sockets=Path(settings.socket_directory),
         log=Path(settings.log_file) if settings.log_file else None,
+        name=name,
+        configured=configured,
     )
 
 
@@ -92,7 +171,11 @@ def record_layout(settings: PostgresqlSettings, name: str) -> None:
     found = _in_effect(settings, name)
     values = {key: getattr(found, key) for key in DISCOVERED_KEYS}
     if found.version and values != _recorded(name):
-        write_file(_record_file(name), json.encode(values) + b"\n", 0o644)
+        _write_record(name, values)
+
+
+def _write_record(name: str, values: dict[str, Any]) -> None:
+    write_file(_record_file(name), json.encode(values) + b"\n", 0o644)
 
 
 def _record_file(name: str) -> Path:
@@ -115,9 +198,9 @@ def _in_effect(settings: PostgresqlSettings, name: str) -> PostgresqlSettings:
     """Return the settings with a value for each directory."""
     recorded = _recorded(name)
     for key, kept in recorded.items():
-        if (own := getattr(settings, key)) and os.path.realpath(str(own)) != os.path.realpath(
-            str(kept)
-        ):
+        # The members and the configuration change their versions at different times.
+        own = key != "version" and getattr(settings, key)
+        if own and os.path.realpath(own) != os.path.realpath(kept):
             remedy = f"write that value, or remove {_record_file(name)} if the server has moved"
             raise LayoutError(key, f"the service has run with {key} = {kept}", remedy)
     if recorded:
@@ -151,7 +234,7 @@ def _debian_version(cluster: str) -> int:
             f"no PostgreSQL server is installed in {DEBIAN_PROGRAMS}",
             "run `apt-get install postgresql`, or set bin_directory and data_directory",
         )
-    existing = [each for each in installed if (DEBIAN_CONFIG / str(each) / cluster).is_dir()]
+    existing = [v for v in installed if (DEBIAN_CONFIG / f"{v}/{cluster}/postgresql.conf").exists()]
     if len(existing) > 1:
         versions = " and ".join(map(str, existing))
         raise LayoutError("version", f"versions {versions} have a cluster {cluster}", "set version")

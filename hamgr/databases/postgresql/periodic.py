@@ -8,10 +8,11 @@ import time
 from contextlib import suppress
 
 from hamgr.adapters.process.worker_server import run_blocking
-from hamgr.databases.postgresql import diagnosis, volumes
+from hamgr.databases.postgresql import collations, diagnosis, volumes
 from hamgr.databases.postgresql.admission import Refusals, find_refusals
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles, password
+from hamgr.databases.postgresql.layout import ANALYZE_FILE
 from hamgr.databases.postgresql.login import log_in
 from hamgr.databases.postgresql.programs import LIMITS, format_lsn
 from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, PostgresqlSession, Row
@@ -84,12 +85,16 @@ class PeriodicWork:
         """When each WAL sender was first seen with its latest reply."""
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
+        self._refresh: asyncio.Task[None] | None = None
         self._slot_bytes_max = math.inf
         """The WAL that an unused slot may retain, if the server's own limit exceeds the disk."""
 
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
+        if self._refresh is not None:
+            self._refresh.cancel()
+            self._refresh = None
         self.archiver.forget_server()
         self.serves_copies = False
         self.slot_warning, self.login_refusal, self.refusals = "", "", Refusals()
@@ -118,8 +123,25 @@ class PeriodicWork:
         await self._read_settings()
         if not (is_replica or self.serves_copies):
             await self._checkpoint_new_timeline()
+        if self.serves_copies and self._refresh is None:
+            self._refresh = asyncio.create_task(self._refresh_databases())
         if not is_replica:
             await self.check_archive()
+
+    async def _refresh_databases(self) -> None:
+        """Adapt a new primary's indexes to its collations, and its statistics to an upgrade."""
+        marker, is_complete = self._configuration.layout.data / ANALYZE_FILE, True
+        with suppress(ServerError, OSError):
+            async for session in collations.each_database(self._conninfo):
+                try:
+                    await collations.reindex(session, is_upgrading=False)
+                    if marker.exists():
+                        await session.query("ANALYZE", timeout_s=None)
+                except ServerError as error:  # The rehearsal goes on reporting the collations.
+                    log.warning("cannot rebuild the indexes or statistics: %s", error)
+                    is_complete = False
+            if is_complete and marker.exists():
+                marker.unlink()
 
     async def check_refusals(self) -> None:
         """Find out whether clients can connect and write. Raises ServerError."""

@@ -26,7 +26,7 @@ from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 
 log = logging.getLogger(__name__)
 
-STAGED = "hamgr-new"
+STAGED, UNCONVERTED = "hamgr-new", "hamgr-old"
 _LINKS, _ANCHOR = "hamgr-links", "hamgr-anchor"
 """The saved links, and a hard link to PG_VERSION. Its link count tells a deletion from a move."""
 
@@ -79,6 +79,7 @@ def plan(
     Blocks. Raises OSError, or ServerError if the copy does not fit or could not be installed.
     """
     _require_replaceable(layout)
+    layout.for_version(source.version)
     data, own = layout.data, _own_links(layout)
     locations = {link: own.get(link, path.resolve()) for link, path in source.tablespaces.items()}
     for link, path in locations.items():
@@ -119,7 +120,7 @@ async def fetch(
     await run_blocking(lambda: make_directory(layout.staging))
     try:
         await transfer(
-            layout.bin / "pg_basebackup",
+            layout.for_version(source.version).bin / "pg_basebackup",
             *("-D", layout.staging, "-d", conninfo, "--no-password", *options),
             *("--wal-method=stream", "--checkpoint=fast", "--no-manifest"),
             on_progress=on_progress,
@@ -136,14 +137,20 @@ def discard_staging(layout: Layout, locations: Iterable[Path] = ()) -> None:
     with suppress(FileNotFoundError):  # An interrupted restore leaves it read-only.
         (layout.staging / "pg_tblspc").chmod(0o700)
     _remove(layout.staging)
+    _remove(layout.sibling(UNCONVERTED))
 
 
 def install(layout: Layout, keep: bool) -> None:
-    """Replace the data with the staged copy. Blocks, and raises OSError."""
+    """Replace the data with the staged copy, and change `layout` to its version.
+
+    Blocks, and raises ServerError or OSError.
+    """
     data, staging = layout.data, layout.staging
     old = dated(layout, "kept") if keep else layout.sibling("hamgr-replaced")
     _remove(old)
     version = (staging / "PG_VERSION").read_text().strip()
+    target = layout.for_version(int(version))
+    layout.copy_configuration(target)
     # The data directory is replaced last, because a repetition needs its links.
     kept = {}
     for link, location in _own_links(layout).items():
@@ -163,7 +170,8 @@ def install(layout: Layout, keep: bool) -> None:
         _move({data: old})
         if keep:
             log.warning("kept the previous data in %s; remove it when you no longer need it", old)
-    staging.rename(data)
+    layout.move(target)
+    _move({staging: layout.data})
     sync_directory(data.parent)
     for link, location in kept.items():
         if old.exists():

@@ -42,8 +42,8 @@ _COMPARISONS = (
         UNION ALL SELECT 'default' FROM pg_database WHERE datname = current_database()
         AND datcollversion <> pg_database_collation_actual_version(oid)""",
         "has indexes that were built with another version of a collation",
-        "give all members the same libc and ICU, then run REINDEX DATABASE, and ALTER DATABASE "
-        "... REFRESH COLLATION VERSION or ALTER COLLATION ... REFRESH VERSION",
+        "give all members the same libc and ICU; a primary rebuilds the indexes when it starts, "
+        "and logs any error",
     ),
 )
 

@@ -116,7 +116,7 @@ class PostgresServer:
         self._layout = layout
         self._files = files = ServerFiles(layout, configure)
         self._postmaster = Postmaster(files, unit)
-        self.disk_check = DiskCheck(partial(volumes.check_files, layout.data))
+        self.disk_check = DiskCheck(lambda: volumes.check_files(layout.data))
         self._conninfo = conninfo = files.local_conninfo
         self._session = PostgresqlSession(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
@@ -614,6 +614,8 @@ class PostgresServer:
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)
+            case model.Convert():
+                await self.backups.convert(action)
             case _:
                 if self._interrupted:  # Their threads may still write to the data directory.
                     await asyncio.wait(self._interrupted)
@@ -622,7 +624,13 @@ class PostgresServer:
                     await run_blocking(
                         lambda: tls_files.save(self._layout, self._files.tls_files())
                     )
+                version = self._layout.version
                 await self._repairs.perform(action)
+                if self._layout.version != version:
+                    # Once the record names this data, no other member can take over.
+                    await run_blocking(partial(tls_files.restore, self._layout))
+                    self._files.write()
+                    await self._files.read("shared_memory_size")
 
     async def _start(self, sync_replicas: SyncReplicas | None) -> None:
         layout, files = self._layout, self._files

@@ -102,7 +102,8 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     that WAL: a size, `"auto"` for what fits the disk, or `"unlimited"`."""
     version: Annotated[int | None, Meta(examples=["15"]), Range(15)] = None
     """Major version in Debian's layout. The default is that of the only matching cluster, or else
-    the newest that is installed. Each node keeps the version and directories that it first used."""
+    the newest that is installed. It applies to a new node. An
+    [upgrade](../how-to/upgrade.md#upgrade-postgresql) changes the version of existing data."""
     cluster: str = "main"
     """Name of the cluster in Debian's layout."""
     port: Annotated[int, UNPRIVILEGED_PORT] = 5432

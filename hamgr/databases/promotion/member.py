@@ -19,6 +19,7 @@ from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
     Action,
     CommitMode,
+    Convert,
     Data,
     Detach,
     Fetch,
@@ -42,7 +43,7 @@ from hamgr.databases.promotion.restore import Restore
 from hamgr.databases.promotion.stages import GOALS, STAGE_TRANSITIONS, Goal, Stage, StageEvent
 from hamgr.databases.promotion.supervision import ServerSupervisor, Shutdown
 from hamgr.databases.promotion.suspension import SUSPENDED, Suspension
-from hamgr.databases.promotion.sync_set import SyncSetManager
+from hamgr.databases.promotion.sync_set import SyncSetManager, is_committed
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.retry import RetryPolicy
 from hamgr.model.transitions import next_state
@@ -77,6 +78,8 @@ class Member:
         """Why the last promotion failed, or why this node is no longer the primary."""
         self.error: str | None = None
         """The error of the last action, until the server works again."""
+        self.upgrade_error = ""
+        """Why the last conversion to a new version failed."""
         self.action: Action | None = None
         """The action in progress."""
         self.flush = FlushMonitor()
@@ -205,6 +208,8 @@ class Member:
         """Return whether the action in progress should be aborted."""
         if isinstance(action, Promote | SetSyncReplicas):
             return not self._uses_ballot or self.is_suspended
+        if isinstance(action, Convert):
+            return self._restore is None or self._restore.is_abandoned
         if isinstance(action, Fetch):
             return self.goal is not Goal.REPLICA or self.local.primary(now) is None
         is_stopping = self.goal is Goal.STOPPED and now >= self._repair_began + REWIND_GRACE
@@ -322,14 +327,15 @@ class Member:
             return
         self._begin_ballot(epoch, now)
 
-    def _begin_ballot(self, epoch: Epoch, now: Instant) -> None:
+    def _begin_ballot(self, epoch: Epoch, now: Instant, *, is_upgrade: bool = False) -> None:
         promised = self.stored.promised
         self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
         self.local.store(promised=self._ballot)
         self.failure, self._retry_at = None, 0
-        if now < self._restore_until:
+        if is_upgrade or now < self._restore_until:
             self._apply(StageEvent.BEGIN_RESTORE)
-            self._restore, self._restore_until = Restore(self.local, self._ballot), 0
+            self._restore = Restore(self.local, self._ballot, is_upgrade=is_upgrade)
+            self._restore_until = 0
             return
         self._apply(StageEvent.BEGIN_PROMOTION)
         self._promotion = Promotion(self.local, self._ballot, now)
@@ -351,6 +357,30 @@ class Member:
             self._step_down(StageEvent.DEMOTE, clean=True)
             self._begin_ballot(self._ballot.epoch, now)
         return None
+
+    def upgrade(self, now: Instant) -> str | None:
+        """Replace the database with this primary's converted data. Return a refusal, or None."""
+        if not self.is_serving or self.paused or self._restart or self.disk_error:
+            return f"{self.local.node} is not a working primary, or is in maintenance"
+        local, record = self.local, self.stored.sync_set
+        assert record is not None
+        peers = local.peers(now)
+        is_protected = election.has_successor(local.policy, record, peers)
+        # Otherwise a failure during the installation would leave no member that can be promoted.
+        if len(local.policy.members) > 1 and not (
+            is_protected and is_committed(record, [self.report(now), *peers])
+        ):
+            return "no replica could take over if the primary failed; repair one"
+        self.upgrade_error = ""
+        self._step_down(StageEvent.DEMOTE, clean=True)
+        self._begin_ballot(self._ballot.epoch, now, is_upgrade=True)
+        return None
+
+    def abandon_upgrade(self) -> None:
+        """Return to the present data, unless its replacement has begun."""
+        attempt = self._restore
+        if attempt is not None and attempt.is_upgrade and self.stored.data is Data.VALID:
+            attempt.is_abandoned = not attempt.is_installed
 
     def resume_as_primary(self) -> None:
         """Take charge of a primary that an earlier process promoted, unless it was superseded."""
@@ -520,6 +550,8 @@ class Member:
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
             case SetSyncReplicas() if self._manager is not None:
                 self._manager.sync_replicas = action.sync_replicas
+            case Convert() if self._installing is not None:
+                self._installing.needs_conversion = False
             case Install() if self._installing is not None:
                 self._installing.is_installed = True
                 local.seen, self._failures, self.error = PromotionObservation(), 0, None
@@ -529,6 +561,11 @@ class Member:
                     self._failures, self.error = 0, None
 
     def _action_failed(self, action: Action | None, error: str, now: Instant) -> None:
+        if isinstance(action, Convert):
+            self.upgrade_error = error
+            if self._installing is not None:
+                self._installing.is_abandoned = True
+            return
         if self.is_restoring and isinstance(action, Install | Start):
             self._fail(error)
         if isinstance(action, Fetch | Rewind | Install):

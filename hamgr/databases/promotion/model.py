@@ -299,6 +299,12 @@ class Fetch(Struct, frozen=True):
     """The installation is expected to keep the old data, which may need further space."""
 
 
+class Convert(Struct, frozen=True):
+    """Stage the stopped primary's data in a new major version, without touching that data."""
+
+    timeline: int
+
+
 class Install(Struct, frozen=True):
     """Replace the stopped server's data with the fetched or restored copy."""
 
@@ -307,7 +313,17 @@ class Install(Struct, frozen=True):
 
 
 Action = (
-    Create | Start | Stop | Detach | Follow | Promote | SetSyncReplicas | Rewind | Fetch | Install
+    Create
+    | Start
+    | Stop
+    | Detach
+    | Follow
+    | Promote
+    | SetSyncReplicas
+    | Rewind
+    | Fetch
+    | Convert
+    | Install
 )
 
 
@@ -334,6 +350,8 @@ def describe(action: Action) -> str:
             phrase = f"rewinding to the log of {source}"
         case Fetch(source, reason):
             phrase = f"copying {source} ({reason})"
+        case Convert():
+            phrase = "converting the data to the new version"
         case Install():
             phrase = "installing the new data"
         case Detach():

@@ -1,4 +1,4 @@
-"""Replaces the database with data that the driver has restored from a backup (rule R14).
+"""Replaces the database with restored or upgraded data (rules R14 and R15).
 
 Invariant: the restored data has no position until it is stored with its own origin, so an
 interrupted restore never passes for a copy of the earlier commits.
@@ -10,6 +10,7 @@ from hamgr.databases.promotion.model import (
     Action,
     Branch,
     CommitLoss,
+    Convert,
     Data,
     History,
     Install,
@@ -50,14 +51,23 @@ def restored_history(ballot: Ballot, timeline: int) -> History:
     return (Branch(ballot, 0, timeline, CommitLoss.ACCEPTED),)
 
 
+def has_every_commit(local: LocalState, record: SyncSet) -> bool:
+    """Return whether a former primary may upgrade its data, given the newest record (rule R15)."""
+    # Another member may have been promoted without its knowledge, and have later commits.
+    return record.primary == local.node
+
+
 class Restore:
     """One attempt to install the staged data. An ordinary promotion follows it."""
 
-    def __init__(self, local: LocalState, ballot: Ballot) -> None:
+    def __init__(self, local: LocalState, ballot: Ballot, *, is_upgrade: bool = False) -> None:
+        self.is_upgrade = self.needs_conversion = is_upgrade
+        self.is_abandoned = False
+        """The upgrade has failed or been cancelled, so the unchanged data is promoted again."""
         self.failure: str | None = None
         self.is_installed = False
         self.is_complete = False
-        """The record names the restored data."""
+        """The record names the restored data, unless the attempt is abandoned."""
         self._local, self._ballot = local, ballot
         self._previous: SyncSet | None = None
         self._stopped_at: Instant | None = None
@@ -81,6 +91,9 @@ class Restore:
             )
             self.is_complete = True
             return None
+        if self.is_abandoned:
+            self.is_complete = True
+            return None
         self._stopped_at = self._stopped_at or now
         reports = [local.report(State.PROMOTING)]
         reports += [peer for peer in local.peers(now) if peer.promised == ballot]
@@ -90,6 +103,12 @@ class Restore:
             if now - self._stopped_at > WAIT_MAX:
                 self.failure = "most voters do not answer, so the data was not replaced"
             return None
+        if self.is_upgrade and not has_every_commit(local, self._previous):
+            self.failure = f"{self._previous.primary} has been promoted meanwhile"
+            return None
+        if self.needs_conversion:
+            self._stopped_at = None
+            return Convert(newest_timeline(local, now) + 1)
         local.final = False
         # Without this mark, a member that is interrupted would offer the backup as its copy of the
         # acknowledged commits.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from hamgr.databases.promotion import restore
 from hamgr.databases.promotion.member import Member
-from hamgr.databases.promotion.model import Install
+from hamgr.databases.promotion.model import Convert, Install
 from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
@@ -30,6 +30,7 @@ HOLD_S = 900.0
 LISTED_MAX = 200
 """The number of backups or periods that fit into a reply."""
 RUNNING_MAX, REMEMBERED_MAX = 4, 32
+_STAGING = (TaskKind.RESTORE, TaskKind.REHEARSE, TaskKind.UPGRADE)
 _POLL_S = 0.05
 
 
@@ -46,6 +47,12 @@ class Backups(Protocol):
         self, task: Task, used_timeline: int, progress: Progress, release: Release
     ) -> int:
         """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
+
+    async def rehearse_upgrade(self, task: Task, progress: Progress) -> TaskResult:
+        """Upgrade a copy of the running server. Raises ServerError or OSError."""
+
+    async def prepare_upgrade(self, task: Task, progress: Progress, release: Release) -> None:
+        """Prepare the running primary for `Convert`. Raises ServerError or OSError."""
 
 
 class BackupTasks(ABC):
@@ -77,7 +84,7 @@ class BackupTasks(ABC):
             running.add_done_callback(lambda _: self._running.pop(task.id))
         if task.id in self._states:
             self._asked_at[task.id] = time.monotonic()
-            self._is_held[task.id] &= task.is_held or task.kind is not TaskKind.RESTORE
+            self._is_held[task.id] &= task.is_held or task.kind not in _STAGING
         unknown = TaskState(error="a restart of hamgr has interrupted the command; repeat it")
         return replace(self._states.get(task.id, unknown), origin=self._origin)
 
@@ -94,6 +101,10 @@ class BackupTasks(ABC):
     async def _restore(self, task: Task, progress: Progress) -> None:
         """Replace the database. Raises ServerError or OSError."""
 
+    async def _upgrade(self, task: Task, progress: Progress) -> TaskResult:
+        """Rehearse or perform an upgrade. Raises ServerError or OSError."""
+        raise ServerError("this database upgrades one member at a time; see docs/how-to/upgrade.md")
+
     async def _release(self, task: Task) -> None:
         while self._is_held[task.id]:
             self._states[task.id] = TaskState(progress="the restored data is ready", is_staged=True)
@@ -108,12 +119,12 @@ class BackupTasks(ABC):
 
         state = TaskState(error="the command was cancelled")
         try:
-            if task.kind is TaskKind.RESTORE:
+            if task.kind in _STAGING:
                 if self._restore_lock.locked():
-                    raise ServerError("another restore is in progress; wait for it to end")
+                    raise ServerError("a restore or an upgrade is in progress; wait for it to end")
                 async with self._restore_lock:
-                    await self._restore(task, progress)
-                state = TaskState(result=TaskResult())
+                    work = self._restore if task.kind is TaskKind.RESTORE else self._upgrade
+                    state = TaskState(result=await work(task, progress) or TaskResult())
             else:
                 state = TaskState(result=await self._execute(task, progress))
         except Exception as error:  # Nothing in a repository may end the worker of a primary.
@@ -159,6 +170,27 @@ class PromotionTasks(BackupTasks):
                 is_needed = member.awaits_restore(time.monotonic_ns())
         if not member.is_primary or self._origin == task.origin:
             raise ServerError(member.failure or "the node was not promoted; see `hamgr status`")
+
+    async def _upgrade(self, task: Task, progress: Progress) -> TaskResult:
+        member, backups, run = self._member, self._backups, self._thread.run
+        with backups.staging_reserved():
+            if task.kind is TaskKind.REHEARSE:
+                return await run(backups.rehearse_upgrade(task, progress))
+            await run(backups.prepare_upgrade(task, progress, lambda: self._release(task)))
+            if self._origin != task.origin:
+                raise ServerError("a restore has replaced the data meanwhile")
+            if refusal := member.upgrade(time.monotonic_ns()):
+                raise ServerError(refusal)
+            log.warning("upgrading to version %d, at an operator's request", task.version)
+            self._on_change()
+            while member.is_restoring or isinstance(member.action, Convert | Install):
+                try:
+                    await asyncio.sleep(_POLL_S)
+                except asyncio.CancelledError:  # The caller must learn which data is in use.
+                    member.abandon_upgrade()
+        if not member.is_primary or self._origin == task.origin:
+            raise ServerError(member.failure or member.upgrade_error or "it was interrupted")
+        return TaskResult()
 
     async def _stage(self, task: Task, progress: Progress) -> int:
         """Prepare the data, for as long as this member could install it."""

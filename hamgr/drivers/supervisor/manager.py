@@ -329,7 +329,7 @@ class DriverManager:
         if driver is None:
             raise RequestRefusedError(f"group {group} has no service {service}")
         if isinstance(request, PausePoolers):
-            await self.quiescing.pause(group)
+            await (self.quiescing.resume if request.is_over else self.quiescing.pause)(group)
             return None
         if not isinstance(driver, Database):
             raise NotADatabaseError((group, service))

@@ -98,6 +98,10 @@ class Quiescing:
         """Pause a group's poolers until it is up under a new epoch, or until their deadline."""
         await self._pause(self._participants(group, is_pooled=True))
 
+    async def resume(self, group: GroupName) -> None:
+        """End a `pause`."""
+        await self._order(self._participants(group, is_pooled=True), None)
+
     async def restart(
         self,
         group: GroupName,

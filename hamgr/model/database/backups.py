@@ -53,6 +53,9 @@ class TaskKind(StrEnum):
     """Restore into `Task.directory`."""
     IGNORE = "ignore"
     """Record that a copy, and not the database, has written `Task.timeline`."""
+    REHEARSE = "rehearse"
+    """Upgrade a copy of the member's data to `Task.version`, and discard it."""
+    UPGRADE = "upgrade"
     POLL = "poll"
     CANCEL = "cancel"
 
@@ -72,6 +75,7 @@ class Task(Struct, frozen=True, kw_only=True):
     directory: str = ""
     port: int = 0
     timeline: int = 0
+    version: int = 0
     is_held: bool = False
     """A restore waits with its data beside the database, until it is sent again without this."""
     serves_app: bool = False
@@ -95,6 +99,8 @@ class TaskResult(Struct, frozen=True, kw_only=True):
     ready_command: tuple[str, ...] = ()
     """Succeeds once the copy accepts connections."""
     client_command: tuple[str, ...] = ()
+    pause_s: float = 0
+    """How long the rehearsed upgrade has taken, or 0 if the data has that version."""
 
 
 class TaskState(Struct, frozen=True, kw_only=True):

@@ -20,6 +20,9 @@ class MemberOperation(StrEnum):
 class PausePoolers(Struct, frozen=True):
     """Pause the poolers until the database is up under a new epoch. This needs no node."""
 
+    is_over: bool = False
+    """End the pause instead."""
+
 
 DatabaseRequest = MemberOperation | PausePoolers | Task
 
@@ -40,8 +43,8 @@ def decode_request(text: str) -> DatabaseRequest:
 
     The field has no tag, because a command and the running agent can be of different versions.
     """
-    if text == "pause-poolers":
-        return PausePoolers()
+    if text in ("pause-poolers", "resume-poolers"):
+        return PausePoolers(is_over=text == "resume-poolers")
     with suppress(ValueError):
         return MemberOperation(text)
     try:

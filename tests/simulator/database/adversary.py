@@ -5,7 +5,8 @@ between reports and replication independently. No commit may be lost all the sam
 behaves like the real engine, and the database must recover without an operator. It then restores
 one member's data or whole machine from a snapshot, and does the same again. Finally it lets
 leases expire, and gives suspended primaries new grants even if they have been replaced.
-Last, it restores the database from a backup, and lets one node lose its state, both amid faults.
+Last, it restores the database from a backup, lets one node lose its state, and upgrades the
+database, all amid faults.
 """
 
 import itertools
@@ -70,6 +71,8 @@ class Adversary:
             if obstacle := self._attack(FAULT_TICKS // 6):
                 return "no recovery", obstacle
             if obstacle := self.interrupt() or self.interrupt_restore(backup) or self.lose_state():
+                return "no recovery", obstacle
+            if obstacle := self.interrupt_upgrade():
                 return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]
@@ -149,6 +152,22 @@ class Adversary:
         if self.recover(RECOVERY_TICKS // 4):
             # An installation that was interrupted can leave no member that may be promoted.
             self.restore_backup("n1", backup)
+        return self.recover()
+
+    def interrupt_upgrade(self) -> str:
+        """Upgrade amid faults and cancellations, and recover. Return the obstacle, or ""."""
+        self._inject()
+        members = [node.member for node in self.site.nodes.values() if node.member]
+        for member in members:
+            if member.action is None and not member.upgrade(self.now):
+                self.trace.append(f"{self.now / SECOND:.2f} upgrade on {member.local.node}")
+        for _ in range(40):
+            if self.rng.random() < 0.08:
+                self.rng.choice(members).abandon_upgrade()
+                self._inject()
+                self._promote_if_needed()
+            self.tick()
+        self.heal()
         return self.recover()
 
     def restore_backup(self, name: NodeName, backup: Data) -> str:

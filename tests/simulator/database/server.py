@@ -287,6 +287,11 @@ class Server:
                 self._start(action.sync_replicas)
             case model.Stop():
                 self._stop(action.clean)
+            case model.Convert():
+                assert self.data is not None and not self.running
+                log = [*self.data.log, self._ledger.new_record(action.timeline)]
+                self._staging = Data(f"{self.data.system}^", log, action.timeline)
+                return self.repair_error
             case model.Install():
                 self.data, self._staging = self._staging, None
             case model.Fetch() | model.Rewind():

@@ -9,6 +9,7 @@ from hamgr.databases.promotion.local import REPORT_INTERVAL, without_offsets
 from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
     CommitMode,
+    Convert,
     Fetch,
     Policy,
     Position,
@@ -23,6 +24,7 @@ from tests.simulator.database.hold import Hold
 from tests.simulator.database.server import Data, Ledger, Server, Violation
 
 TICK: Duration = 50 * MILLISECOND
+_SLOW = (Fetch, Rewind, Convert)
 Link = Callable[[NodeName, NodeName], bool]
 
 
@@ -164,7 +166,7 @@ class Site:
                     return  # The worker reports before its next observation.
         if member.action is None and (action := member.decide(server.observe(), now)):
             server.begin(action)
-            node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, Fetch | Rewind) else 1)
+            node.busy_ticks = self._rng.randint(0, 10 if isinstance(action, _SLOW) else 1)
 
     def _send(self, node: Node, report: PromotionReport, now: Instant) -> None:
         if without_offsets(report) == node.sent[0] and now - node.sent[1] < REPORT_INTERVAL:

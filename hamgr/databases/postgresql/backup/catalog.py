@@ -20,6 +20,7 @@ from msgspec import DecodeError, Meta, json
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup import periods
 from hamgr.databases.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
+from hamgr.databases.postgresql.layout import DEBIAN_PROGRAMS
 from hamgr.databases.postgresql.pgbackrest.repository import (
     BackupInfo,
     ProgramError,
@@ -117,7 +118,9 @@ class Catalog:
     """The contents of a stanza, as of the last `refresh`."""
 
     def __init__(self, repository: Repository, stanza: Stanza, programs: Path) -> None:
-        self.repository, self.stanza, self._programs = repository, stanza, programs
+        self.repository, self.stanza, self.programs = repository, stanza, programs
+        if programs.is_relative_to(DEBIAN_PROGRAMS):
+            self.programs = DEBIAN_PROGRAMS / stanza.db[-1].version / "bin"
         self.segments: dict[str, str] = {}
         """The name under which each WAL file is stored."""
         self.timelines = {1}
@@ -146,6 +149,14 @@ class Catalog:
                 "backup.repository and backup.stanza"
             )
         catalog = cls(repository, stanza, programs)
+        await catalog.refresh()
+        return catalog
+
+    async def as_of(self, backup: BackupInfo) -> "Catalog":
+        """Return the catalog of the major version that a backup has."""
+        if (stanza := self.stanza.as_of(backup)) == self.stanza:
+            return self
+        catalog = Catalog(self.repository, stanza, self.programs)
         await catalog.refresh()
         return catalog
 
@@ -307,7 +318,7 @@ class Catalog:
             name = chain.lineage.file_at(offset, size)
             limit = [f"--end={format_lsn(end)}"] if end < offset + size else []
             with tempfile.TemporaryDirectory(dir=self.repository.directory) as directory:
-                file, program = Path(directory, name), self._programs / "pg_waldump"
+                file, program = Path(directory, name), self.programs / "pg_waldump"
                 if not await self.repository.fetch(self.stanza, self.segments[name], file):
                     raise ServerError(f"the WAL file {name} is damaged; choose an earlier time")
                 line = await execute("sh", "-c", _LAST_END, program, *limit, file)
@@ -391,7 +402,7 @@ class Catalog:
                     self._damaged.add(name)
                     raise _DamagedFileError
                 self._segment_bytes = self._segment_bytes or (await run_blocking(file.stat)).st_size
-                line = await execute("sh", "-c", _LAST_COMMIT, self._programs / "pg_waldump", file)
+                line = await execute("sh", "-c", _LAST_COMMIT, self.programs / "pg_waldump", file)
             if len(self._commits) > _COMMITS_MAX:
                 self._commits.clear()
             self._commits[stored] = None

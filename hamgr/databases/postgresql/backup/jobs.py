@@ -50,7 +50,8 @@ async def back_up(
         await repository.create_stanza()
     if not await job.wait((files.directory / PERMIT_FILE).exists):
         raise ServerError("the primary does not archive its WAL; see `hamgr status`")
-    fulls = [each for each in (stanza.backup if stanza else ()) if each.type == "full"]
+    own = [b for b in stanza.backup if b.database.id == stanza.db[-1].id] if stanza else []
+    fulls = [each for each in own if each.type == "full"]
     damaged = await repository.incomplete_backups(fulls) if fulls else set()
     has_base = bool(fulls) and fulls[-1].label not in damaged and "full" not in arguments
     kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"

@@ -20,7 +20,13 @@ from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, ignore_advice, merge_periods
 from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
 from hamgr.databases.postgresql.configuration import ServerFiles
-from hamgr.databases.postgresql.pgbackrest.repository import OTHER_CONTENT, ProgramError, Repository
+from hamgr.databases.postgresql.layout import PREDECESSOR_FILE
+from hamgr.databases.postgresql.pgbackrest.repository import (
+    OTHER_CONTENT,
+    ProgramError,
+    Repository,
+    execute,
+)
 from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
 from hamgr.databases.postgresql.programs import FIRST_USER_OID, WAL_FILE, wal_file_offset
 from hamgr.databases.postgresql.session import PostgresqlSession
@@ -70,7 +76,7 @@ class BackupMonitor(ArchiveMonitor):
 
     def __init__(self, files: ServerFiles, archiver: Archiver) -> None:
         self._files, self._spool, self._state = files, archiver.spool, archiver.state
-        self._wal = files.layout.data / "pg_wal"
+        self._layout = files.layout
         super().__init__(files.service.name, files.directory, lambda: files.settings.backup)
 
     def _reset(self) -> None:
@@ -108,6 +114,10 @@ class BackupMonitor(ArchiveMonitor):
         await self.tablespaces.check(session)
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
+        if self._begins_history(catalog, primary):
+            await execute(*repository.command, "stanza-upgrade")
+            self._catalog = None
+            catalog = await self._read_catalog(repository)
         if await self.is_foreign(catalog, primary):
             self.forbid_archiving()
             raise ServerError(await self._describe_foreign(session, catalog, primary))
@@ -124,7 +134,7 @@ class BackupMonitor(ArchiveMonitor):
         await self._unblock_archiver(session, repository, primary)
         await repository.save_archive_info()
         await catalog.store_creations(self._state)
-        await archive_commit(session, self._wal, ARCHIVE_WAIT_S)
+        await archive_commit(session, self._layout.wal, ARCHIVE_WAIT_S)
         size = primary.segment_bytes
         waiting = filter(WAL_FILE.fullmatch, await run_blocking(self._spool.ready))
         archived = min((primary.offset, *(wal_file_offset(name, size) for name in waiting)))
@@ -192,7 +202,7 @@ class BackupMonitor(ArchiveMonitor):
             "pg_current_wal_flush_lsn() - '0/0', bytes_per_wal_segment "
             "FROM pg_control_system(), pg_control_init()"
         )
-        lineage = await run_blocking(lambda: Lineage.read(self._wal, timeline_of(name)))
+        lineage = await run_blocking(lambda: Lineage.read(self._layout.wal, timeline_of(name)))
         return Primary(system % 2**64, lineage, int(offset), size)
 
     async def _read_catalog(self, repository: Repository) -> Catalog:
@@ -218,10 +228,16 @@ class BackupMonitor(ArchiveMonitor):
         """Return whether this cluster has archived to the repository."""
         return bool(self._state[f"{keys.REPOSITORY}:{repository.settings.checksum}"])
 
+    def _begins_history(self, catalog: Catalog, primary: Primary) -> bool:
+        """Return whether the data has replaced the stanza's, which has another major version."""
+        file = self._layout.data / PREDECESSOR_FILE
+        is_other = catalog.stanza.db[-1].system != primary.system
+        return is_other and file.exists() and file.read_bytes() == catalog.stanza.key
+
     async def is_foreign(self, catalog: Catalog, primary: Primary) -> bool:
         """Return whether another cluster has written the repository. Raises like `Catalog`."""
         if catalog.stanza.db[-1].system != primary.system:
-            return True
+            return not self._begins_history(catalog, primary)
         own, archived = primary.lineage, await catalog.lineage(max(catalog.timelines))
         if catalog.owners.get(own.key) is False:
             return True  # The first site has kept the repository.
@@ -241,13 +257,13 @@ class BackupMonitor(ArchiveMonitor):
         if not names and await catalog.lineage(lineage.timeline) != lineage:
             names.append(history_name(lineage.timeline))
         oldest = min((each.archive.start or "~" for each in catalog.backups), default="~")
-        for name in await run_blocking(lambda: segments.written(self._wal)):
+        for name in await run_blocking(lambda: segments.written(self._layout.wal)):
             offset = wal_file_offset(name, size)
             is_complete = offset + size <= primary.offset and lineage.file_at(offset, size) == name
             if is_complete and name >= oldest and name not in catalog.segments:
                 names.append(name)
         waiting = await run_blocking(self._spool.ready)
-        files = [self._wal / name for name in names if name not in waiting]
+        files = [self._layout.wal / name for name in names if name not in waiting]
         for file in filter(Path.exists, files):
             await catalog.repository.push(file)
             log.info("archived %s, which was missing from the repository", file.name)
@@ -264,7 +280,7 @@ class BackupMonitor(ArchiveMonitor):
             return
         for name in sorted(await run_blocking(self._spool.ready)):
             try:
-                await repository.push(self._wal / name)
+                await repository.push(self._layout.wal / name)
                 return
             except ProgramError as error:
                 if error.status != OTHER_CONTENT:

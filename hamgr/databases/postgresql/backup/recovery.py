@@ -92,7 +92,7 @@ class BackupRecovery:
     async def tablespaces(self) -> dict[str, Path]:
         """Return the location that each "pg_tblspc/OID" had. Check the major version as well."""
         version = self.catalog.stanza.db[-1].version
-        if f" {version}." not in await run(self._files.layout.bin / "postgres", "--version"):
+        if f" {version}." not in await run(self.catalog.programs / "postgres", "--version"):
             raise ServerError(f"the backups need PostgreSQL {version}; install that version")
         stanza = await self.catalog.repository.read_stanza(self.chain.backup.label)
         found = (
@@ -210,7 +210,7 @@ class BackupRecovery:
         (data / AUTO_FILE).unlink()
         (data / "standby.signal").unlink(missing_ok=True)
         (data / "recovery.signal").touch()
-        control = await ControlData.read(self._files.layout.bin, data)
+        control = await ControlData.read(self.catalog.programs, data)
         prepared, name = 0, "max_prepared_transactions"
         with suppress(ServerError, ValueError):  # It may have been raised since the backup.
             prepared = int(await self._files.read(name))
@@ -236,7 +236,7 @@ class BackupRecovery:
             try:
                 await execute(
                     # The server loads the libraries to compute this value.
-                    *(self._files.layout.bin / "postgres", "-C", "shared_memory_size", "-D", data),
+                    *(self.catalog.programs / "postgres", "-C", "shared_memory_size", "-D", data),
                     "--config-file=/dev/null",
                     *(f"--{key}={value}" for key, value in parameters.items()),
                 )
@@ -285,7 +285,8 @@ class BackupRecovery:
         with tempfile.TemporaryDirectory(dir=files.directory) as name:
             parameters = {**self.parameters, **self._recovery_parameters(data), **target}
             parameters |= {"unix_socket_directories": name, "port": files.settings.port}
-            argv = configure_server(files, Path(name), data, parameters)
+            configure_server(files, Path(name), data, parameters)
+            argv = (self.catalog.programs / "postgres", "-D", name)
             server = asyncio.create_task(execute(*argv, timeout_s=None, on_line=on_line))
             try:
                 # Without hot standby, a server in recovery has the status "standby".
@@ -309,17 +310,13 @@ class BackupRecovery:
 
 def configure_server(
     files: ServerFiles, directory: Path, data: Path, parameters: Mapping[str, object]
-) -> tuple[str, ...]:
-    """Write a configuration that admits the server's user, and passwords if it listens on TCP.
-
-    Return the server's command.
-    """
+) -> None:
+    """Write a configuration that admits the server's user, and passwords if it listens on TCP."""
     rules = f"local all {files.settings.user} peer\nhost all all 127.0.0.1/32 md5\n"
     (directory / "pg_hba.conf").write_text(rules)
     (directory / "pg_ident.conf").touch()
     text = parameter_lines({**parameters, "data_directory": data})
     (directory / "postgresql.conf").write_text(text)
-    return str(files.layout.bin / "postgres"), "-D", str(directory)
 
 
 def remove_tree(directory: Path) -> None:

@@ -1,6 +1,7 @@
 """Lists, checks and restores backups for `replicated.backup_tasks`."""
 
 import asyncio
+import math
 import time
 from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
@@ -14,10 +15,13 @@ from hamgr.databases.postgresql.backup.catalog import Catalog, describe, merge_p
 from hamgr.databases.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
 from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, BackupRecovery
 from hamgr.databases.postgresql.configuration import ServerFiles
+from hamgr.databases.postgresql.layout import PREDECESSOR_FILE
 from hamgr.databases.postgresql.repairs import Repairs
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
+from hamgr.databases.postgresql.upgrade import Conversion
 from hamgr.databases.postgresql.volumes import WAL, Inventory
+from hamgr.databases.promotion.model import Convert
 from hamgr.databases.runtime.backup_tasks import (
     FOREIGN,
     LISTED_MAX,
@@ -42,6 +46,9 @@ class PostgresBackups:
         self._files, self._layout, self._state = files, files.layout, state
         self._monitor, self._repairs = monitor, repairs
         self._copy_thread: ServerThread | None = None
+        self._conversion: Conversion | None = None
+        self._predecessor = b""
+        """The stanza's current entry, as the last task has found it."""
 
     def staging_reserved(self) -> AbstractContextManager[None]:
         """Keep repairs from using the staging area."""
@@ -56,16 +63,19 @@ class PostgresBackups:
         if task.kind is TaskKind.IGNORE:
             await self._ignore(task)
             return TaskResult()
+        catalog, chains, listed = await self._read_catalog(task), [], []
         if task.kind is TaskKind.CHECK:
-            recovery = await self._prepare(task)
+            recovery = await self._prepare(task, catalog)
             await self._plan(recovery)
-            catalog, chains, listed = recovery.catalog, [recovery.chain], [recovery.chain.backup]
+            chains, listed = [recovery.chain], [recovery.chain.backup]
         else:
-            catalog = await self._read_catalog(task)
-            chains = await catalog.chains(self._state)
-            listed = catalog.backups[-LISTED_MAX:]
+            for backup in {each.database.id: each for each in catalog.stanza.backup}.values():
+                history = await catalog.as_of(backup)
+                if history.programs.exists():
+                    chains += await history.chains(self._state)
+                listed += history.backups
         return TaskResult(
-            backups=tuple(map(describe, listed)),
+            backups=tuple(map(describe, listed[-LISTED_MAX:])),
             periods=merge_periods(chains)[-LISTED_MAX:],
             is_foreign=await self._is_foreign(catalog),
         )
@@ -74,28 +84,60 @@ class PostgresBackups:
         self, task: Task, used_timeline: int, progress: Progress, release: Release
     ) -> int:
         """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
-        layout, recovery = self._layout, await self._prepare(task)
-        catalog, is_foreign = recovery.catalog, await self._is_foreign(recovery.catalog)
+        layout, catalog = self._layout, await self._read_catalog(task)
+        recovery, is_foreign = await self._prepare(task, catalog), await self._is_foreign(catalog)
         if is_foreign and not task.is_old_site_down:
             raise ServerError(FOREIGN)
         async with self._repairs.lock:
             locations = await self._plan(recovery)
             links = {link: path / rebuild.STAGED for link, path in locations.items()}
-            used_timeline = max(used_timeline, catalog.newest_timeline)
+            used_timeline = max(
+                used_timeline, catalog.newest_timeline, recovery.catalog.newest_timeline
+            )
             await run_blocking(lambda: rebuild.discard_staging(layout, locations.values()))
             try:
                 await run_blocking(lambda: make_directory(layout.staging))
                 await recovery.run(layout.staging, links, progress, used_timeline=used_timeline)
                 await run_blocking(lambda: self._complete_staging(is_foreign))
+                write_file(layout.staging / PREDECESSOR_FILE, catalog.stanza.key)
                 await release()
                 if is_foreign:
                     await self._require_unchanged(catalog)
                 await self._archive_latest()  # A later restore can then undo this one.
-                return (await programs.ControlData.read(layout.bin, layout.staging)).timeline
+                control = await programs.ControlData.read(recovery.catalog.programs, layout.staging)
+                return control.timeline
             except BaseException:
                 with suppress(OSError):
                     await run_blocking(lambda: rebuild.discard_staging(layout, locations.values()))
                 raise
+
+    async def rehearse_upgrade(self, task: Task, progress: Progress) -> TaskResult:
+        """Upgrade a copy of the running server. Raises ServerError or OSError."""
+        if self._layout.version == task.version:
+            return TaskResult()
+        conversion = Conversion(self._files, task.version, progress)
+        async with self._repairs.lock:
+            await conversion.check()
+            return TaskResult(pause_s=await conversion.rehearse())
+
+    async def prepare_upgrade(self, task: Task, progress: Progress, release: Release) -> None:
+        """Do what can precede the primary's stop. Raises ServerError or OSError."""
+        files = self._files
+        self._conversion = Conversion(files, task.version, progress)
+        await self._conversion.check()
+        stanza = files.settings.backup and await files.repository().read_stanza()
+        self._predecessor = stanza.key if stanza else b""
+        with closing(PostgresqlSession(files.local_conninfo)) as session:
+            await session.query("CHECKPOINT", timeout_s=None)
+        await release()
+        await self._archive_latest()
+
+    async def convert(self, action: Convert) -> None:
+        """Perform the action that follows `prepare_upgrade`. Raises ServerError or OSError."""
+        assert self._conversion is not None
+        async with self._repairs.lock:
+            await self._conversion.stage(action.timeline)
+            write_file(self._layout.staging / PREDECESSOR_FILE, self._predecessor)
 
     async def _ignore(self, task: Task) -> None:
         catalog, number = await self._read_catalog(task), task.timeline
@@ -128,8 +170,18 @@ class PostgresBackups:
             await self._archive_latest()
         return await Catalog.read(repository, self._layout.bin)
 
-    async def _prepare(self, task: Task) -> BackupRecovery:
-        catalog = await self._read_catalog(task)
+    async def _prepare(self, task: Task, catalog: Catalog | None = None) -> BackupRecovery:
+        """Choose the backup. One from before an upgrade brings the former version back."""
+        catalog = catalog or await self._read_catalog(task)
+        earlier = [b for b in catalog.stanza.backup if b.timestamp.stop < (task.target or math.inf)]
+        for backup in [each for each in earlier if task.backup in ("", each.label)][-1:]:
+            catalog = await catalog.as_of(backup)
+        if not (catalog.programs / "postgres").exists():
+            version = catalog.stanza.db[-1].version
+            raise ServerError(
+                f"the backups of that time need PostgreSQL {version}; install postgresql-{version} "
+                "on all nodes, or choose a time after the upgrade"
+            )
         restored = await run_blocking(self._last_restore)
         chain = await catalog.choose(self._state, task.target, task.backup, restored)
         return BackupRecovery(self._files, catalog, chain, task.target)
@@ -203,10 +255,9 @@ class PostgresBackups:
         sockets = directory if task.serves_app else layout.sockets
         address = {"port": task.port, "unix_socket_directories": sockets}
         address |= {"listen_addresses": "127.0.0.1"} if task.serves_app else {}
+        recoveries.configure_server(files, directory, data, {**recovery.parameters, **address})
         return TaskResult(
-            start_command=recoveries.configure_server(
-                files, directory, data, {**recovery.parameters, **address}
-            ),
+            start_command=(str(recovery.catalog.programs / "postgres"), "-D", str(directory)),
             ready_command=("grep", "-q", "^ready", str(data / "postmaster.pid")),
             client_command=("psql", "-h", str(sockets), "-p", str(task.port)),
         )

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, field, json
+from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup import programs
@@ -137,6 +138,15 @@ class Stanza(Struct):
     db: list[_Database] = []
     backup: list[BackupInfo] = []
     repo: list[_Repository] = []
+
+    @property
+    def key(self) -> bytes:
+        """Identifies the current entry of `db`."""
+        return f"{self.db[-1].id} {self.db[-1].system}\n".encode()
+
+    def as_of(self, backup: BackupInfo) -> "Stanza":
+        """Return the stanza without the major versions that have followed a backup."""
+        return replace(self, db=[each for each in self.db if each.id <= backup.database.id])
 
 
 class _File(Struct):

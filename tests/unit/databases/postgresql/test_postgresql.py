@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.config.load import ParseResult, parse
-from hamgr.databases.postgresql import checks, layout, listeners
+from hamgr.databases.postgresql import checks, layout, listeners, rebuild
 from hamgr.databases.postgresql.configuration import RoleSettings, ServerFiles, sync_replica_names
 from hamgr.databases.postgresql.driver import PostgresqlDriver
 from hamgr.databases.postgresql.layout import LayoutError, find_layout, read_parameter
@@ -18,7 +18,7 @@ from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.databases.promotion.model import Policy, Stored, SyncReplicas
 from hamgr.databases.runtime.messages import Configure
 from hamgr.databases.runtime.store import SLOT_BYTES, StateFile
-from hamgr.databases.runtime.system import last_lines
+from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.drivers.units import definition
 from hamgr.model.database.state import Ballot
@@ -152,7 +152,7 @@ def test_existing_cluster_determines_the_version(debian: Path) -> None:
     assert (found.bin, found.config) == (debian / "programs/15/bin", debian / "config/15/main")
     other = find_layout(PostgresqlSettings(cluster="other"))
     assert other.data == other.config == debian / "data/17/other"
-    (debian / "config/17/main").mkdir(parents=True)
+    shutil.copytree(found.config, debian / "config/17/main")
     with pytest.raises(LayoutError):
         find_layout(PostgresqlSettings())
 
@@ -161,13 +161,40 @@ def test_recorded_layout_lasts_until_its_cluster_is_dropped(debian: Path) -> Non
     found = find_layout(PostgresqlSettings(), "crm.db")
     layout.record_layout(PostgresqlSettings(), "crm.db")
     (debian / "config/17/main").mkdir(parents=True)
-    for settings in (PostgresqlSettings(), PostgresqlSettings(version=15)):
+    for settings in (PostgresqlSettings(), PostgresqlSettings(version=17)):
         assert find_layout(settings, "crm.db") == found
     with pytest.raises(LayoutError):
-        find_layout(PostgresqlSettings(version=17), "crm.db")
+        find_layout(PostgresqlSettings(data_directory="/elsewhere"), "crm.db")
     for directory in (found.config, found.data):
         shutil.rmtree(directory)
     assert find_layout(PostgresqlSettings(), "crm.db").bin == debian / "programs/17/bin"
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_layout_follows_the_version_of_the_installed_data(debian: Path, is_fixed: bool) -> None:
+    settings = PostgresqlSettings(data_directory=str(debian / "data/15/main") * is_fixed)
+    found = find_layout(settings, "crm.db")
+    for version in (17, 15):
+        found.staging.mkdir()
+        (found.staging / "PG_VERSION").write_text(f"{version}\n")
+        rebuild.install(found, keep=True)
+        assert found == find_layout(settings, "crm.db")
+        assert found.bin == debian / f"programs/{version}/bin"
+        assert found.data == debian / f"data/{15 if is_fixed else version}/main"
+        assert (found.data / "PG_VERSION").read_text() == f"{version}\n"
+        [file] = debian.glob("config/*/main/postgresql.conf")
+        assert file.parent == found.config == debian / f"config/{version}/main"
+        assert read_parameter(file, "data_directory") == str(found.data)
+
+
+def test_other_version_needs_its_programs_and_free_directories(debian: Path) -> None:
+    with pytest.raises(ServerError, match="postgresql-16"):
+        find_layout(PostgresqlSettings()).for_version(16)
+    with pytest.raises(ServerError, match="bin_directory"):
+        find_layout(PostgresqlSettings(bin_directory=f"{debian}/programs/15/bin")).for_version(17)
+    (debian / "data/17/main/base").mkdir(parents=True)
+    with pytest.raises(ServerError, match="pg_dropcluster"):
+        find_layout(PostgresqlSettings()).for_version(17)
 
 
 def test_generated_files_keep_the_lines_of_the_operator(debian: Path) -> None:

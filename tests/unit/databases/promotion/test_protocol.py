@@ -11,6 +11,7 @@ from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
     CommitLoss,
     CommitMode,
+    Convert,
     Data,
     Fetch,
     Install,
@@ -948,6 +949,51 @@ def test_restore_is_refused_beside_a_primary_and_without_the_voters() -> None:
     run.wait(3)
     assert run.restore_backup("n1", backup)
     assert member(run, "n1").is_primary
+
+
+def converting() -> Adversary:
+    run = started()
+    assert member(run, "n2").upgrade(run.now)
+    assert not member(run, "n1").upgrade(run.now)
+    while not isinstance(member(run, "n1").action, Convert):
+        run.tick()
+    run.site.nodes["n1"].busy_ticks = 20
+    return run
+
+
+def test_upgrade_keeps_every_commit_and_replaces_the_replicas() -> None:
+    run = converting()
+    before = run.site.servers["n1"].observe().system
+    run.wait(5)
+    assert run.recover() == ""
+    assert before not in {each.observe().system for each in run.site.servers.values()}
+
+
+@pytest.mark.parametrize("end", ["cancellation", "error", "power cut"])
+def test_interrupted_upgrade_leaves_the_former_data_and_needs_no_copy(end: str) -> None:
+    run = converting()
+    before = run.site.servers["n1"].observe().system
+    copies(run, "n2")
+    if end == "cancellation":
+        member(run, "n1").abandon_upgrade()
+    elif end == "error":
+        run.site.servers["n1"].repair_error = "pg_upgrade has failed"
+    else:
+        run.switch_off("n1")
+        run.promote("n2")
+    run.wait(8)
+    assert commits_during(run, 3)
+    run.heal()
+    assert run.recover() == ""
+    assert {each.observe().system for each in run.site.servers.values()} == {before}
+    assert not copies(run, "n2")
+
+
+def test_upgrade_is_refused_while_only_the_primary_has_the_commits() -> None:
+    run = started()
+    run.site.servers["n1"].refuses_streaming = True
+    run.wait(15)
+    assert member(run, "n1").upgrade(run.now)
 
 
 def restart_in_maintenance(run: Adversary, *names: str) -> None:
