@@ -10,10 +10,17 @@
     hamgr_seconds: "{{ hamgr_wait | default(300) | int }}"
     hamgr_cluster: "{{ hamgr_status.stdout | from_json }}"
     hamgr_self: "{{ hamgr_cluster.nodes | selectattr('name', 'eq', hamgr_cluster.node) | first }}"
+    hamgr_retries: "{{ hamgr_seconds | int // 5 + 1 }}"
+    # The reboots also do the pending restarts. Two releases differ in collations and versions.
+    hamgr_expected: "{{ ['pending_restart'] + ['environment_mismatch'] * (hamgr_release is defined) }}"
   tasks:
     - name: Wait for a healthy cluster
-      ansible.builtin.command: hamgr status --json --wait {{ hamgr_seconds }}
+      ansible.builtin.command: hamgr status --json --wait 3
       register: hamgr_status
+      until: >-
+        not (hamgr_status.stdout | from_json).problems | rejectattr('code', 'in', hamgr_expected) | list
+      retries: "{{ hamgr_retries }}"
+      delay: 2
       changed_when: false
       failed_when: hamgr_status.rc not in [0, 1, 2, 3]
       check_mode: false
@@ -21,18 +28,26 @@
     - name: Check that the cluster can spare this node
       ansible.builtin.assert:
         that:
-          # The reboots also do the pending restarts.
-          - hamgr_cluster.problems | rejectattr('code', 'eq', 'pending_restart') | list | length == 0
           - hamgr_cluster.voters > 1
           - hamgr_cluster.nodes | selectattr('standby') | list | length == 0
-        fail_msg: >-
-          The cluster must be healthy, have several voters and have no node in standby.
-          {{ hamgr_cluster.problems | map(attribute='text') | join('; ') }}
+        fail_msg: The cluster must have several voters, and no node in standby.
         quiet: true
 
-    - name: Update the package lists
-      ansible.builtin.apt:
-        update_cache: true
+    - name: Select the new release, and keep the PostgreSQL that has the data
+      ansible.builtin.shell: |
+        set -e
+        . /etc/os-release
+        find /etc/apt -type f -path '*/sources.list*' \
+          -exec sed -i "s/\b$VERSION_CODENAME\b/{{ hamgr_release }}/g" {} +
+        for server in /usr/lib/postgresql/*/bin/postgres; do
+          [ ! -e "$server" ] || apt-mark manual "postgresql-$(basename "${server%/bin/*}")"
+        done
+      when: hamgr_release is defined
+      changed_when: true
+
+    - name: Update the package lists # noqa: command-instead-of-module
+      ansible.builtin.command: apt-get update --error-on=any
+      changed_when: true
 
     # The command fails if a group is still running on the node.
     - name: Move all groups off the node
@@ -49,15 +64,24 @@
 
     - name: Patch the node
       block:
-        - name: Upgrade the packages
-          ansible.builtin.apt:
-            upgrade: safe
-            force_apt_get: true
+        # The module `apt` runs in the Python that a new release replaces.
+        - name: Upgrade the packages # noqa: command-instead-of-module
+          ansible.builtin.command: >-
+            apt-get -y -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold
+            {{ 'full-upgrade' if hamgr_release is defined else 'upgrade --with-new-pkgs' }}
+          environment:
+            DEBIAN_FRONTEND: noninteractive
+          changed_when: true
       always:
         - name: Restore the selection of hamgr
           ansible.builtin.dpkg_selections:
             name: hamgr
             selection: "{{ hamgr_hold.before }}"
+
+    - name: Run the command for the application's own software # noqa: command-instead-of-shell
+      ansible.builtin.shell: "{{ hamgr_after_upgrade }}"
+      when: hamgr_after_upgrade is defined
+      changed_when: true
 
     - name: Reboot
       ansible.builtin.reboot:
@@ -81,9 +105,10 @@
       changed_when: true
 
     - name: Wait until the cluster is healthy again
-      ansible.builtin.command: hamgr status --json --wait {{ hamgr_seconds }}
+      ansible.builtin.command: hamgr status --json --wait 3
       register: hamgr_end
+      until: not (hamgr_end.stdout | from_json).problems | rejectattr('code', 'in', hamgr_expected) | list
+      retries: "{{ hamgr_retries }}"
+      delay: 2
       changed_when: false
-      failed_when: >-
-        (hamgr_end.stdout | from_json).problems | rejectattr('code', 'eq', 'pending_restart')
-        | list | length > 0
+      failed_when: hamgr_end.rc not in [0, 1, 2, 3]

@@ -36,6 +36,7 @@ from hamgr.databases.mariadb.settings import ARBITRATOR_NAME, MariadbSettings, p
 from hamgr.databases.mariadb.state import GaleraState
 from hamgr.databases.mariadb.suspicion import SuspectTimeout
 from hamgr.databases.mariadb.unreplicated import UnreplicatedTables
+from hamgr.databases.mariadb.upgrade import upgrade_tables
 from hamgr.databases.mariadb.writer import WriterRole
 from hamgr.databases.mysql.diagnosis import SERVER_FAULTS, schema_change_details
 from hamgr.databases.mysql.settings import arguments
@@ -116,7 +117,7 @@ class MariadbServer(SelfElectingServer):
         self._certificate = ""
         self._source_mb = self._pid_with_data = 0
         self._client_settings: dict[str, int] = {}
-        self._binary_log = ""
+        self._binary_log = self._upgrade_error = ""
         self._space_error = ""
         """Why the present join cannot make a full copy."""
         self._needs_copy = False
@@ -500,6 +501,15 @@ class MariadbServer(SelfElectingServer):
             raise ServerError(self._seen.problem)
         await run_blocking(self._take_vote)
         await run_blocking(lambda: self._scan(every_s=0))
+        try:
+            await upgrade_tables(settings, await run_blocking(self._version))
+            self._upgrade_error = ""
+        except (ServerError, OSError) as error:
+            self._upgrade_error = f"{error}; remove the cause, and run `hamgr database restart`"
+
+    def _version(self) -> str:
+        with closing(MariadbSession(self.settings)) as session:
+            return str(session.query("SELECT @@version")[0][0])
 
     def _take_vote(self) -> None:
         with closing(MariadbSession(self.settings)) as session:
@@ -553,6 +563,8 @@ class MariadbServer(SelfElectingServer):
                 "convert the tables that `hamgr doctor` lists, and then run "
                 "`hamgr database reinit` for each replica"
             )
+        if self._upgrade_error:
+            details[WARNING] = self._upgrade_error
         if member.is_unlisted:
             details[WARNING] = state.UNLISTED
         if member.is_writable and member.votes < len(member.component):

@@ -953,6 +953,7 @@ def test_restore_is_refused_beside_a_primary_and_without_the_voters() -> None:
 
 def converting() -> Adversary:
     run = started()
+    run.wait(3)
     assert member(run, "n2").upgrade(run.now)
     assert not member(run, "n1").upgrade(run.now)
     while not isinstance(member(run, "n1").action, Convert):

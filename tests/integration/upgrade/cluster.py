@@ -1,0 +1,60 @@
+"""A hand-written PostgreSQL group with poolers, backups, and indexes that need a collation."""
+
+import math
+import time
+from collections.abc import Sequence
+
+from hamgr.options.times import format_time
+from tests.integration.install.nodes import STORAGE, Node, wait_for
+from tests.integration.postgresql.pooled import Pooled
+from tests.integration.postgresql.writer import DATABASE, Commit
+from tests.integration.upgrade.newer_postgresql import NEW, OLD
+from tests.soak.database import Options
+
+OPERATION_S = 1200
+OPTIONS = Options(
+    timing="1s",
+    keys=f'version = {OLD}\nbackup = {{ repository = "{STORAGE}/backups" }}\n',
+)
+UPGRADE = f"hamgr database upgrade --to {NEW} --yes"
+_WORDS = (
+    "CREATE COLLATION german (provider = icu, locale = 'de')",
+    "CREATE TABLE words (word text COLLATE german PRIMARY KEY)",
+    "INSERT INTO words SELECT md5(n::text) FROM generate_series(1, 1000) AS n",
+)
+
+
+class Upgradable(Pooled):
+    """The cluster of the tests of PostgreSQL's and Debian's upgrades."""
+
+    def prepare_site(self) -> None:
+        self.nodes[0].run(f"install -d -o postgres {STORAGE}/backups")
+
+    def create_schema(self, primary: Node) -> None:
+        super().create_schema(primary)
+        self.sql(primary, *_WORDS, database=DATABASE)
+
+    def version(self, node: Node) -> int:
+        return int(self.sql(node, "SHOW server_version_num")[0]) // 10000
+
+    def index_file(self, node: Node) -> list[str]:
+        """Return a value that changes when the index with the ICU collation is rebuilt."""
+        return self.sql(node, "SELECT pg_relation_filenode('words_pkey')", database=DATABASE)
+
+    def wait_replicated(self, commits: Sequence[Commit], version: int) -> None:
+        """Wait for a healthy cluster in which each member has this version and these commits."""
+        self.wait_healthy()
+        assert {self.version(node) for node in self.nodes} == {version}
+        wait_for(lambda: not any(self.missing(n, commits) for n in self.nodes), "all commits")
+
+    def mark(self, word: str) -> str:
+        """Insert a word, and return a time at which it was the last one."""
+        self.sql(self.holder(), f"INSERT INTO words VALUES ('-{word}')", database=DATABASE)
+        time.sleep((at := math.ceil(time.time())) + 1 - time.time())
+        return format_time(at)
+
+    def restore(self, at: str) -> set[str]:
+        """Restore the database, and return the words of `mark`."""
+        self.nodes[0].run(f"hamgr database restore --to {at} --yes", OPERATION_S)
+        query = "SELECT substr(word, 2) FROM words WHERE starts_with(word, '-')"
+        return set(self.sql(self.holder(), query, database=DATABASE))
