@@ -86,6 +86,7 @@ SLOW_BUGS = {
     "two_voters_changed",
     "replaced_data_counted",
     "installed_without_mark",
+    "replaced_primary_upgraded",
 }
 
 

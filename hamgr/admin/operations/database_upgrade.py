@@ -21,7 +21,7 @@ RESTART_S = 3
 """The time that the stop and the promotion add to the conversion."""
 WAIT_MAX_S = 20
 """For a longer pause, an application's users get the maintenance page instead of waiting."""
-RENEWAL_S = 2.0
+RENEWAL_S = 5.0
 """How often the poolers' pause is renewed. It ends by itself if the leader fails."""
 
 

@@ -54,7 +54,7 @@ class Layout:
     @property
     def version(self) -> int:
         """The major version of Debian's programs, or 0 for others."""
-        return int(self.bin.parent.name) if self.bin.parent.parent == DEBIAN_PROGRAMS else 0
+        return debian_version_of(self.bin)
 
     @property
     def wal(self) -> Path:
@@ -137,6 +137,12 @@ class Layout:
         if former.parent != self.config and former.exists():
             former.rename(former.with_suffix(".conf.replaced"))
             sync_directory(former.parent)
+
+
+def debian_version_of(programs: Path) -> int:
+    """Return the major version that a directory of programs has in Debian's layout, or 0."""
+    name = programs.parent.name
+    return int(name) if name.isdigit() and programs.parent.parent == DEBIAN_PROGRAMS else 0
 
 
 def find_layout(settings: PostgresqlSettings, name: str = "") -> Layout:

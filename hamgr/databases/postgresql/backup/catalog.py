@@ -20,7 +20,7 @@ from msgspec import DecodeError, Meta, json
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup import periods
 from hamgr.databases.postgresql.archive_state import CONFLICT, CREATION, ArchiveState
-from hamgr.databases.postgresql.layout import DEBIAN_PROGRAMS
+from hamgr.databases.postgresql.layout import DEBIAN_PROGRAMS, debian_version_of
 from hamgr.databases.postgresql.pgbackrest.repository import (
     BackupInfo,
     ProgramError,
@@ -119,7 +119,7 @@ class Catalog:
 
     def __init__(self, repository: Repository, stanza: Stanza, programs: Path) -> None:
         self.repository, self.stanza, self.programs = repository, stanza, programs
-        if programs.is_relative_to(DEBIAN_PROGRAMS):
+        if debian_version_of(programs):
             self.programs = DEBIAN_PROGRAMS / stanza.db[-1].version / "bin"
         self.segments: dict[str, str] = {}
         """The name under which each WAL file is stored."""
