@@ -115,7 +115,7 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         state = replace(self, node=node)._finish(run, task, SILENCE_S)
         if state.result is None:
             raise OperationError(f"{node}: {state.error}")
-        return str(state.result.pause_s and math.ceil(state.result.pause_s) + RESTART_S)
+        return str(math.ceil(state.result.pause_s) + RESTART_S if state.result.pause_s else 0)
 
     def _prepare(self, run: OperationAttempt) -> None:
         self.check(run.inputs())

@@ -250,7 +250,9 @@ class MariadbBackups(BackupTasks):
     def _keep_accounts(self, restored: MariadbSession) -> None:
         with closing(MariadbSession(self._server.settings)) as present:
             for table in _KEPT_TABLES:
-                for row in present.query(f"SELECT * FROM {table}"):
+                # The tables of a backup from before an upgrade have fewer columns.
+                names = (f"`{name}`" for name, *_ in restored.query(f"SHOW COLUMNS FROM {table}"))
+                for row in present.query(f"SELECT {', '.join(names)} FROM {table}"):
                     restored.query(f"REPLACE {table} VALUES %s", row)
 
     async def _install(self, task: Task, staged: Staged, progress: Progress) -> None:

@@ -14,12 +14,12 @@ from hamgr.databases.postgresql.backup import recovery as recoveries
 from hamgr.databases.postgresql.backup.catalog import Catalog, describe, merge_periods
 from hamgr.databases.postgresql.backup.monitor import ARCHIVE_WAIT_S, BackupMonitor, archive_commit
 from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, SAVED_AUTO_FILE, BackupRecovery
+from hamgr.databases.postgresql.backup.upgrade import Conversion
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import PREDECESSOR_FILE
 from hamgr.databases.postgresql.repairs import Repairs
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
-from hamgr.databases.postgresql.upgrade import Conversion
 from hamgr.databases.postgresql.volumes import WAL, Inventory
 from hamgr.databases.promotion.model import Convert
 from hamgr.databases.runtime.backup_tasks import (

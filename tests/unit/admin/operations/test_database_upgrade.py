@@ -1,0 +1,72 @@
+"""An upgrade never leaves the clients held, and records the version that is in use."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec import json
+from msgspec.structs import replace
+
+from hamgr.admin.changes import database_version
+from hamgr.admin.operations.database_upgrade import UpgradeDatabase
+from hamgr.client import agent
+from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
+from hamgr.model.database.state import Ballot, State
+from hamgr.model.database.summary import MemberSummary, Summary
+
+pytestmark = pytest.mark.quick
+
+OLD, NEW = Ballot(1, 2), Ballot(5, 2)
+HELD = ["pause-poolers", "resume-poolers"]
+
+
+@pytest.mark.parametrize(
+    ("event", "expected", "orders", "is_recorded"),
+    [
+        ("success", "done", HELD, True),
+        ("rehearsal only", "done", [], False),
+        ("version in use", "done", [], True),
+        ("refusal of a replica", "failed", [], False),
+        ("error", "failed", HELD, False),
+        ("failover", "failed", HELD, False),
+    ],
+)
+def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
+    cluster, sent, record = start(), [], Mock(return_value="")
+    group, origin, primary = cluster.spec.groups[0].name, OLD, "n1"
+
+    def amend(status):
+        members = (
+            MemberSummary(node=node, state=State.PRIMARY if node == primary else State.STREAMING)
+            for node in ("n1", "n2")
+        )
+        return replace(status, databases={group: {"db": Summary(members=tuple(members))}})
+
+    def answer(task: Task, node: str) -> TaskState:
+        nonlocal origin, primary
+        if task.kind is TaskKind.REHEARSE and (event, node) != ("refusal of a replica", "n2"):
+            return TaskState(result=TaskResult(pause_s=0 if event == "version in use" else 4))
+        if task.kind is not TaskKind.UPGRADE:
+            return TaskState(error="no")
+        if task.is_held:
+            return TaskState(is_staged=True)
+        if event == "failover":
+            primary = "n2"
+            return TaskState()
+        origin = NEW if event == "success" else OLD
+        return TaskState(result=TaskResult()) if origin == NEW else TaskState(error="no")
+
+    def command(run_dir, request, *rest):
+        if request["do"] != "database":
+            return cluster.command(run_dir, request, *rest)
+        if request["operation"] in HELD:
+            sent.append(request["operation"])
+            return ""
+        state = answer(json.decode(request["operation"], type=Task), request["node"])
+        return json.encode(replace(state, origin=origin)).decode()
+
+    cluster.amend_status = amend
+    monkeypatch.setattr(agent, "run", command)
+    monkeypatch.setattr(database_version, "record", record)
+    options = {"origin": OLD, "version": 17, "is_rehearsal": event == "rehearsal only"}
+    assert cluster.operate(UpgradeDatabase(group, "db", "n1", "id", **options)).state == expected
+    assert ([*sent[:1], *sent[-1:]], record.called) == (orders, is_recorded)
