@@ -8,10 +8,9 @@ from msgspec.structs import replace
 
 from hamgr.admin.changes.apply import ApplyOptions, apply_diff, compare
 from hamgr.admin.changes.configuration import ConfigClient, StateUnknown
-from hamgr.admin.provision import files
 from hamgr.client.agent import AgentRefused
 from hamgr.config.apps.stored import with_stored, without_stored
-from hamgr.config.load import parse
+from hamgr.config.load import DEFAULT_FILE, parse
 from hamgr.config.revisions import split_header
 
 TIMEOUT_S = 20.0
@@ -19,7 +18,7 @@ TIMEOUT_S = 20.0
 
 def record(run_dir: Path, app: str, group: str, service: str, version: int) -> str:
     """Change the version wherever the configuration names one. Return the error, or ""."""
-    client = ConfigClient(run_dir, Path(files.CONFIG))
+    client = ConfigClient(run_dir, Path(DEFAULT_FILE))
     try:
         applied = client.read_from_agent()
         if applied.parsed.config is None:
