@@ -21,7 +21,7 @@ from hamgr.client import agent, jobs
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.apps.application import DATABASE_PASSWORD, FILES_JOB, Application
 from hamgr.config.schema import Config
-from hamgr.files import sync_directory, sync_tree, write_file
+from hamgr.files import directory_of, sync_directory, sync_tree, write_file
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
 
@@ -77,7 +77,8 @@ class StagedFiles:
     """The directory of one restore among the shared files.
 
     It has the restored directories in `new`, and the replaced ones in `old`. The file `note` shows
-    that `new` was complete. The application can change all of it, so root acts as its user.
+    that `new` was complete. The application can change all of it, so root acts as its user,
+    or follows none of its links.
     """
 
     def __init__(self, app: Application, label: str) -> None:
@@ -129,14 +130,14 @@ class StagedFiles:
 
     def discard(self) -> None:
         """Remove what any restore has staged, and keep what it has replaced."""
-        with as_user(self._user):
-            for directory in self._root.glob(f"{_PREFIX}*"):
+        for directory in self._root.glob(f"{_PREFIX}*"):
+            with as_user(self._user):
                 (directory / "note").unlink(missing_ok=True)
-                for path in directory.iterdir():
-                    if path.name != "old":
-                        shutil.rmtree(path, ignore_errors=True)
-                with suppress(OSError):
-                    directory.rmdir()
+            # Until it is complete, `new` belongs to root.
+            with directory_of(directory / "new") as parent:
+                shutil.rmtree("new", ignore_errors=True, dir_fd=parent)
+            with as_user(self._user), suppress(OSError):
+                directory.rmdir()
 
 
 def _await_mount(app: Application) -> None:

@@ -2,6 +2,8 @@
 
 import os
 import pwd
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,3 +35,29 @@ def test_replacement_can_be_repeated(tmp_path, monkeypatch, renames):
     for name in names:
         assert os.listdir(tmp_path / name) == ["restored"]
         assert os.listdir(staged / "old" / name) == ["present"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_unfinished_files_of_root_are_discarded_without_following_a_link(tmp_path):
+    user = pwd.getpwnam("nobody")
+    with tempfile.TemporaryDirectory() as name:  # That user cannot reach `tmp_path`.
+        staged, link = Path(name, ".hamgr-restore-1"), Path(name, ".hamgr-restore-2")
+        files = StagedFiles(SimpleNamespace(user=user.pw_name, files=name), "1")
+        (staged / "new/part").mkdir(parents=True)
+        (staged / "new").chmod(0o700)
+        for path in (name, staged):
+            os.chown(path, user.pw_uid, user.pw_gid)
+        files.discard()
+        assert os.listdir(name) == []
+        (tmp_path / "new").mkdir()
+        (other := Path(name, "other")).mkdir()
+        (other / "new").mkdir()
+        link.symlink_to(other)
+        staged.mkdir()
+        (staged / "new").symlink_to(tmp_path)
+        os.lchown(link, user.pw_uid, user.pw_gid)
+        for _ in range(2):
+            with suppress(OSError):
+                files.discard()
+            link.unlink(missing_ok=True)
+        assert (other / "new").exists() and (tmp_path / "new").exists()
