@@ -58,8 +58,6 @@ class RestorePoint:
     """The backups that give the directories as they were at one time."""
 
     target: float
-    version: str
-    """The application's version as `AppReport.version` had it, or "" if that was unknown."""
     base: ResticSnapshot | None = None
     """The last snapshot that began before the target; None without saved directories."""
     older: ResticSnapshot | None = None
@@ -178,15 +176,18 @@ class AppRepository:
         runs = [[*run] for _, run in groupby(self.part(FILES), lambda each: each.value("since"))]
         return [Period(int(run[0].began), int(run[-1].began)) for run in runs]
 
+    def version(self, target: float | None) -> str:
+        """Return `AppReport.version` at a Unix time, or the latest. It is "" if it was unknown."""
+        at, saved = math.inf if target is None else target, self.part(CONFIGURATION)
+        versions = [each.value("version") for each in saved if each.began <= at or each is saved[0]]
+        return next(filter(None, reversed(versions)), "")
+
     def point(self, target: float | None) -> RestorePoint:
         """Return the backups for a Unix time, or the latest ones for None."""
         assert self.app is not None
         at, files = math.inf if target is None else target, self.part(FILES)
-        saved = self.part(CONFIGURATION)
-        versions = [each.value("version") for each in saved if each.began <= at or each is saved[0]]
-        version = next(filter(None, reversed(versions)), "")
         if not self.app.saved_directories:
-            return RestorePoint(at, version)
+            return RestorePoint(at)
         count = sum(int(each.began) <= at for each in files)
         if not count:
             known = ", ".join(format_period(each.start, each.end) for each in self.periods())
@@ -197,7 +198,7 @@ class AppRepository:
         if newer and newer.value("since") != base.value("since"):
             gap = format_period(int(base.began), int(newer.began))
             warning = f"no files were saved from {gap}; those that existed only then are missing"
-        return RestorePoint(at, version, base, older, newer, warning)
+        return RestorePoint(at, base, older, newer, warning)
 
     def size(self, point: RestorePoint) -> tuple[int, int]:
         """Return about how many files and bytes a restore writes."""

@@ -37,13 +37,8 @@ def choose_point(
     """Return the backups of the files for a Unix time, or the latest. Compare the versions."""
     repository = AppRepository.open(config, app)
     point = repository.point(target)
-    report = agent.status(RUN_DIR).apps.get(app.name)
-    present = report.version if report else ""
-    if point.version and point.version != present and not accepts_version:
-        raise AppError(
-            f"the data is from version {point.version}; install that, or add --accept-version to "
-            f"use it with {present or 'an unknown version'}"
-        )
+    if not accepts_version:
+        _require_version(app, repository.version(target))
     if target is not None and not point.is_enclosed:
         # The files that were uploaded just before the target are in no backup yet.
         with suppress(AgentDown, AgentRefused):
@@ -51,6 +46,16 @@ def choose_point(
             repository = AppRepository.open(config, app)
             point = repository.point(target)
     return repository, point
+
+
+def _require_version(app: Application, saved: str) -> None:
+    report = agent.status(RUN_DIR).apps.get(app.name)
+    present = report.version if report else ""
+    if saved and saved != present:
+        raise AppError(
+            f"the data is from version {saved}; install that, or add --accept-version to use it "
+            f"with {present or 'an unknown version'}"
+        )
 
 
 def caveat(point: RestorePoint) -> str:
@@ -150,15 +155,17 @@ def _await_mount(app: Application) -> None:
 
 
 def main(name: str, action: str, label: str, target: str, *options: str) -> None:
-    """Run `stage`, `replace`, `log-in` or `discard`. Exit with status 1 on failure."""
+    """Run `compare`, `stage`, `replace`, `log-in` or `discard`. Exit with status 1 on failure."""
     try:
         config, app, secrets = read_application(name)
         _await_mount(app)
         files = StagedFiles(app, label)
+        at = None if target == "latest" else float(target)
+        if action == "compare" and app.backup and "accept-version" not in options:
+            _require_version(app, AppRepository.open(config, app).version(at))
         if action == "discard":
             files.discard()
         if action in ("stage", "replace"):
-            at = None if target == "latest" else float(target)
             files.stage(config, at, accepts_version="accept-version" in options)
         if action in ("replace", "log-in"):
             notes = files.replace() if action == "replace" else ""

@@ -94,10 +94,12 @@ class RestoreApp(Procedure, frozen=True):
 
         def stage(database: RestoreDatabase) -> None:
             # Without a primary there is no node for the job, and no user who would have to wait.
-            if not self.database_only and run.remember("job", lambda: self._holder(run)):
+            if run.remember("job", lambda: self._holder(run)):
+                action = "compare" if self.database_only else "stage"
+                parts = "the database" + " and the files" * (not self.database_only)
                 run.step(
-                    "restoring the database and the files beside the present data",
-                    lambda: self._job(run, "stage", partial(database.keep_staging, run)),
+                    f"restoring {parts} beside the present data",
+                    lambda: self._job(run, action, partial(database.keep_staging, run)),
                 )
             database.stage(run)
 

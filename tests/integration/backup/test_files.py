@@ -65,7 +65,7 @@ def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplica
     own.version = "2.0"
     own.back_up()
     assert restored(own, at) == expected
-    assert [own.repository().point(each).version for each in (at, None)] == ["1.0", "2.0"]
+    assert [own.repository().version(each) for each in (at, None)] == ["1.0", "2.0"]
     with pytest.raises(AppError):
         own.repository().point(at - 3600)
 

@@ -109,6 +109,12 @@ def test_failure_that_changes_nothing_leaves_users_served(site, failing):
     assert bool(site.cluster.nodes_logging("RUN stop")) == (failing == "install")
 
 
+def test_version_is_compared_although_the_files_stay(site):
+    site.failing = "compare"
+    assert site.cluster.operate(RestoreApp("crm", database_only=True)).state == "failed"
+    assert site.is_served and not site.database
+
+
 def test_half_restored_application_starts_only_after_another_restore(site):
     cluster, site.failing = site.cluster, "replace"
     assert cluster.operate(RestoreApp("crm")).state == "failed"
