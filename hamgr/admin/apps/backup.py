@@ -29,6 +29,7 @@ from hamgr.admin.apps.repository import (
     CONFIGURATION,
     CONFIGURATION_FILE,
     FILES,
+    RESTORE_PREFIX,
     AppRepository,
     SavedConfiguration,
     prepare_directory,
@@ -140,7 +141,10 @@ class AppBackupRun:
                 )
         since = str(int(began))
         if last and 0 <= began - last.began <= 2 * self._settings.files_interval / SECOND:
-            since = last.value("since")
+            # No backup has the files that were uploaded just before a restore replaced them.
+            replaced = Path(app.files).glob(f"{RESTORE_PREFIX}*/old")
+            if all(each.lstat().st_ctime < last.began for each in replaced):
+                since = last.value("since")
         output = self._restic.run(
             *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
             *([f"--parent={last.id}"] if last else []),

@@ -35,6 +35,8 @@ CACHE = Path("/var/cache/hamgr")
 FILES, CONFIGURATION = "files", "configuration"
 """The values of the tag `part`."""
 CONFIGURATION_FILE = "configuration.json"
+RESTORE_PREFIX = ".hamgr-restore-"
+"""Each restore has such a directory among the shared ones, with the replaced files in `old`."""
 _INCLUDES_MAX = 200
 """restic compares each file with each pattern, so with more it is faster to restore everything."""
 

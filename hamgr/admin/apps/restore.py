@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hamgr.admin.apps.database import LocalServer, await_pooler, read_application, show
 from hamgr.admin.apps.mirror import as_user
-from hamgr.admin.apps.repository import AppRepository, RestorePoint
+from hamgr.admin.apps.repository import RESTORE_PREFIX, AppRepository, RestorePoint
 from hamgr.admin.apps.secrets import AppError
 from hamgr.client import agent, jobs
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -28,7 +28,6 @@ from hamgr.status.formatting import format_size
 RUN_DIR = Path("/run/hamgr")
 RESERVE_MAX = 4 << 30
 MOUNT_WAIT_S = 180
-_PREFIX = ".hamgr-restore-"
 
 
 def choose_point(
@@ -89,7 +88,7 @@ class StagedFiles:
     def __init__(self, app: Application, label: str) -> None:
         self._app, self._user = app, pwd.getpwnam(app.user)
         self._root = Path(app.files)
-        self._directory = self._root / f"{_PREFIX}{label}"
+        self._directory = self._root / f"{RESTORE_PREFIX}{label}"
         self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
 
     def stage(self, config: Config, target: float | None, *, accepts_version: bool) -> None:
@@ -135,7 +134,7 @@ class StagedFiles:
 
     def discard(self) -> None:
         """Remove what any restore has staged, and keep what it has replaced."""
-        for directory in self._root.glob(f"{_PREFIX}*"):
+        for directory in self._root.glob(f"{RESTORE_PREFIX}*"):
             with as_user(self._user):
                 (directory / "note").unlink(missing_ok=True)
             # Until it is complete, `new` belongs to root.

@@ -70,6 +70,30 @@ def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplica
         own.repository().point(at - 3600)
 
 
+def test_a_restore_ends_the_period_of_the_files_that_it_replaces(own: SavedApplication) -> None:
+    own.back_up(CREATE)
+    time.sleep(1)
+    write(own, unsaved="text")
+    at = time.time()
+    time.sleep(1)
+    (old := own.mount / f"{repository.RESTORE_PREFIX}1/old").mkdir(parents=True)
+    own.uploads.rename(old / "uploads")
+    own.uploads.mkdir()
+    own.back_up()
+    own.back_up()
+    source = own.repository()
+    assert len(source.periods()) == 2 and source.point(at).warning
+
+
+def test_a_damaged_file_fails_the_restore(own: SavedApplication) -> None:
+    write(own, file=os.urandom(100_000).hex())
+    own.back_up(CREATE)
+    pack = max(own.storage.glob("*/data/*/*"), key=lambda each: each.stat().st_size)
+    pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
+    with pytest.raises(OSError, match="restic"):
+        restored(own, None)
+
+
 def test_a_restore_does_not_write_through_a_link(own: SavedApplication, tmp_path: Path) -> None:
     (outside := tmp_path / "outside").mkdir()
     (own.uploads / "name").symlink_to(outside)
