@@ -42,6 +42,7 @@ from hamgr.config.apps.application import (
 from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
 from hamgr.config.schema import Config
+from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.drivers.checks.probes import ProbeError, probe_http
 from hamgr.drivers.checks.settings import Probe
 from hamgr.files import make_directory, write_file
@@ -141,7 +142,7 @@ class AppCopy:
         self._values = {name: self.secrets.value(name) for name in self.app.secret_names}
         self._unit = self.app.copy_unit(self.kind)
         self._settings = self.config.group[self.app.group("db")].service[0].settings
-        parent = self._settings.backup and self._settings.backup.drill_directory
+        parent = self.app.backup and self.app.backup.drill_directory
         self.directory = Path(parent or COPIES, self._unit.removesuffix(".service"))
         self.files = self.directory / "files"
 
@@ -159,7 +160,7 @@ class AppCopy:
         make_directory(self.directory.parent, 0o711)
         if problem := unsafe_path(str(self.directory.parent)):
             raise AppError(f"another user controls the place of the copy: {problem}")
-        limit = restore.reserve(self.directory.parent)
+        limit = copy_reserve(self.directory.parent)
         self._start_unit(
             self._unit,
             ("/bin/sh", "-c", _GUARD, "sh", str(self.directory.parent), str(limit), self._unit),
@@ -256,7 +257,8 @@ class AppCopy:
     def _write_files(self) -> None:
         """Generate the application's files with the copy's URL."""
         app, root = self.app, self.directory / "root"
-        make_directory(self.directory, 0o711)
+        self.directory.mkdir(0o700)  # In a sticky parent, an existing one can be another user's.
+        self.directory.chmod(0o711)
         root.mkdir(0o700)
         wanted = {
             path: file

@@ -222,6 +222,8 @@ def _set_up_member(
         settings = config.group[app.group("db")].service[0].settings
         if owner := _user(settings.user):
             _create_directory(settings.data_directory, owner)
+            if place := app.database_backup.get("drill_directory"):  # A backup is first put there.
+                _create_directory(str(place), owner)
     own, units = NodeFiles(app.name), {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)

@@ -21,12 +21,12 @@ from hamgr.client import agent, jobs
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.apps.application import DATABASE_PASSWORD, FILES_JOB, Application
 from hamgr.config.schema import Config
+from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.files import directory_of, sync_directory, sync_tree, write_file
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
 
 RUN_DIR = Path("/run/hamgr")
-RESERVE_MAX = 4 << 30
 MOUNT_WAIT_S = 180
 
 
@@ -64,15 +64,11 @@ def caveat(point: RestorePoint) -> str:
     return point.warning
 
 
-def reserve(directory: Path) -> int:
-    """Return the bytes that a restore leaves free for production: a tenth, up to RESERVE_MAX."""
-    return min(shutil.disk_usage(directory).total // 10, RESERVE_MAX)
-
-
 def restore_files(repository: AppRepository, point: RestorePoint, directory: Path) -> None:
     """Restore into a new directory, if that leaves the reserve free."""
     _, size = repository.size(point)
-    if (missing := size + reserve(directory.parent) - shutil.disk_usage(directory.parent).free) > 0:
+    missing = size + copy_reserve(directory.parent) - shutil.disk_usage(directory.parent).free
+    if missing > 0:
         raise AppError(f"the files do not fit into {directory.parent}; free {format_size(missing)}")
     repository.restore(point, directory)
 

@@ -131,6 +131,8 @@ class Application:
         if self.backup is None or self.adoption.database_group:
             return {}
         shared = {key: value for key, value in self.table.backup.items() if key != "files_interval"}
+        if place := self.backup.drill_directory:  # That belongs to root, for the copies.
+            shared["drill_directory"] = f"{place.rstrip('/')}/hamgr-{self.name}-database"
         return {
             "stanza": self.name,
             **shared,
