@@ -13,12 +13,12 @@
     hamgr_retries: "{{ hamgr_seconds | int // 5 + 1 }}"
     # The reboots also do the pending restarts. Two releases differ in collations and versions.
     hamgr_expected: "{{ ['pending_restart'] + ['environment_mismatch'] * (hamgr_release is defined) }}"
+    hamgr_problems: "{{ hamgr_cluster.problems | rejectattr('code', 'in', hamgr_expected) | list }}"
   tasks:
     - name: Wait for a healthy cluster
       ansible.builtin.command: hamgr status --json --wait 3
       register: hamgr_status
-      until: >-
-        not (hamgr_status.stdout | from_json).problems | rejectattr('code', 'in', hamgr_expected) | list
+      until: not hamgr_problems
       retries: "{{ hamgr_retries }}"
       delay: 2
       changed_when: false
@@ -28,9 +28,12 @@
     - name: Check that the cluster can spare this node
       ansible.builtin.assert:
         that:
+          - not hamgr_problems
           - hamgr_cluster.voters > 1
           - hamgr_cluster.nodes | selectattr('standby') | list | length == 0
-        fail_msg: The cluster must have several voters, and no node in standby.
+        fail_msg: >-
+          The cluster must be healthy, have several voters and have no node in standby.
+          {{ hamgr_problems | map(attribute='text') | join('; ') }}
         quiet: true
 
     - name: Select the new release, and keep the PostgreSQL that has the data
@@ -106,9 +109,10 @@
 
     - name: Wait until the cluster is healthy again
       ansible.builtin.command: hamgr status --json --wait 3
-      register: hamgr_end
-      until: not (hamgr_end.stdout | from_json).problems | rejectattr('code', 'in', hamgr_expected) | list
+      register: hamgr_status
+      until: not hamgr_problems
       retries: "{{ hamgr_retries }}"
       delay: 2
       changed_when: false
-      failed_when: hamgr_end.rc not in [0, 1, 2, 3]
+      failed_when: hamgr_problems | length > 0
+      check_mode: false
