@@ -61,7 +61,8 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
     progress("removing expired backups")
     await _expire(archive)
     try:
-        await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
+        async with archive.locked():  # A new snapshot would seem to lack its data.
+            await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
     except ResticError as error:
         remedy = "set another backup.stanza, because new backups would share the damaged data"
         raise ServerError(
