@@ -83,13 +83,13 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     if last := status.last_failover:
         # An agent counts only from when it noticed that a service had failed.
         bound = "at least " if last.cause is OutageCause.LOCAL_FAILURE else ""
+        down = "" if last.down_s is None else f", down for {bound}{format_duration(last.down_s)}"
         others = f"; also {listed(last.also_moved, 2)}" if last.also_moved else ""
         kind = "switchover" if last.cause is OutageCause.PLANNED else "failover"
         lines.append(
             line(
                 f"last {kind}: {last.group} from {last.origin} to {last.target}, "
-                f"{format_duration(last.ago_s)} ago ({CAUSES[last.cause]}), "
-                f"down for {bound}{format_duration(last.down_s)}{others}"
+                f"{format_duration(last.ago_s)} ago ({CAUSES[last.cause]}){down}{others}"
             )
         )
     elif status.voters_reachable is not None:

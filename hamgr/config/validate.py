@@ -222,18 +222,18 @@ def _driver_capabilities(service: Service, path: KeyPath, issues: Issues) -> Non
         )
 
 
-_CLEANUP_TIME = TimeSpan(15 * SECOND)
+CLEANUP_TIME = TimeSpan(15 * SECOND)
 """Covers WatchdogSec and TimeoutAbortSec of hamgr.service, and the start of its cleanup."""
 
 
 def late_starts(config: Config, name: str) -> list[str]:
     """Describe each service of a group that can start processes after `stop_within` (rule 14.7)."""
     group = config.group[name]
-    if group.fencing == "required" or not 0 < config.stop_within(name) < _CLEANUP_TIME:
+    if group.fencing == "required" or not 0 < config.stop_within(name) < CLEANUP_TIME:
         return []
     return [
         f"{name}/{each.name} can have processes until systemd has ended a frozen agent, so they "
-        f"could run on two nodes; set stop_within to {_CLEANUP_TIME} or more, or set fencing = "
+        f"could run on two nodes; set stop_within to {CLEANUP_TIME} or more, or set fencing = "
         '"required"'
         for each in group.service
         if each.settings is not None and each.driver_class.survives_kill(each.settings)

@@ -8,6 +8,7 @@ move a running group.
 import asyncio
 import os
 import re
+import subprocess
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +19,10 @@ from hamgr.drivers.settings import ServiceKey
 POLL_INTERVAL_S = 2.0
 SHEBANG_BYTES_MAX = 256
 """Length of a script's first line that the kernel reads (execve(2))."""
+_SCRIPT_BYTES_MAX = 1 << 20
+_SHELL = re.compile(rb"#! ?(?:/usr)?/bin/(?:env +)?(sh|bash)\s")
+_OTHER_LANGUAGE = re.compile(rb"\0|\bexec\b.*\$0")
+"""Shows a script that carries an archive, or passes itself to another interpreter."""
 _SCRIPT = re.compile(r"/[^\s$%*]+\.(sh|py|php|pl|rb|js|jar)")
 
 
@@ -85,8 +90,24 @@ def is_missing(path: str) -> bool:
 
 
 def command_error(argv: Sequence[str]) -> str:
-    """Return which program or script of a command is missing, with the remedy, or ""."""
+    """Return which program or script of a command is unusable, with the remedy, or ""."""
     for path in (*argv[:1], *filter(_SCRIPT.fullmatch, argv[1:3])):
         if is_missing(path):
             return f"{path} does not exist; install it on this node"
-    return ""
+    return _syntax_error(argv[0]) if argv else ""
+
+
+def _syntax_error(program: str) -> str:
+    """Have the shell read a script without running it. Its message could quote a secret."""
+    text = b""
+    with suppress(OSError):
+        if os.path.isabs(program) and os.path.isfile(program):
+            with open(program, "rb") as file:
+                text = file.read(_SCRIPT_BYTES_MAX)
+    if not (match := _SHELL.match(text)) or _OTHER_LANGUAGE.search(text):
+        return ""
+    # Without the option, bash rejects the patterns that a script enables with `shopt`.
+    check = ("/bin/bash", "-O", "extglob", "-n") if match[1] == b"bash" else ("/bin/sh", "-n")
+    if subprocess.run((*check, program), capture_output=True, check=False).returncode != 2:
+        return ""
+    return f"{program} has a syntax error; `{match[1].decode()} -n {program}` shows the line"

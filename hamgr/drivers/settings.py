@@ -237,7 +237,8 @@ class Offer(Struct, frozen=True, kw_only=True):
     certificates: tuple[str, ...] = ()
     """PEM files that must not expire."""
     start_files: tuple[str, ...] = ()
-    """The option files and certificates that the server reads only when it starts."""
+    """The option files and certificates that the server reads only when it starts. A path that
+    ends in "/" stands for the files of that directory."""
     is_database: bool = False
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
     has_backups: bool = False

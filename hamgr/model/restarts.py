@@ -36,11 +36,20 @@ class Outdated(Struct, frozen=True):
     """The Unix time of the change."""
 
 
+class Escaped(Struct, frozen=True):
+    """A process of a service outside its control groups, or the client of one (rule 14.7)."""
+
+    pid: int
+    program: str
+
+
 class RestartFacts(Struct, frozen=True, kw_only=True):
     """The result of a node's last examination of its processes."""
 
     outdated: dict[str, Outdated] = {}
     """By "GROUP/SERVICE", or by the name of one of hamgr's own units."""
+    escaped: dict[str, Escaped] = {}
+    """By "GROUP/SERVICE"."""
     is_installing: bool = False
     """The package manager runs, has run a moment ago, or has left a package unconfigured."""
     is_allowed: bool = False

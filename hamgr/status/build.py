@@ -97,28 +97,34 @@ def _last_failover(inputs: StatusInputs, related_s: float = 10.0) -> LastFailove
     related = {
         each.group
         for each in moves
-        if each.origin == last.origin and each.ago_s <= last.ago_s + last.down_s + related_s
+        if each.origin == last.origin and each.ago_s <= last.ago_s + (last.down_s or 0) + related_s
     }
     return replace(last, also_moved=tuple(sorted(related - {last.group})))
 
 
 def _failovers(inputs: StatusInputs) -> Iterator[LastFailover]:
     """Yield each move as seen by the agent that saw it end first, which was not partitioned."""
-    moves: dict[tuple[str, int], LastFailover] = {}
-    for timeline in (agent.timeline for agent in inputs.agents.values()):
+    moves: dict[tuple[str, int], list[LastFailover]] = {}
+    for node, agent in inputs.agents.items():
+        timeline = agent.timeline
         for each in timeline.outages:
             if each.ended and each.epoch and each.origin not in ("", each.target):
-                ago_s, key = (timeline.now - each.ended) / SECOND, (each.group, each.epoch)
-                if key not in moves or ago_s > moves[key].ago_s:
-                    moves[key] = LastFailover(
+                # A frozen agent sees a whole failover at once when it continues. The origin cannot
+                # tell that it was frozen if its clock has stopped too.
+                was_frozen = any(each.began <= p.start <= each.ended for p in timeline.running)
+                down_s = round((each.ended - each.began) / SECOND, 3)
+                moves.setdefault((each.group, each.epoch), []).append(
+                    LastFailover(
                         group=each.group,
                         origin=each.origin,
                         target=each.target,
                         cause=each.cause,
-                        ago_s=round(ago_s, 3),
-                        down_s=round((each.ended - each.began) / SECOND, 3),
+                        ago_s=round((timeline.now - each.ended) / SECOND, 3),
+                        down_s=None if was_frozen or node == each.origin else down_s,
                     )
-    yield from moves.values()
+                )
+    for seen in moves.values():
+        yield max(seen, key=lambda each: (each.down_s is not None, each.ago_s))
 
 
 def _with_records(status: ClusterStatus, records: ClusterRecords) -> ClusterStatus:

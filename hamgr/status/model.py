@@ -275,8 +275,8 @@ class LastFailover(Struct, frozen=True, kw_only=True):
     target: NodeName
     cause: OutageCause
     ago_s: float
-    down_s: float
-    """The time for which the group was active on no node."""
+    down_s: float | None
+    """The time for which the group was active on no node, or None if no agent has measured it."""
     also_moved: tuple[GroupName, ...] = ()
     """The other groups that left the same node at about the same time."""
 

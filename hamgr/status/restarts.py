@@ -45,7 +45,7 @@ def pending_restarts(inputs: StatusInputs) -> list[Pending]:
 
 
 def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
-    """Yield the replaced programs and certificates, and the failure of their restart."""
+    """Yield what the nodes have found among their processes, and the failure of a restart."""
     code, failure = ProblemCode.PENDING_RESTART, last_failure(inputs)
     if failure:
         text = f"automatic restarts are suspended, because the last one has ended early: {failure}"
@@ -54,6 +54,13 @@ def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
         if agent.restarts and (error := agent.restarts.error):
             text = f"{node} has not searched its processes for replaced files: {error}"
             yield unverified(code, node, text, "read `journalctl -u hamgr-outdated` on that node")
+        for name, process in agent.restarts.escaped.items() if agent.restarts else ():
+            text = (
+                f"{name} on {node} runs a program outside its control group ({process.program}, "
+                f"process {process.pid}), which hamgr cannot kill, so it could run on two nodes"
+            )
+            remedy = 'start it without su, systemd-run or Docker, or set fencing = "required"'
+            yield degraded(ProblemCode.KILL_UNAVAILABLE, f"{name}/{node}", text, remedy)
     alike: dict[tuple[str, str], list[Pending]] = {}
     for each in pending_restarts(inputs):
         if each.found.cause is not Change.SETTINGS:

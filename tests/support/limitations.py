@@ -17,6 +17,11 @@ def identifiers() -> list[str]:
     return re.findall(r"(?m)^\| ([LS]\d+) \|", _PAGE.read_text())
 
 
+def stated_tests() -> dict[str, str]:
+    """Return what each defect's row says about its test, by the identifier."""
+    return dict(re.findall(r"(?m)^\| (L\d+) \|.*\| (.*) \|$", _PAGE.read_text()))
+
+
 def known_limitation(identifier: str) -> pytest.MarkDecorator:
     """Mark a test whose `expect` fails, for as long as the manual has the row, such as "L34"."""
     return pytest.mark.xfail(

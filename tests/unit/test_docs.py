@@ -134,11 +134,17 @@ def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
     assert missing == []
 
 
-def test_expected_failures_cite_unique_rows_of_the_limitations() -> None:
+def test_each_limitation_has_an_expected_failure_or_says_why_not() -> None:
     rows = limitations.identifiers()
     sources = "".join(file.read_text() for file in (ROOT / "tests").rglob("*.py"))
     assert len(rows) == len(set(rows))
-    assert set(re.findall(r'known_limitation\(\s*"(.*)"', sources)) <= set(rows)
+    cited = set(re.findall(r'known_limitation\(\s*"(\w+)"', sources))
+    assert cited <= set(rows)
+    stated = limitations.stated_tests()
+    assert stated.keys() == {row for row in rows if row.startswith("L")}
+    for row, text in stated.items():
+        pattern = "Expected failure" if row in cited else r"None( yet)?: \w+( \S+){2,}"
+        assert re.fullmatch(pattern, text), f"see CONTRIBUTING.md for the column Test of {row}"
 
 
 def test_documented_exit_statuses_of_status_are_correct() -> None:

@@ -1,7 +1,8 @@
-"""A program that finds the processes whose files have been replaced.
+"""A program that finds processes whose files have been replaced, or that have left their service.
 
-It runs as a unit, because only CAP_SYS_PTRACE permits reading the memory map of another user's
-process (proc(5)). Its argument is a file with a `Query`, which it replaces with the `SearchResult`.
+It runs as a unit, because only CAP_SYS_PTRACE permits reading the memory map and environment of
+another user's process (proc(5)). Its argument is a file with a `Query`, which it replaces with the
+`SearchResult`.
 """
 
 import glob
@@ -17,7 +18,7 @@ from pathlib import Path
 
 from msgspec import Struct, json
 
-from hamgr.model.restarts import Change, Outdated
+from hamgr.model.restarts import Change, Escaped, Outdated
 
 PACKAGE_STATUS = Path("/var/lib/dpkg/status")
 _CURRENT_RELEASE = Path("/usr/lib/hamgr/current")
@@ -26,6 +27,10 @@ _SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
 _TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|anon_hugepage|\[)")
 """Shared memory, and the code that runtimes generate, are in deleted files too."""
 _REFERENCE = re.compile(r"^!include(dir)?\s+(\S+)|^[^#\n]*?(/[^\s\"']+\.(?:pem|crt))\b", re.M)
+_CLIENT = re.compile(
+    r"(\S*/)?(systemd-run|(docker|docker-compose|nerdctl)( .*)? (run|start|up|exec|attach|wait)) "
+)
+"""The command line of a process that waits for a program which another manager runs."""
 _NOBODY = 65534
 _TICK_S = 0.05
 """Covers the resolution of a process's start time."""
@@ -41,6 +46,10 @@ class Watched(Struct, frozen=True, kw_only=True):
     is_database: bool = False
     changed_setting: str = ""
     """A part of hamgr's configuration that has changed since it started."""
+    unit: str = ""
+    """The unit that its processes must not leave (rule 14.7), or "" if they may."""
+    marks: tuple[frozenset[str], ...] = ()
+    """Its processes inherit one of these sets of "NAME=VALUE" in their environment."""
 
 
 class Query(Struct, frozen=True):
@@ -58,31 +67,57 @@ class SearchResult(Struct, frozen=True):
     system: str
     """The major version of the operating system."""
     has_unconfigured_packages: bool
+    escaped: dict[str, Escaped] = {}
 
 
 def examine(query: Query) -> SearchResult:
     """Examine all processes. Raises OSError."""
     system = platform.freedesktop_os_release().get("VERSION_ID", "").partition(".")[0]
-    outdated = {}
+    outdated, escaped = {}, {}
     for name, watched in query.watched.items():
+        if watched.unit and (process := _escaped(watched)):
+            escaped[name] = process
         if found := _most_important(watched):
             if query.system not in ("", system):
                 found = Outdated(found.pid, Change.VERSION, "/etc/os-release", found.since)
             outdated[name] = found
     packages = PACKAGE_STATUS.read_bytes() if PACKAGE_STATUS.exists() else b""
     unconfigured = re.search(rb"\nStatus: \S+ \S+ (half-|unpacked|triggers-)", packages)
-    return SearchResult(outdated, system, bool(unconfigured))
+    return SearchResult(outdated, system, bool(unconfigured), escaped)
+
+
+def _members(watched: Watched) -> set[int]:
+    """Return the processes of a service. One in another PID namespace is listed as 0."""
+    files = _expand(f"{each}/cgroup.procs" for each in watched.cgroups)
+    return {int(pid) for file in files for pid in _read(file).split()} - {0}
+
+
+def _escaped(watched: Watched) -> Escaped | None:
+    """Return a process which shows that a kill of its control groups would not end a service."""
+    members = _members(watched)
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # It has ended, or is a thread of the kernel.
+            name, _, rest = (process / "stat").read_text(errors="replace").rpartition(")")
+            found = Escaped(int(process.name), name.partition("(")[2])
+            if found.pid in members:
+                if _CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
+                    return found
+            # A process that is exiting has no command line, and may show another control group.
+            elif watched.unit not in _read(process / "cgroup") and _read(process / "cmdline"):
+                environment = {*_read(process / "environ").split("\0")}
+                if int(rest.split()[1]) in members or any(m <= environment for m in watched.marks):
+                    return found
+    return None
 
 
 def _most_important(watched: Watched) -> Outdated | None:
     started: dict[int, float] = {}
-    for file in _expand(f"{each}/cgroup.procs" for each in watched.cgroups):
-        for pid in map(int, _read(file).split()):
-            if fields := _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split():
-                started[pid] = int(fields[19]) / os.sysconf("SC_CLK_TCK")
+    for pid in _members(watched):
+        if fields := _read(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split():
+            started[pid] = int(fields[19]) / os.sysconf("SC_CLK_TCK")
     if not started:
         return None
-    pids = sorted(started, key=started.__getitem__)
+    pids = sorted(started, key=lambda pid: (started[pid], pid))
     start = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + started[pids[0]] + _TICK_S
     seen: set[str] = set()
     found = [each for pid in pids for each in _replaced_code(pid, watched.is_database, seen)]

@@ -140,6 +140,7 @@ def _predict_nodes(
     holders = {
         name: group.holder.node for name, group in plan.groups.items() if group.holder is not None
     }
+    stopped = {name for name, group in plan.groups.items() if group.stop is not None}
     there = place(
         PlacementInput(
             now=0,
@@ -160,7 +161,8 @@ def _predict_nodes(
                     bans={
                         node: Ban(reason, spares_running=True)
                         for node, reason in _attribute_violations(config, name, attributes).items()
-                    },
+                    }
+                    | dict.fromkeys(config.node if name in stopped else (), Ban("stopped")),
                 )
                 for name in config.group
             },

@@ -16,10 +16,12 @@ from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
 
 from hamgr.adapters.process import cgroup, outdated
+from hamgr.adapters.process.client import STARTING_ACTIONS
 from hamgr.adapters.process.modules import run_module
 from hamgr.adapters.process.outdated import PACKAGE_STATUS, Query, SearchResult, Watched
 from hamgr.agent.tasks import spawn
-from hamgr.config.schema import Config
+from hamgr.config.schema import Config, Service
+from hamgr.config.validate import CLEANUP_TIME
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.drivers.units.definition import SLICE, Profile, Unit, unit_name
 from hamgr.files import exclude_from_reserve
@@ -33,7 +35,7 @@ from hamgr.model.restarts import (
     RestartFacts,
     restart_order,
 )
-from hamgr.model.types import NodeName
+from hamgr.model.types import GroupName, NodeName
 from hamgr.options.constraints import AT_AGENT_START, changed_keys
 from hamgr.options.schedule import is_in_window
 
@@ -46,6 +48,8 @@ INTERVAL_S = 300.0
 RETRY_S, RETRY_MAX_S = 10.0, 120.0
 _TIMEOUT_S = 90.0
 _FLOCK = struct.Struct("hhqqi")
+_INVOCATIONS = Path("/run/systemd/units")
+"""Has a link to the INVOCATION_ID of each running unit."""
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +97,8 @@ class PendingRestarts:
         if is_locked or self._packages not in (None, packages):
             self._quiet_at = now + QUIET_S
         self._packages, state = packages, (packages, id(config))
-        has_ended = not all(_exists(each.pid) for each in self._report.outdated.values())
+        reported = (self._report.outdated, self._report.escaped)
+        has_ended = not all(_exists(each.pid) for kind in reported for each in kind.values())
         if has_ended or state != self._examined or now >= self._examine_at:
             self._report = await self._examine(config)
             self._examined = state
@@ -101,6 +106,7 @@ class PendingRestarts:
         found = self._report.outdated
         return RestartFacts(
             outdated=found,
+            escaped=self._report.escaped,
             is_installing=self._report.has_unconfigured_packages
             or now < self._quiet_at
             or any(abs(time.time() - each.since) < QUIET_S for each in found.values()),
@@ -157,11 +163,16 @@ class PendingRestarts:
                 offer = service.driver_class.offer(service.settings)
                 paths = self._drivers.service_control_groups(name, service.name)
                 paths.append(units / unit_name((name, service.name)))
+                unit, marks = _confinement(config, name, service)
                 watched[f"{name}/{service.name}"] = Watched(
                     cgroups=tuple(f"{glob.escape(str(path))}/**" for path in {*paths}),
-                    start_files=tuple(map(glob.escape, offer.start_files)),
+                    start_files=tuple(
+                        glob.escape(each) + "*" * each.endswith("/") for each in offer.start_files
+                    ),
                     version_file=service.version_file,
                     is_database=offer.is_database,
+                    unit=unit,
+                    marks=marks,
                 )
         return watched
 
@@ -199,6 +210,24 @@ class PendingRestarts:
                 log.info("restarting %s, because %s has changed", unit, found.file)
                 self._executed.add((request.id, found.pid))
                 await jobs.restart(unit)
+
+
+def _confinement(
+    config: Config, name: GroupName, service: Service
+) -> tuple[str, tuple[frozenset[str], ...]]:
+    """Return `Watched.unit` and `marks`, if a successor relies on the kill of a service."""
+    group, stop_within = config.group[name], config.stop_within(name)
+    if group.mode == "clone" or group.fencing == "required" or not stop_within:
+        return "", ()
+    if service.driver == "systemd":
+        with suppress(OSError):  # The unit does not run.
+            invocation = os.readlink(_INVOCATIONS / f"invocation:{service.settings.unit}")
+            return service.settings.unit, (frozenset([f"INVOCATION_ID={invocation}"]),)
+    # With more time, the cleanup after a frozen agent runs the service's own stop action.
+    elif service.driver in ("hook", "ocf") and stop_within < CLEANUP_TIME:
+        own = frozenset([f"HAMGR_GROUP={name}", f"HAMGR_SERVICE={service.name}"])
+        return AGENT, tuple(own | {f"HAMGR_ACTION={action}"} for action in STARTING_ACTIONS)
+    return "", ()
 
 
 def _package_state() -> tuple[int, bool]:

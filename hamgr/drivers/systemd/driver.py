@@ -16,7 +16,7 @@ from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.installation import POLL_INTERVAL_S, InstallationWatch
 from hamgr.drivers.protocols import ChangeTest
-from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceConfig, ServiceKey
+from hamgr.drivers.settings import Diagnosis, Offer, Rehearsed, ServiceConfig, ServiceKey
 from hamgr.drivers.systemd import states
 from hamgr.drivers.systemd.diagnostics import (
     ACCEPT_ERROR,
@@ -50,6 +50,7 @@ JOB_MODE = "replace"
 UNIT_INTERFACE = "org.freedesktop.systemd1.Unit"
 SOCKET_INTERFACE = "org.freedesktop.systemd1.Socket"
 _TRIGGERING = (".timer", ".path", ".socket")
+_UNIT_DIRECTORIES = ("/etc/systemd/system", "/usr/local/lib/systemd/system", "/lib/systemd/system")
 _CHANGING_ACTIONS = ("start", "stop")
 _UNIT_NAME = re.compile(r"[\w.@:\\-]+\.(service|socket|timer|target|path|mount)")
 
@@ -99,6 +100,13 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
     def identity(cls, settings: SystemdSettings) -> Hashable | None:
         """Identify a service by its unit."""
         return settings.unit
+
+    @classmethod
+    def offer(cls, settings: SystemdSettings) -> Offer:
+        """Return where the unit's file and drop-ins, and those of its template, can be."""
+        names = dict.fromkeys((settings.unit, re.sub(r"@.*\.", "@.", settings.unit)))
+        files = (f"{directory}/{name}" for directory in _UNIT_DIRECTORIES for name in names)
+        return Offer(start_files=tuple(each for file in files for each in (file, f"{file}.d/")))
 
     @classmethod
     def survives_kill(cls, settings: SystemdSettings) -> bool:

@@ -161,6 +161,7 @@ def build_report(
         failovers += _total_failures(name, cold_starts(active, entries), known, failovers)
         # An outage belongs to the period in which it began, so that periods can be added up.
         failovers = sorted((f for f in failovers if f.began >= since), key=lambda f: f.began)
+        failovers = list(_from_first_failed_probe(failovers, known))
         plotted = (own, steps) if name in measured else ({}, range(0))
         group = _group(name, until - since, known, failovers, *plotted)
         groups.append(replace(group, drills=store.drills(name, since, until)))
@@ -322,6 +323,20 @@ def _failovers(
         if not any(_overlap(outage, other.began, other.ended or other.began) for other in chosen):
             chosen.append(outage)
     return sorted(chosen, key=lambda outage: outage.began)
+
+
+def _from_first_failed_probe(
+    failovers: Iterable[ObservedOutage], known: Sequence[Interval]
+) -> Iterator[ObservedOutage]:
+    """Begin each outage with its downtime, because an agent needs time to notice a hung service."""
+    previous_end = -math.inf
+    for outage in failovers:
+        began = outage.began
+        if outage.cause is OutageCause.LOCAL_FAILURE:
+            down = (p.start for p in known if p.state == "down" and p.start <= began <= p.end)
+            began = min(began, max(next(down, began), previous_end))
+        yield replace(outage, began=began)
+        previous_end = outage.ended or math.inf
 
 
 def _total_failures(

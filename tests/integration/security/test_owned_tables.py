@@ -5,6 +5,9 @@ import sys
 
 import pytest
 
+from hamgr.databases.runtime.client_hold import hold_script
+from tests.support.limitations import expect, known_limitation
+
 pytestmark = pytest.mark.affected
 
 PROGRAM = """
@@ -39,3 +42,13 @@ assert nft("list tables") == "table inet firewall\\n"
 
 def test_tables_change_only_through_their_socket() -> None:
     subprocess.run(["unshare", "--net", sys.executable, "-c", PROGRAM], check=True)
+
+
+@known_limitation("L42")
+def test_firewall_cannot_delete_the_hold_of_a_suspended_primary() -> None:
+    script = "nft --file - && nft list tables && echo flushed && nft flush ruleset; nft list tables"
+    command = ["unshare", "--net", "sh", "-c", script]
+    output = subprocess.check_output(command, input=hold_script(5432, ()), text=True)
+    before, after = output.split("flushed\n")
+    assert before
+    expect(after == before, "the table stays")

@@ -95,3 +95,38 @@ def test_file_that_a_service_has_unpacked_and_deleted_needs_no_restart(examine, 
     if not owner:  # A package removes the library of its former version.
         os.chown(tmp_path, 0, -1)
         assert examine() is Change.REPLACED
+
+
+@pytest.mark.parametrize(
+    ("script", "is_found"),
+    [
+        ("exec sleep 60", False),
+        ("env -u MARK sleep 60 & wait", True),
+        ("(sleep 60 &); exec sleep 60", True),
+        ("exec -a '/usr/bin/docker --host h run app' sleep 60", True),
+        ("exec -a '/usr/bin/docker logs app' sleep 60", False),
+    ],
+)
+def test_process_outside_the_control_group_is_found(tmp_path, script, is_found):
+    """The shell is the only member, and only it counts as being in the unit."""
+    mark = {"MARK": str(tmp_path)}
+    command = ["bash", "-c", script]
+    with subprocess.Popen(command, env=os.environ | mark, start_new_session=True) as shell:
+        (tmp_path / "cgroup.procs").write_text(f"{shell.pid}\n0\n")
+
+        def escaped(unit):
+            marks = (frozenset([f"MARK={tmp_path}"]),)
+            watched = Watched(cgroups=(str(tmp_path),), unit=unit, marks=marks)
+            return outdated.examine(Query({"s": watched})).escaped.get("s")
+
+        try:
+            for _ in range(500 if is_found else 5):
+                if found := escaped("no-such.service"):
+                    break
+                time.sleep(0.01)
+            assert bool(found) is is_found
+            assert not escaped("")
+            if "docker" not in script:
+                assert not escaped("0::/")  # This matches the control group of every process.
+        finally:
+            os.killpg(shell.pid, 9)

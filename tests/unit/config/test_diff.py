@@ -13,7 +13,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
-from hamgr.model.records import Grant, GroupPlan, Plan, Voters
+from hamgr.model.records import Grant, GroupPlan, Plan, StopOrder, Voters
 from hamgr.model.timing import Timing
 from tests.unit.config.files import matches
 
@@ -227,6 +227,12 @@ def test_changed_parameters_restart_nothing() -> None:
         [item.text for item in forecast(document(thing), changed, plan(), ())],
         ["db.*not restarted"],
     )
+
+
+def test_group_does_not_start_beside_one_that_has_a_stop_order() -> None:
+    text = FILE + WEB + 'colocate_with = ["crm"]\n'
+    assert matches(predicted(text), ["starts on n1"])
+    assert matches(predicted(text, groups={"crm": GroupPlan(stop=StopOrder())}), ["as soon as"])
 
 
 def test_nothing_moves_to_a_node_in_standby() -> None:

@@ -13,13 +13,14 @@ from hamgr.cli import render
 from hamgr.client import status as client
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.probes import probe_plan
-from hamgr.control import Outage, OutageCause, Timeline, WebState
+from hamgr.control import MonotonicPeriod, Outage, OutageCause, Timeline, WebState
 from hamgr.drivers.checks.prober import jobs
 from hamgr.drivers.checks.reachability import ProbedGroup
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.probes import ProbeStatus
+from hamgr.model.restarts import Escaped, RestartFacts
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.types import SECOND, Maintenance, ObservedState
 from hamgr.ports import BackendStatus, KernelAddress, Rehearsal, ServiceDetails
@@ -305,6 +306,34 @@ def test_incident_fits_one_screen_and_begins_with_the_headline():
     assert len(lines) <= 24 and max(map(len, lines)) <= 100
     assert lines[0].startswith("failed") and result.problems[0].code in lines[1]
     assert (result.last_failover.origin, result.last_failover.ago_s) == ("n3", 60)
+
+
+def test_only_an_agent_that_has_watched_a_failover_gives_its_duration():
+    def seen_by(node, began, ended, running_since):
+        move = Outage(
+            group="crm",
+            cause=OutageCause.NODE_FAILURE,
+            origin="n3",
+            target="n1",
+            epoch=7,
+            began=began * SECOND,
+            ended=ended * SECOND,
+        )
+        running = (MonotonicPeriod(running_since * SECOND, 99 * SECOND),)
+        return fields(node, timeline=Timeline(now=99 * SECOND, outages=(move,), running=running))
+
+    origin, frozen = seen_by("n3", 50, 50, 1), seen_by("n2", 10, 50, 50)
+    for blind in (origin, frozen):
+        result = status(blind)
+        assert (result.last_failover.target, result.last_failover.down_s) == ("n1", None)
+        assert "n3 to n1" in render.text(result)
+    assert status(origin, frozen, seen_by("n1", 10, 13, 1)).last_failover.down_s == 3
+
+
+def test_process_that_cannot_be_killed_is_a_problem():
+    facts = RestartFacts(escaped={"scheduler/cron": Escaped(4711, "su")})
+    [problem] = status(fields("n1", restarts=facts)).problems
+    assert problem.code == "kill_unavailable" and "4711" in problem.text
 
 
 def test_wait_ignores_evidence_from_before_its_start(monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from hamgr.agent.reconfigure import config_test
 from hamgr.agent.rehearsal.program import RehearsalOrder, rehearse, signature
 from hamgr.agent.rehearsal.scheduler import _run_program
-from hamgr.drivers.installation import is_missing
+from hamgr.drivers.installation import command_error, is_missing
 
 pytestmark = pytest.mark.ci
 
@@ -62,3 +62,21 @@ def test_file_below_an_empty_mount_point_is_not_missing(tmp_path: Path) -> None:
     assert not is_missing(f"{tmp_path}/bin/server")
     (tmp_path / "data").mkdir()
     assert is_missing(f"{tmp_path}/bin/server")
+
+
+@pytest.mark.parametrize(
+    ("text", "is_broken"),
+    [
+        ("#!/bin/sh\nif true; then secret\n", True),
+        ("#!/bin/sh\nsecret=(a b)\n", True),
+        ("#!/usr/bin/env bash\necho secret )\n", True),
+        ("#!/bin/bash\nshopt -s extglob\na=(b); ls !(c); touch $0.ran; exit 2\n", False),
+        ("#!/bin/sh\n'''exec' python3 \"$0\"\n' '''\nprint(1)\n", False),
+        ("#!/bin/sh\nexit\n(\0", False),
+    ],
+)
+def test_script_is_read_but_not_run(tmp_path: Path, text: str, is_broken: bool) -> None:
+    (tmp_path / "job").write_text(text)
+    error = command_error([str(tmp_path / "job")])
+    assert bool(error) is is_broken and "secret" not in error
+    assert not (tmp_path / "job.ran").exists()

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 from hamgr.control import OutageCause
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.web.monitoring import presentation
 from hamgr.web.monitoring.report import build_report, parse_time
 from hamgr.web.monitoring.samples import Metric, Sample, Series
-from hamgr.web.monitoring.store import MonitoringStore
+from hamgr.web.monitoring.store import MonitoringCheckpoint, MonitoringStore
 from tests.unit.web.monitoring.observations import START, observe, outage, report, times
 
 pytestmark = pytest.mark.quick
@@ -32,6 +33,18 @@ def test_outage_that_two_nodes_saw_counts_once(store: MonitoringStore) -> None:
     assert times(group) == (998, 2, 0)
     assert group.failovers_by_cause == {OutageCause.NODE_FAILURE: 1}
     assert (group.recovery_mean_s, group.mtbf_s) == pytest.approx((2, 998))
+
+
+def test_recovery_of_a_hung_service_counts_from_the_failed_probe(store: MonitoringStore) -> None:
+    restarts = (outage(began, began + 2, "local_failure") for began in (130, 160))
+    observe(store, "n2", [(0, 1000)], *restarts)
+    began, ended = START + 100, START + 162
+    unserved = Entry(
+        id="a", kind=EntryKind.OUTAGE, subject="crm", began=began, ended=ended, text=""
+    )
+    store.add_entries([unserved], MonitoringCheckpoint())
+    group = report(store)
+    assert (group.down_s, group.recovery_mean_s, group.recovery_max_s) == (62, 31, 32)
 
 
 def test_time_without_observers_is_unknown_and_not_uptime(store: MonitoringStore) -> None:
