@@ -99,11 +99,12 @@ def _escaped(watched: Watched) -> Escaped | None:
         with suppress(OSError):  # It has ended, or is a thread of the kernel.
             name, _, rest = (process / "stat").read_text(errors="replace").rpartition(")")
             found = Escaped(int(process.name), name.partition("(")[2])
+            group = _read(process / "cgroup").rpartition("0::")[2]  # The line of cgroup v2.
             if found.pid in members:
                 if _CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
                     return found
             # A process that is exiting has no command line, and may show another control group.
-            elif watched.unit not in _read(process / "cgroup") and _read(process / "cmdline"):
+            elif watched.unit not in group and _read(process / "cmdline"):
                 environment = {*_read(process / "environ").split("\0")}
                 if int(rest.split()[1]) in members or any(m <= environment for m in watched.marks):
                     return found

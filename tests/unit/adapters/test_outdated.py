@@ -108,7 +108,7 @@ def test_file_that_a_service_has_unpacked_and_deleted_needs_no_restart(examine, 
     ],
 )
 def test_process_outside_the_control_group_is_found(tmp_path, script, is_found):
-    """The shell is the only member, and only it counts as being in the unit."""
+    """The shell is the only member, so its descendants count as having left."""
     mark = {"MARK": str(tmp_path)}
     command = ["bash", "-c", script]
     with subprocess.Popen(command, env=os.environ | mark, start_new_session=True) as shell:
@@ -127,6 +127,6 @@ def test_process_outside_the_control_group_is_found(tmp_path, script, is_found):
             assert bool(found) is is_found
             assert not escaped("")
             if "docker" not in script:
-                assert not escaped("0::/")  # This matches the control group of every process.
+                assert not escaped("/")  # This matches the control group of every process.
         finally:
             os.killpg(shell.pid, 9)
