@@ -42,6 +42,13 @@ def backup(name: str, allow_empty: bool, run_dir: Path) -> None:
 
     If the repository is empty, the command begins a new one.
     """
+    shown = set[str]()
+
+    def show(line: str) -> None:
+        if line not in shown:  # A job's result is also its last progress.
+            shown.add(line)
+            screen.echo(line)
+
     with app_changes(run_dir) as cluster:
         found = installed(config := cluster.applied()[1], name)
         database = _database_with_backups(run_dir, config, found)
@@ -49,13 +56,13 @@ def backup(name: str, allow_empty: bool, run_dir: Path) -> None:
             (found.group("backup"), FILES_JOB, (CREATE, *[ALLOW_EMPTY] * allow_empty)),
             (database.group, BACKUP_JOB.format(database.service), ()),
         ):
-            last = jobs.run(run_dir, group, job, arguments, cluster.progress)
+            last = jobs.run(run_dir, group, job, arguments, show)
             # The next holder may lack the mount, so it must not begin a repository.
             again = (REPEATED, *arguments[1:])
-            last = jobs.repeat_if_interrupted(run_dir, group, job, last, again, cluster.progress)
+            last = jobs.repeat_if_interrupted(run_dir, group, job, last, again, show)
             if last.state is not RunState.SUCCEEDED:
                 raise AppError(f"{last.state}: {last.message}")
-            screen.echo(last.message)
+            show(last.message)
 
 
 @click.command("backups", epilog=EXIT_HELP, short_help="List the periods that can be restored.")

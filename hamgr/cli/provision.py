@@ -21,7 +21,7 @@ from hamgr.admin.provision.config_text import ExistingEnsemble, NodeEntry
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 from hamgr.cli import screen
 from hamgr.cli.node import bundle_option, node_changes
-from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, run_dir_option, with_options
+from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, assignments, run_dir_option, with_options
 from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
 from hamgr.client.agent import RUN_DIR, AgentRefused
 from hamgr.config.load import digest, parse
@@ -138,16 +138,78 @@ node_options = with_options(
 @click.option(
     "--zookeeper-password-file", "password_file", type=_FILE, help="The password of that user."
 )
+@click.option(
+    "--from-backup",
+    metavar="REPOSITORY",
+    help="Recover the application of a lost site. --vip gives it another address.",
+)
+@click.option(
+    "--set",
+    "further",
+    multiple=True,
+    metavar="KEY=VALUE",
+    callback=assignments,
+    help="With --from-backup: set a key of the [app] table, such as backup.s3_region=eu-west-1.",
+)
+@click.option("--old-site-down", is_flag=True, help="Confirm that the lost site will stay down.")
+@click.option("--accept-version", is_flag=True, help="Recover with another version installed.")
 @ssh_options
 @bundle_option
 @_as_option
 @_root_option
 @_no_start_option
 def init(
+    from_backup: str | None,
+    further: dict[str, Any],
+    old_site_down: bool,
+    accept_version: bool,
+    **options: Any,
+) -> None:
+    """Create a cluster, with this machine as its first node.
+
+    The command writes the configuration, the cluster key, certificates and the settings of a
+    secured ZooKeeper server to /etc/hamgr. It then starts the units and writes a bundle for `hamgr
+    join`. With --ssh, it checks the other nodes first, joins them, and waits until the cluster has
+    formed. On a terminal, it asks for what no option gives. Without a VIP, there is no group yet.
+
+    With --from-backup, it then installs the application that the repository has, with its latest
+    data. It needs only the repository's credentials and the passphrase.
+
+    The command can be repeated, and never replaces a key or data. Without options on a configured
+    node, it updates the ZooKeeper server's files from the configuration.
+
+    Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
+    """
+    if from_backup is None:
+        if further or old_site_down or accept_version:
+            raise click.UsageError("--set, --old-site-down and --accept-version need --from-backup")
+        _create_cluster(**options)
+        return
+    from hamgr.admin.provision import node as setup
+    from hamgr.cli.lost_site import recover_site
+
+    vips = options.pop("vips")
+    if vips[1:] or options["from_file"] or options["no_start"] or options["root"] != _SYSTEM_ROOT:
+        raise click.UsageError("--from-backup takes one --vip, and no --from-file or --no-start")
+
+    def create(name: str) -> bool:
+        # An earlier attempt, or the recovery of another application, may have formed the cluster.
+        if os.path.exists(files.CONFIG) and (
+            not options["nodes"] or setup.in_use(Changes(_SYSTEM_ROOT)).app
+        ):
+            return True
+        options["name"] = options["name"] or name
+        return _create_cluster(**options, vips=None)
+
+    keys = {**further, "backup.repository": from_backup} | ({"address": vips[0]} if vips else {})
+    recover_site(keys, create, old_site_down=old_site_down, accept_version=accept_version)
+
+
+def _create_cluster(
     name: str | None,
     nodes: list[NodeEntry],
     witnesses: list[NodeEntry],
-    vips: Sequence[str],
+    vips: Sequence[str] | None,
     from_file: Path | None,
     interval: TimeSpan | None,
     connect_string: str | None,
@@ -158,19 +220,8 @@ def init(
     root: Path,
     no_start: bool,
     **access: Any,
-) -> None:
-    """Create a cluster, with this machine as its first node.
-
-    The command writes the configuration, the cluster key, certificates and the settings of a
-    secured ZooKeeper server to /etc/hamgr. It then starts the units and writes a bundle for `hamgr
-    join`. With --ssh, it checks the other nodes first, joins them, and waits until the cluster has
-    formed. On a terminal, it asks for what no option gives. Without a VIP, there is no group yet.
-
-    The command can be repeated, and never replaces a key or data. Without options on a configured
-    node, it updates the ZooKeeper server's files from the configuration.
-
-    Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
-    """
+) -> bool:
+    """Return whether all nodes have joined. With `vips` None, the cluster gets no group."""
     from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
@@ -189,7 +240,9 @@ def init(
             )
             config = _validated_file(text, from_file)
         elif describes_cluster or ensemble or interval or changes.read(files.CONFIG) is None:
-            text = _composed(name, [*nodes, *witnesses], vips, asks_vip=not ssh)
+            text = _composed(
+                name, [*nodes, *witnesses], vips or (), asks_vip=vips == () and not ssh
+            )
             if is_live and not ssh and not nodes and screen.is_interactive():
                 ssh = click.confirm("Join the other nodes with ssh?", default=True)
             text = config_text.complete(
@@ -222,7 +275,7 @@ def init(
             with node_changes(RUN_DIR, _JOIN_TIMEOUT_S, yes=True) as cluster:
                 cluster.wait_for_nodes()
             screen.echo(f"cluster {config.cluster.name} runs on {', '.join(config.node)}")
-            return
+            return True
         _write(changes, config, local, no_start)
         bundles.save(bundle, destination)
         screen.echo(f"wrote {destination}")
@@ -234,6 +287,7 @@ def init(
             f"{shlex.quote(destination.name)}` there. The bundle gives root access to all nodes, "
             "so delete every copy afterwards."
         )
+    return not others
 
 
 @click.command()

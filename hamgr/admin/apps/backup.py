@@ -3,6 +3,7 @@
 Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty]
 """
 
+import errno
 import hashlib
 import os
 import re
@@ -10,6 +11,7 @@ import sys
 import time
 from collections.abc import Container, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, json
@@ -32,7 +34,6 @@ from hamgr.admin.apps.repository import (
     RESTORE_PREFIX,
     AppRepository,
     SavedConfiguration,
-    prepare_directory,
 )
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import bundle, files
@@ -54,6 +55,8 @@ REDUNDANT_MAX = 250
 """A removal locks the repository, so the job collects about a day's snapshots for it."""
 _REPACK = "--max-repack-size=1G"
 """Limits how long a removal delays the next backup."""
+_OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
+"""A private copy of another group's mount would keep its device from moving to another node."""
 _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
 """Otherwise the application could have root read any file, by replacing a directory with a link
 during the scan. The command fails unless the file system is mounted."""
@@ -149,9 +152,9 @@ class AppBackupRun:
             *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
             *([f"--parent={last.id}"] if last else []),
             *("--", *(n for n in app.saved_directories if os.path.lexists(f"{app.files}/{n}"))),
-            prefix=("unshare", "--mount", "sh", "-c", _WITHOUT_LINKS, app.files),
+            prefix=(*_OWN_MOUNTS, "sh", "-c", _WITHOUT_LINKS, app.files),
             timeout_s=None,
-            on_error=_refuse_incomplete,
+            on_error=partial(_refuse_incomplete, app.files),
         )
         summary = decoded(output.strip().rpartition("\n")[2], _Summary)
         self._note_growth(last, summary)
@@ -213,17 +216,23 @@ class AppBackupRun:
             self._restic.remove(sorted({each.id for each in (*expired, *redundant)}), _REPACK)
 
 
-def _refuse_incomplete(line: str) -> None:
+def _refuse_incomplete(mount: str, line: str) -> None:
     """Raise before restic completes a snapshot that lacks a file which still exists."""
     if "does not exist, skipping" in line:
         raise AppError("a directory has disappeared during the backup; check the file system")
-    with suppress(DecodeError, FileNotFoundError):
+    try:
         item = json.decode(line, type=_Error).item
-        if not re.search(r'"Err":2\b|no such file', line):
-            os.lstat(item)
-            # The message reaches the status, and the name could be a user's data.
-            sys.stderr.write(line)
-            raise AppError("a file cannot be read; the job's journal names it")
+    except DecodeError:
+        return
+    if re.search(r'"Err":2\b|no such file', line):
+        return
+    try:  # restic 0.14 omits the cause of some errors.
+        os.lstat(os.path.join(mount, item))
+    except OSError as error:
+        if error.errno == errno.ENOENT and os.path.ismount(mount):
+            return
+    sys.stderr.write(line)  # The message reaches the status, and a name can be a user's data.
+    raise AppError("a file cannot be read; `hamgr app logs` names it")
 
 
 def saved_configuration(
@@ -263,8 +272,6 @@ def main(name: str, *arguments: str) -> None:
             raise AppError(f"this node has not stored the `backup` table of {name}; try again")
         secrets = unseal(app.state.secrets, secrets_key(config), name)
         saved = saved_configuration(text, config, app, secrets)
-        if CREATE in arguments:
-            prepare_directory(app)
         for line in AppBackupRun(app, secrets).run(saved, arguments):
             os.write(1, f"{line}\n".encode())
     except (AppError, OSError) as error:

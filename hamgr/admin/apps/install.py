@@ -260,8 +260,7 @@ class AppChanges:
             text = with_stored(alerts, validated(text).stored)
         if app.backup and draft.has_new_repository:
             # Only now is the passphrase in a revision, so that a repeated command has the same one.
-            prepare_directory(app)
-            AppRepository(app.backup, draft.secrets.copies).create()
+            AppRepository(app.backup, draft.secrets.copies, app).create()
         self.progress("updating the nodes" if app.is_installed else "starting the servers")
         self._apply(draft, text, rollback=app.is_installed)
         self._await(app, GROUP_SUFFIXES)

@@ -11,6 +11,7 @@ import pwd
 import re
 import shutil
 import stat
+import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -105,7 +106,10 @@ def prepare_directory(app: Application) -> None:
     if app.database_backup:
         user = pwd.getpwnam("postgres" if app.product == POSTGRESQL else "mysql")
         make_directory(directory := Path(str(app.database_backup["repository"])), 0o750)
-        os.chown(directory, user.pw_uid, user.pw_gid)
+        # The user can have had another ID at a lost site.
+        change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
+        if directory.stat().st_uid != user.pw_uid and subprocess.call(change):
+            raise AppError(f"root cannot change {directory}; export it with no_root_squash")
         sync_directory(directory)
 
 
@@ -115,7 +119,7 @@ class AppRepository:
     def __init__(
         self, backup: AppBackup, texts: Mapping[str, str], app: Application | None = None
     ) -> None:
-        """`texts` has the files that the table names, by path. A restore needs `app`."""
+        """`texts` has the table's files by path. Creating and restoring need `app`."""
         if missing := [path for path in backup.secret_files.values() if path not in texts]:
             raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app install`")
         secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
@@ -163,6 +167,8 @@ class AppRepository:
         try:
             self.snapshots  # noqa: B018
         except MissingRepository:
+            assert self.app is not None
+            prepare_directory(self.app)
             self.restic.create()
 
     def configuration(self) -> SavedConfiguration:

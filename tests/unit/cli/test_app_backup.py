@@ -1,0 +1,64 @@
+"""The dialogues about an application's backups, and the list of its periods."""
+
+import json
+from typing import Any
+from unittest.mock import Mock
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from hamgr.admin.apps.install import AppChanges
+from hamgr.cli import app, app_backup, lost_site, screen
+from hamgr.model.database.backups import Period, TaskResult
+from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+BACKUP = 'backup = { repository = "s3://b/acme", encryption_key_file = "/key" }\n'
+
+
+@pytest.mark.parametrize(
+    ("files", "both"), [([(5, 20), (30, 60), (70, 80)], [(10, 20), (30, 50)]), ([], [])]
+)
+def test_only_periods_with_database_and_files_are_recoverable(monkeypatch, files, both):
+    config = valid(stored_text(TABLE + BACKUP, COMPLETE))
+    monkeypatch.setattr(AppChanges, "applied", lambda _: ("", config, 1))
+    found = TaskResult(periods=(Period(10, 50),))
+    monkeypatch.setattr(app_backup, "backups", Mock(complete=lambda *_: (found, None)))
+    repository = Mock(periods=lambda: [Period(*each) for each in files])
+    monkeypatch.setattr(app_backup.AppRepository, "open", lambda *_: repository)
+    output = CliRunner().invoke(app.app, ["backups", "--json"], catch_exceptions=False).output
+    assert [(each["start"], each["end"]) for each in json.loads(output)["periods"]] == both
+    text = CliRunner().invoke(app.app, ["backups"], catch_exceptions=False).output
+    assert text.count("recoverable:") == max(1, len(both))
+
+
+@pytest.mark.parametrize(("typed", "status"), [("wrong\n", 1), ("wrong\nright\n", 0)])
+def test_installation_continues_only_after_the_passphrase_was_entered(monkeypatch, typed, status):
+    monkeypatch.setattr(screen, "is_interactive", lambda: True)
+    answers = iter(typed.split())
+    monkeypatch.setattr(click, "prompt", lambda *_, **__: next(answers))
+    draft = Mock(app=valid(stored_text(TABLE + BACKUP)).application("crm"))
+    draft.secrets.copies = {"/key": "right\n"}
+    command = click.Command("", callback=lambda: app._have_passphrase_saved(draft, yes=False))
+    assert CliRunner().invoke(command).exit_code == status
+
+
+def test_recovery_asks_for_the_credentials_and_the_passphrase(monkeypatch):
+    monkeypatch.setattr(screen, "is_interactive", lambda: True)
+    given: dict[str, Any] = {}
+
+    def read(access, texts):
+        given.update({key: texts.get(value, value).strip() for key, value in access.items()})
+
+    monkeypatch.setattr(lost_site.LostSite, "read", read)
+    command = click.Command("", callback=lambda: lost_site._read({"backup.repository": "s3://b"}))
+    output = CliRunner().invoke(command, input="id\nhush\nopen sesame\n").output
+    assert given == {
+        "repository": "s3://b",
+        "s3_key_file": "id",
+        "s3_secret_file": "hush",
+        "encryption_key_file": "open sesame",
+    }
+    assert "hush" not in output and "sesame" not in output
