@@ -457,6 +457,8 @@ class ApplyCommand(_Command, frozen=True, tag="apply"):
     """
 
     config: ConfigRecord
+    operation: str = ""
+    """The ID of the running operation, if its worker sends the command (rule 35.5)."""
 
 
 class RebuildCommand(_Command, frozen=True, tag="rebuild"):

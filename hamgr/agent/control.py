@@ -106,7 +106,7 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     reload: Callable[[], Awaitable[tuple[ReloadNote, ...]]]
     recorder: Callable[[int], list[dict[str, Any]]]
     configuration: Callable[[], dict[str, Any]]
-    apply: Callable[[ConfigRecord, Progress], Awaitable[ConfigRecord]]
+    apply: Callable[[ConfigRecord, Progress, str], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
     recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     job: Callable[[JobRequest], Awaitable[JobReply | None]]
@@ -318,8 +318,8 @@ class ControlServer:
                 return handlers.request(request, progress, min(within_s, WITHIN_S_MAX))
             case ActionCommand(within_s=within_s):
                 return handlers.action(command, progress, min(within_s, WITHIN_S_MAX))
-            case ApplyCommand(config=config):
-                return handlers.apply(config, progress)
+            case ApplyCommand(config=config, operation=operation):
+                return handlers.apply(config, progress, operation)
             case RebuildCommand(down=down):
                 return handlers.rebuild(down, progress)
             case RecoverCommand():

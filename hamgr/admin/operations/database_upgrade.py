@@ -7,9 +7,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from hamgr.admin.changes.database_version import with_version
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import require_no_trial, started_group
 from hamgr.admin.operations.restore import SILENCE_S, RestoreDatabase
+from hamgr.admin.operations.revision import await_revision, store_revision, valid_config
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import DatabaseClient, DatabaseError, describe
 from hamgr.model.database.backups import Task, TaskKind
@@ -148,8 +150,8 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
             DatabaseClient(run.run_dir, self.group, self.service).operate(order, "")
 
     def _record(self, run: OperationAttempt) -> None:
-        from hamgr.admin.changes import database_version  # No other operation needs its imports.
+        def change(text: str) -> str:
+            place = {"app": self.app, "group": self.group, "service": self.service}
+            return with_version(text, valid_config(text).stored, version=self.version, **place)
 
-        place = (self.app, self.group, self.service)
-        if error := database_version.record(run.run_dir, *place, self.version):
-            raise OperationError(f"the configuration was not changed; repeat the command: {error}")
+        await_revision(run, store_revision(run, change))

@@ -51,6 +51,7 @@ class OperationAttempt:
         self.checkpoint = request.operation.checkpoint
         self.cancelled_by = request.operation.cancelled_by
         self.submitted_at, self._request = request.submitted_at, request
+        self.id, self.by, self.title = request.id, request.by, request.operation.title
         self._prefix = ""
 
     @contextlib.contextmanager

@@ -40,7 +40,7 @@ from hamgr.engine.apply import (
     supersedes,
 )
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import config_state
+from hamgr.engine.inspect import config_state, running_operation
 from hamgr.model.effects import Op
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead
 from hamgr.model.reasons import Code
@@ -143,11 +143,14 @@ class ConfigManager:
             if self.current.has_former:
                 await self._prune()
 
-    async def apply(self, record: ConfigRecord, progress: Callable[[str], None]) -> ConfigRecord:
+    async def apply(
+        self, record: ConfigRecord, progress: Callable[[str], None], sender: str = ""
+    ) -> ConfigRecord:
         """Check a configuration, write it to ZooKeeper, and return the written record.
 
         Its serial must follow that of the stored record, and so must its revision unless the text
-        stays. Raises CommandError if the record was not written or the outcome is unknown.
+        stays. `sender` is the ID of the operation that stores it, if any. Raises CommandError if
+        the record was not written or the outcome is unknown.
         """
         applied, engine = self.applied, self._engine()
         if applied is None or engine is None:
@@ -180,7 +183,8 @@ class ConfigManager:
                 ) from error
             await self._probe(config, progress)
         begins_change = record.proposal is not None if is_amendment else not _is_rollback(record)
-        if begins_change and (operation := config_state(engine).operation):
+        is_own = (running := running_operation(engine)) is not None and running.id == sender
+        if begins_change and not is_own and (operation := config_state(engine).operation):
             raise CommandError(ErrorCode.NOT_ALLOWED, str(operation))  # Rule 35.5
         # Another write may have arrived during the checks.
         is_current = self.applied == applied and record.serial in (0, applied.serial + 1)

@@ -1,17 +1,18 @@
 """An upgrade never leaves the clients held, and records the version that is in use."""
 
-from unittest.mock import Mock
+from types import SimpleNamespace
 
 import pytest
 from msgspec import json
 from msgspec.structs import replace
 
-from hamgr.admin.changes import database_version
 from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.client import agent
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.records import ConfigRecord
+from tests.unit.config.applications import TABLE, stored_text
 
 pytestmark = pytest.mark.quick
 
@@ -31,7 +32,8 @@ HELD = ["pause-poolers", "resume-poolers"]
     ],
 )
 def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
-    cluster, sent, record = start(), [], Mock(return_value="")
+    cluster, sent = start(), []
+    config = SimpleNamespace(applied=ConfigRecord(revision=1, document=stored_text(TABLE)))
     group, origin, primary = cluster.spec.groups[0].name, OLD, "n1"
 
     def amend(status):
@@ -39,7 +41,9 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
             MemberSummary(node=node, state=State.PRIMARY if node == primary else State.STREAMING)
             for node in ("n1", "n2")
         )
-        return replace(status, databases={group: {"db": Summary(members=tuple(members))}})
+        process = replace(status.process, config_digest=config.applied.digest)
+        databases = {group: {"db": Summary(members=tuple(members))}}
+        return replace(status, process=process, databases=databases)
 
     def answer(task: Task, node: str) -> TaskState:
         nonlocal origin, primary
@@ -56,6 +60,10 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
         return TaskState(result=TaskResult()) if origin == NEW else TaskState(error="no")
 
     def command(run_dir, request, *rest):
+        if request["do"] == "apply":
+            assert request["operation"], "the agent would refuse it (rule 35.5)"
+            config.applied = request["config"]
+            return None
         if request["do"] != "database":
             return cluster.command(run_dir, request, *rest)
         if request["operation"] in HELD:
@@ -66,7 +74,11 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
 
     cluster.amend_status = amend
     monkeypatch.setattr(agent, "run", command)
-    monkeypatch.setattr(database_version, "record", record)
+    monkeypatch.setattr(agent, "configuration", lambda _: config)
     options = {"origin": OLD, "version": 17, "is_rehearsal": event == "rehearsal only"}
-    assert cluster.operate(UpgradeDatabase(group, "db", "n1", "id", **options)).state == expected
-    assert ([*sent[:1], *sent[-1:]], record.called) == (orders, is_recorded)
+    assert (
+        cluster.operate(UpgradeDatabase(group, "db", "n1", "id", app="crm", **options)).state
+        == expected
+    )
+    assert [*sent[:1], *sent[-1:]] == orders
+    assert ('"database_version" = 17' in config.applied.document) == is_recorded
