@@ -196,6 +196,8 @@ def _data(app: Application) -> Iterator[Table]:
             "listen": f"127.0.0.1:{listen}",
             "secrets": {app.database_user: app.secret_file(DATABASE_PASSWORD)},
             "session_databases": [*map(app.render, app.profile.database.session_databases)],
+            # One transaction can span a whole request, which loads code or saves an upload.
+            "drain_timeout": "10s",
         }
     else:
         yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
