@@ -35,13 +35,16 @@ def differences(old: Config, new: Config) -> tuple[Difference, ...]:
     )
 
 
-def used_checks(config: Config, name: GroupName) -> dict[str, Check]:
-    """Return the health checks that a group or its services use, by name."""
+def used_checks(config: Config, name: GroupName, *, reported: bool = True) -> dict[str, Check]:
+    """Return the health checks that a group or its services use, by name.
+
+    `reported` includes the `status_checks`.
+    """
     group = config.group[name]
     names = [group.end_to_end_check]
     for service in group.service:
         names += (*service.monitor_checks, *service.ready_checks)
-    names += group.status_checks
+    names += group.status_checks if reported else ()
     return group.tracked_checks(config.check) | {each: config.check[each] for each in names if each}
 
 

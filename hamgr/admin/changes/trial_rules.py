@@ -204,7 +204,8 @@ class TrialAssessment:
         """Yield the time that each monitor and check of a changed group needs to see a failure."""
         yield QUIET_MIN_S
         for name in self._changed & self._new.group.keys():
-            for check in used_checks(self._new, name).values():
+            # A check that is only reported cannot fail a revision, and may run rarely.
+            for check in used_checks(self._new, name, reported=False).values():
                 yield RELOAD_S + (check.interval * check.fall + check.timeout) / SECOND
             for service in self._new.group[name].service:
                 driver = service.driver_class

@@ -81,6 +81,12 @@ def test_first_copy_of_a_new_database_is_no_failure():
     assert outcome(status(), *copying, old=database, new=changed) == "failed"
 
 
+@pytest.mark.parametrize(("key", "expected"), [("status", "passed"), ("track", "open")])
+def test_trial_waits_only_for_checks_that_can_harm_the_group(key, expected):
+    text = f'{TEXT}{key}_checks = ["rare"]\n[check.rare]\ntcp = "127.0.0.1:1"\ninterval = "30s"\n'
+    assert outcome(status(), new=parse(text).config) == expected
+
+
 def with_row(state, **details):
     row = ServiceRow(name="db", node="n1", state=state, details=details)
     return replace(status(DOWN), groups=(GroupRow(name="crm", services=(row,)),))
