@@ -64,10 +64,10 @@ $(TEST_VENV): pyproject.toml constraints.txt
 $(COMPILED): $(VENV) tests/simulator/compiled.py $(shell find hamgr tests/simulator/hosts -name '*.py')
 	@$(BIN)/python -m tests.simulator.compiled
 
-demo: ## switch over a CRM's database, and cut its power; KEEP=1 then serves the CRM
+demo: ## install a CRM, switch over its database, and cut its power; KEEP=1 then serves the CRM
 demo-vip: ## show three quick failovers of a virtual IP address
 demo demo-vip:
-	@if reason=$$(.ci/setup --can-run-lab); then \
+	@if reason=$$(.ci/setup --can-run-$(if $(filter demo,$@),nodes,lab)); then \
 		$(MAKE) --no-print-directory $@-lab; \
 	else \
 		echo "The real demo cannot run here: $$reason."; \
@@ -78,7 +78,7 @@ demo demo-vip:
 
 demo-lab:
 	@.ci/setup --crm-demo $(if $(KEEPS),web)
-	@exec build/demo/bin/python -m tests.integration.postgresql.demo $(if $(KEEPS),--keep) $(DEMO) \
+	@exec build/demo/bin/python -m tests.integration.app.demo $(if $(KEEPS),--keep) $(DEMO) \
 		> >(.ci/progress)
 
 demo-vip-lab:

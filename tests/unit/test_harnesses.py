@@ -23,10 +23,9 @@ EXEMPT = frozenset(
     {
         "conftest.py",  # Defines the fixtures of the modules below.
         "lab/test_systemd_nodes.py",  # The lab's systemd mode is part of the product.
-        "postgresql/application_cache.py",  # This and the next three are parts of the demo.
+        "postgresql/application_cache.py",  # This and the next two serve the benchmarks.
         "postgresql/cluster.py",
         "postgresql/crm.py",
-        "postgresql/demo.py",
     }
 )
 NOT_YET_MOVED = frozenset(

@@ -1,13 +1,8 @@
-"""Tryton's programs, web client and initialized database.
-
-Run as a program, this module fills the cache.
-"""
+"""Tryton's programs, web client and initialized database."""
 
 import shutil
 from functools import partial
 from pathlib import Path
-
-import click
 
 from tests.integration.postgresql import application_cache as cache
 from tests.integration.postgresql import tryton
@@ -64,7 +59,3 @@ def _initialize(cached: Installation) -> None:
             *("-u", "sale_opportunity", "--activate-dependencies", "--password"),
             "--email=admin@example.com",
         )
-
-
-if __name__ == "__main__":
-    installation(lambda text: click.echo(f"setup: {text}"))
