@@ -182,13 +182,16 @@ def stop_groups(
 
     `scope` and `until` are those of the `StopOrder`. A `temporary` order ends with the operation.
     """
+    # The way back after the failure of a node must not wait for an operator. The next holder of
+    # that node's groups still waits for their end (rule 13.3).
+    must_confirm = not (temporary or run.checkpoint.failure)
     for stage in _stop_stages(cluster_of(run.inputs()), names):
         text = f"stopping {', '.join(stage)}"
         if temporary:
             run.remember(f"{text}: pause", partial(_pause_poolers, run, stage))
         order = {"group": scope, "groups": stage, "temporary": temporary, "until": until}
         run.request(text, RequestKind.STOP, 0, **order)
-        obstacle = partial(_stop_obstacle, names=stage, must_confirm=not temporary)
+        obstacle = partial(_stop_obstacle, names=stage, must_confirm=must_confirm)
         run.remember(f"{text}: wait", partial(run.require, obstacle))
     inputs = run.inputs()
     result = f"stopped {', '.join(names) or 'no group'}"

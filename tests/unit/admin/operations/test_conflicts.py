@@ -4,6 +4,7 @@ import asyncio
 import re
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from hamgr.admin.changes.configuration import AppliedConfig
 from hamgr.admin.nodes import ensemble, risks
 from hamgr.admin.operations import groups, worker
 from hamgr.admin.operations.database import RestartDatabase
+from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.groups import RestartGroup, StartGroup, StopCluster, StopGroup
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.standby import checked_standby
@@ -255,3 +257,15 @@ def test_each_member_restarts_once_although_every_step_is_repeated(start, monkey
     cluster.amend_status, cluster.on_save = amend, lambda: cluster.saved % 2
     done(cluster, RestartDatabase("crm"))
     assert orders[1:] == ["n2", "n3", "n1"]
+
+
+@pytest.mark.parametrize("is_undoing", [False, True])
+def test_only_an_undoing_stop_accepts_that_the_holder_has_failed(start, monkeypatch, is_undoing):
+    cluster = start(services="s:unit", stop_within="3s", groups="crm")
+    cluster.ask("switchover", group="crm", node="n3")
+    cluster.advance(2 * SECOND)
+    cluster.crash("n3")
+    if is_undoing:
+        monkeypatch.setattr(StopGroup, "undo", StopGroup.run)
+        monkeypatch.setattr(StopGroup, "run", Mock(side_effect=OperationError("a step fails")))
+    assert ("fence --confirm" in cluster.operate(StopGroup("crm")).reason) != is_undoing
