@@ -7,6 +7,8 @@
   serial: 1
   any_errors_fatal: true
   vars:
+    # Ansible could discover a name such as python3.11, which a new release removes.
+    ansible_python_interpreter: /usr/bin/python3
     hamgr_seconds: "{{ hamgr_wait | default(300) | int }}"
     hamgr_cluster: "{{ hamgr_status.stdout | from_json }}"
     hamgr_self: "{{ hamgr_cluster.nodes | selectattr('name', 'eq', hamgr_cluster.node) | first }}"
