@@ -9,6 +9,8 @@ from hamgr.admin import backups
 from hamgr.admin.apps import copy as copies
 from hamgr.admin.apps.copy import AppCopy
 from hamgr.admin.apps.database import read_application
+from hamgr.admin.apps.repository import AppRepository
+from hamgr.admin.apps.restore import caveat
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.operations.app_restore import RestoreApp
 from hamgr.cli import screen
@@ -19,6 +21,8 @@ from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
 from hamgr.cli.options import run_dir_option
 from hamgr.client import agent
 from hamgr.client.database import DatabaseClient
+from hamgr.config.apps.application import Application
+from hamgr.config.schema import Config
 from hamgr.model.database.backups import TaskKind
 
 COPY_PORT = 8443
@@ -49,7 +53,7 @@ def restore(name: str, copy: bool, port: int | None, hostname: str, **options: A
     if copy and (options["database_only"] or options["no_wait"]):
         raise click.UsageError("--copy excludes --database-only and --no-wait")
     with app_changes(options["run_dir"]) as cluster, reported_errors():
-        app = installed(cluster.applied()[1], name)
+        app = installed(config := cluster.applied()[1], name)
         keys = ("to", "accept_version", "database_only", "old_site_down", "backup")
         procedure = RestoreApp(app.name, *map(options.pop, keys))
         if copy:
@@ -57,19 +61,30 @@ def restore(name: str, copy: bool, port: int | None, hostname: str, **options: A
                 procedure, port or COPY_PORT, hostname, options["run_dir"], options["as_json"]
             )
             return
-        database = DatabaseClient.find(options["run_dir"], app.group("db"))
-        check = backups.new_task(TaskKind.CHECK, target=procedure.target, backup=procedure.backup)
-        _, description = check_restore(procedure, database, check, procedure.is_old_site_down)
-        if not options["yes"]:
-            for warning in replica_warnings(database, backups.acting_member(database), check):
-                screen.echo(f"warning: {warning}", err=True)
-            screen.confirm(
-                f"{app.name} will return to {description}. All later work will be discarded.",
-                as_json=options["as_json"],
-                retype=app.name,
-            )
+        if not options["yes"]:  # The operation finds the same errors without this delay.
+            _confirm(procedure, config, app, options["run_dir"], options["as_json"])
     options["yes"] = True
     run_operation(procedure, **options)
+
+
+def _confirm(
+    request: RestoreApp, config: Config, app: Application, run_dir: Path, as_json: bool
+) -> None:
+    database = DatabaseClient.find(run_dir, app.group("db"))
+    check = backups.new_task(TaskKind.CHECK, target=request.target, backup=request.backup)
+    _, description = check_restore(request, database, check, request.is_old_site_down)
+    warnings = list(replica_warnings(database, backups.acting_member(database), check))
+    if app.saved_directories and not request.database_only:
+        try:
+            point = AppRepository.open(config, app).point(request.target)
+            # For a recent time, the operation first takes another backup.
+            warnings.append(point.warning if request.target else caveat(point))
+        except OSError as error:  # A witness cannot read the repository.
+            warnings.append(f"this node cannot tell whether files will be missing: {error}")
+    for warning in filter(None, warnings):
+        screen.echo(f"warning: {warning}", err=True)
+    text = f"{app.name} will return to {description}. All later work will be discarded."
+    screen.confirm(text, as_json=as_json, retype=app.name)
 
 
 def _start_copy(
@@ -90,17 +105,17 @@ def _start_copy(
             hostname=hostname.lower(),
         )
         with copy.created():
-            caveat = copy.restore_files(request.target, accepts_version=request.accepts_version)
+            missing = copy.restore_files(request.target, accepts_version=request.accepts_version)
             copy.restore_database(request.target, request.backup)
             copy.start()
     if as_json:
-        screen.echo_json(url=copy.app.url, warning=caveat)
+        screen.echo_json(url=copy.app.url, warning=missing)
         return
     screen.echo(
         f"a copy of {app.name} is at {copy.app.url}, with the certificate of {app.hostname}"
     )
-    if caveat:
-        screen.echo(f"  warning: {caveat}")
+    if missing:
+        screen.echo(f"  warning: {missing}")
     screen.echo(f"  to remove it: hamgr app remove-copy {app.name}")
 
 

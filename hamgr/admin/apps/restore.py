@@ -1,6 +1,6 @@
 """The files' part of a restore, and the job of `hamgr app restore` on the primary's node.
 
-Usage: python -m hamgr.admin.apps.restore NAME ACTION LABEL TARGET [accept-version]
+Usage: python -m hamgr.admin.apps.restore NAME ACTION LABEL TARGET [accept-version] [enclosed]
 
 Each action can be repeated after an interruption. The functions raise AppError and OSError.
 """
@@ -10,6 +10,7 @@ import pwd
 import shutil
 import sys
 import time
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -87,7 +88,7 @@ class StagedFiles:
         self._directory = self._root / f"{RESTORE_PREFIX}{label}"
         self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
 
-    def stage(self, config: Config, target: float | None, *, accepts_version: bool) -> None:
+    def stage(self, config: Config, target: float | None, options: Container[str]) -> None:
         """Restore the files beside the present ones, unless that has been done."""
         app = self._app
         if app.profile.directory and self._note.exists():
@@ -96,7 +97,13 @@ class StagedFiles:
             raise AppError("hamgr has no backups of the files; add --database-only to keep them")
         if not app.backup:
             return
+        accepts_version = "accept-version" in options
         repository, point = choose_point(config, app, target, accepts_version=accepts_version)
+        if "enclosed" in options and not point.is_enclosed:
+            raise AppError(
+                "an unfinished command may have replaced only the database; repeat that, or give "
+                f"a time before {format_time(int(point.saved_at))}"
+            )
         if not app.profile.directory:
             return
         self.discard()
@@ -161,7 +168,7 @@ def main(name: str, action: str, label: str, target: str, *options: str) -> None
         if action == "discard":
             files.discard()
         if action in ("stage", "replace"):
-            files.stage(config, at, accepts_version="accept-version" in options)
+            files.stage(config, at, options)
         if action in ("replace", "log-in"):
             notes = files.replace() if action == "replace" else ""
             password = secrets.value(DATABASE_PASSWORD)

@@ -36,6 +36,8 @@ PLANNED_S = 600.0
 ATTEMPTS = 3
 _REPLACING = "replacing"
 """Has a result from the moment at which the data may have changed."""
+_UNFINISHED = "unfinished"
+"""Its result is another command that may have replaced the database, and not the files."""
 
 
 class RestoreApp(Procedure, frozen=True):
@@ -68,8 +70,17 @@ class RestoreApp(Procedure, frozen=True):
     def run(self, run: OperationAttempt) -> str:
         """Restore the application, and wait until users are served."""
         downtime = Downtime(run, self.app)
+        command = (
+            f"{self.name} --to {'latest' if self.target is None else format_time(self.target)}"
+        )
+
+        def other_command() -> str:
+            order = run.inputs().group_plan(f"{self.app}-app").stop
+            return order.until if order and order.until != command else ""
+
+        run.remember(_UNFINISHED, other_command)
         self.prepare(run)
-        downtime.begin(self.name, PLANNED_S)
+        downtime.begin(command, PLANNED_S)
         result = self.replace(run)
         downtime.end()
         # Until the next backup, a restore would mix the files of both histories.
@@ -191,8 +202,8 @@ class RestoreApp(Procedure, frozen=True):
         """Run `admin.apps.restore`, and return its notes for the operator."""
         label = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at))
         target = "latest" if self.target is None else repr(self.target)
-        arguments = (action, label, target, *["accept-version"] * self.accepts_version)
+        arguments = [action, label, target, *["accept-version"] * self.accepts_version]
+        arguments += ["enclosed"] if run.checkpoint.results.get(_UNFINISHED) else []
         group, _ = self.database(run.inputs())
-        return run_job(run, group, RESTORE_JOB, *arguments, meanwhile=meanwhile).details.get(
-            "notes", ""
-        )
+        ended = run_job(run, group, RESTORE_JOB, *arguments, meanwhile=meanwhile)
+        return ended.details.get("notes", "")

@@ -178,7 +178,8 @@ class RestoreDatabase(Procedure, frozen=True):
             try:
                 state, last_contact = backups.send(database, self.node, task), time.monotonic()
             except (DatabaseError, AgentDown, AgentRefused) as error:
-                if time.monotonic() - last_contact >= silence_s:
+                is_replaced = (primary := self._primary(inputs)) and primary.node != self.node
+                if is_replaced or time.monotonic() - last_contact >= silence_s:
                     raise OperationError(str(error)) from None
                 return str(error)
             is_done = state.error or state.result or (state.is_staged and task.is_held)

@@ -56,10 +56,10 @@ def app(installed: App) -> App:
     return installed
 
 
-def last_drill(app: App) -> dict[str, Any] | None:
+def last_drill(app: App) -> dict[str, Any]:
     [job] = (each for each in status(app.cluster.site.nodes[0])["jobs"] if "drill" in each["name"])
     assert not job["failure"]
-    return job["last_success"] and dict(job["last_success"])
+    return dict(job["last_success"] or {})
 
 
 def moment() -> int:
@@ -69,10 +69,10 @@ def moment() -> int:
 
 
 def lose_attachment(app: App) -> tuple[Ledger, int]:
-    """Return a ledger, and a time at which its only attachment still existed."""
+    """Return a ledger, and a time at which a deleted attachment still existed."""
     ledger, session = Ledger(), app.log_in()
     ledger.write(session)
-    attachment = ledger.upload(session)
+    attachment, _ = ledger.upload(session), ledger.upload(session)
     at = moment()
     app.cluster.site.nodes[0].run("hamgr job run crm-backup/files")
     ledger.delete(session, attachment)
@@ -103,7 +103,9 @@ def test_restore_returns_rows_and_files_behind_a_maintenance_page(app: App) -> N
     failed = [each for each in seen if not 0 < each[1] < 500]
     assert failed and all(code == 503 and retry for _, code, retry in failed)
     closed, opened = failed[0][0] - began, failed[-1][0] - began
-    print(f"{output}maintenance page from {closed:.0f} s to {opened:.0f} s")  # noqa: T201
+    # The drill has timed the backup programs and the application's start, on this machine.
+    print(output, last_drill(app)["message"], sep="")  # noqa: T201
+    print(f"maintenance page from {closed:.0f} s to {opened:.0f} s")  # noqa: T201
     node.run(f"test -d {re.findall(r'/srv/hamgr/[^ ;]+', output.strip())[-1]}")
     app.cluster.wait_healthy()
     report = json.loads(node.run(f"hamgr report --json --since {format_time(began)}"))["summary"]
@@ -177,6 +179,7 @@ def test_refused_restores_leave_production_alone(app: App) -> None:
             refusal = node.attempt(restore_command(at), RESTORE_S)
         finally:
             install_version("2.0", "1.0")
+            node.run("hamgr job run crm-backup/files")  # It records the version.
         assert refusal.returncode == 1 and "1.0" in refusal.stderr
     staff.assert_no_failure()
 
@@ -187,7 +190,13 @@ def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) 
     (ledger, at), primary = lose_attachment(app), app.holder("db")
     node = app.cluster.others(primary)[0]
     node.run(restore_command(at, "--no-wait"))
-    wait_for(lambda: step in node.run("hamgr operation list --json").rpartition('"id"')[2], step)
+
+    def has_begun() -> bool:
+        last = json.loads(node.run("hamgr operation list --json"))["operations"][-1]
+        assert last["state"] == "running"
+        return any(step in line for line in last["log"])
+
+    wait_for(has_begun, step)
     primary.power_off()
     node.run("hamgr operation wait", RESTORE_S)
     ledger.assert_state(app.log_in(), at)
@@ -210,8 +219,7 @@ def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> 
     assert periods[-1]["end"] >= end
     for at in (end, *random.Random(seed).sample(seconds, 3)):
         node.run(restore_command(at), RESTORE_S)
-        # Within a recoverable period, a backup can be late by one interval.
-        ledger.assert_state(app.log_in(), at, 2 * INTERVAL_S)
+        ledger.assert_state(app.log_in(), at, INTERVAL_S)
     app.cluster.wait_healthy()
 
 

@@ -40,7 +40,7 @@ class Site:
     def __init__(self, cluster, monkeypatch):
         self.cluster, self.primary = cluster, "n1"
         self.database, self.files, self.failing = 0, 0, ""
-        self._installed = set()
+        self._installed, self.options = set(), []
         cluster.amend_status = self._amend
         monkeypatch.setattr(agent, "run", self._command)
 
@@ -62,7 +62,8 @@ class Site:
             return json.encode(replace(state, origin=Ballot(self.database + 1, 1))).decode()
         if request["do"] != "job":
             return self.cluster.command(run_dir, request, *rest)
-        action = request["request"].arguments[0]
+        action, *options = request["request"].arguments
+        self.options = options if action == "stage" else self.options
         state = RunState.FAILED if action == self.failing else RunState.SUCCEEDED
         self.files += action == "replace" != self.failing
         return to_builtins(JobReply(run=Run(id=1, node="n1", trigger=Trigger.REQUEST, state=state)))
@@ -126,7 +127,14 @@ def test_half_restored_application_starts_only_after_another_restore(site):
     assert any(each.is_outage and not each.is_planned for each in problems)
     site.failing = ""
     done(cluster, RestoreApp("crm"))
-    assert site.is_served
+    assert site.is_served and "enclosed" not in site.options
+
+
+def test_other_time_after_a_half_finished_restore_needs_later_files(site):
+    site.failing = "replace"
+    site.cluster.operate(RestoreApp("crm", 1e9))
+    site.cluster.operate(RestoreApp("crm"))
+    assert "enclosed" in site.options
 
 
 def test_outage_is_planned(site):
