@@ -5,6 +5,9 @@ nft applies a script as one transaction, so no packet meets a partial table.
 
 from collections.abc import Iterable
 
+PORT_TABLES = ("inet hamgr_zookeeper", "inet hamgr_services")
+"""The tables that close ZooKeeper's quorum ports and the services' private ports."""
+
 
 def delete_table(table: str) -> str:
     """Return a script that deletes a table, given as "FAMILY NAME", even if there is none."""

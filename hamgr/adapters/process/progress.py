@@ -155,8 +155,7 @@ if __name__ == "__main__":
     from subprocess import TimeoutExpired
 
     try:
-        streams = dict.fromkeys(("stdin", "stdout", "stderr"))
-        ended = run([sys.executable, *sys.argv[2:]], float(sys.argv[1]), **streams)
+        ended = run([sys.executable, *sys.argv[2:]], float(sys.argv[1]), stdout=None, stderr=None)
     except TimeoutExpired:
         sys.exit(f"no progress for {sys.argv[1]} s; check the disks")
     sys.exit(ended.returncode)

@@ -1,6 +1,6 @@
 """The packet filter for ZooKeeper's quorum ports and the services' private ports.
 
-hamgr-zookeeper-filter.service loads it. Its standard input is the socket that owns the tables.
+hamgr-zookeeper-filter.service loads it.
 
 ZooKeeper waits for one TLS handshake at a time on its election port, so a few idle connections
 keep a server out of the quorum. systemd's IPAddressAllow= is no substitute: it has no effect in
@@ -15,8 +15,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
-from hamgr.adapters.net.nftables import filter_chain
-from hamgr.adapters.net.owned_tables import owned_table, replace_tables
+from hamgr.adapters.net.nftables import PORT_TABLES, delete_table, filter_chain, replace_table
 from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import files, host, zookeeper
@@ -26,7 +25,7 @@ from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.options.values import Address, is_ip_address
 
-TABLE, SERVICES_TABLE = "inet hamgr_zookeeper", "inet hamgr_services"
+TABLE, SERVICES_TABLE = PORT_TABLES
 _DYNAMIC_USERS = "61184-65519"
 """The IDs of DynamicUser= (systemd.exec(5)). The server gets its own only when it starts."""
 _FAMILIES = {4: "ip", 6: "ip6"}
@@ -65,7 +64,7 @@ def script(zoo_cfg: str, documents: Iterable[str], user: int) -> str:
             "chain postrouting { type nat hook postrouting priority 100;\n"
             f"{connect} {is_stranger} fib saddr type local snat {family} to {own}\n}}"
         )
-    return owned_table(TABLE, chains)
+    return replace_table(TABLE, chains)
 
 
 def script_without_server(documents: Iterable[str], user: int) -> str:
@@ -78,8 +77,8 @@ def script_without_server(documents: Iterable[str], user: int) -> str:
     }
     # If another unit runs a server here, its user is unknown and must not be locked out.
     if not servers or servers.intersection(_source_addresses(servers)):
-        return ""
-    return owned_table(TABLE, [_output_chain(servers, user)])
+        return delete_table(TABLE)
+    return replace_table(TABLE, [_output_chain(servers, user)])
 
 
 def private_ports_script(documents: Iterable[str]) -> str:
@@ -93,7 +92,7 @@ def private_ports_script(documents: Iterable[str]) -> str:
         for port in source.private_ports
     }
     if not ports:
-        return ""
+        return delete_table(SERVICES_TABLE)
     admitted = {*_cluster_addresses(configs)}
     versions = sorted({each.version for each in admitted})
     rules = [
@@ -103,7 +102,7 @@ def private_ports_script(documents: Iterable[str]) -> str:
     ]
     # Other packets pass, because an outgoing connection can have one of the ports as its source.
     only_new = "tcp flags & (syn | ack) != syn accept"
-    return owned_table(SERVICES_TABLE, [filter_chain("input", 0, [only_new, *rules])])
+    return replace_table(SERVICES_TABLE, [filter_chain("input", 0, [only_new, *rules])])
 
 
 def _output_chain(servers: Collection[Address], user: int) -> str:
@@ -150,8 +149,9 @@ def main(state_dir: Path) -> None:
             rules = script_without_server(documents, user)
         # A port must be closed before its service starts, and until it has stopped.
         rules += private_ports_script((*documents, coming, *saved.former))
-        if rules or shutil.which("nft"):
-            replace_tables(0, (TABLE, SERVICES_TABLE), rules)
+        if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
+            return
+        subprocess.run(["nft", "--file", "-"], input=rules, text=True, check=True)
     except (OSError, ValueError, ProvisionError, subprocess.CalledProcessError) as error:
         sys.exit(
             f"cannot restrict the quorum ports and private ports to the nodes: {error}; check "

@@ -10,6 +10,7 @@ from msgspec import DecodeError, json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.modules import run_program
+from hamgr.agent.startup.port_filter import FILTER_UNIT
 from hamgr.config.apps.application import NEXT_REVISION, REPORT, RUN_ROOT, UNIT, Application
 from hamgr.files import write_file
 from hamgr.model.types import NodeName
@@ -18,7 +19,6 @@ from hamgr.ports import AppReport
 log = logging.getLogger(__name__)
 
 SET_UP_S = 60.0
-FILTER_UNIT = "hamgr-zookeeper-filter.service"
 _NO_REPORT = AppReport(problems=(f"it has not been set up; see `journalctl -u {UNIT}`",))
 
 

@@ -19,6 +19,7 @@ from hamgr.agent.agent import GRACE, Agent
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.reconfigure.reload import loaded_config
+from hamgr.agent.startup.port_filter import maintain_filter
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.agent.startup.upgrade import check_upgrade
 from hamgr.agent.startup.wiring import (
@@ -127,12 +128,15 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
         adapters.connect_engine(agent.current_engine)
         adapters.rehearsals.start()
-        restarts = spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))
+        tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
+        if adapters.notifier.managed:
+            tasks.append(spawn(maintain_filter()))
         with closing(adapters.journal), closing(adapters.rehearsals):
             try:
                 return await agent.run()
             finally:
-                restarts.cancel()
+                for task in tasks:
+                    task.cancel()
 
 
 async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: Leftover) -> None:

@@ -118,10 +118,10 @@ def test_switchover_fails_no_request(app: App) -> None:
     staff.assert_no_failure()
 
 
-def test_firewall_cannot_open_the_private_ports(app: App) -> None:
+def test_private_ports_are_closed_again_after_a_flush(app: App) -> None:
     node = app.cluster.site["n3"]
-    node.run("systemctl daemon-reexec; systemctl restart hamgr-zookeeper-filter")
-    assert "hamgr_services" in node.run("nft 'flush ruleset; add table inet own'; nft list tables")
+    node.run("nft 'flush ruleset; add table inet own'")
+    wait_for(lambda: "hamgr_services" in node.run("nft list tables"), "the filter")
     assert node.run("ss -Hltn sport = :7506")
     with netns.open_socket(node.site.switch, socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.settimeout(0.3)

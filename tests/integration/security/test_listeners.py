@@ -207,6 +207,16 @@ def test_filter_survives_a_flush_and_admits_a_node_that_is_about_to_join(cluster
     assert not connects(newcomer, second, ELECTION_PORT)
 
 
+def test_agent_restores_the_filter_without_the_timer(cluster):
+    node, timer = cluster.site["n3"], "hamgr-zookeeper-filter.timer"
+    cluster.wait_healthy()
+    node.run(f"systemctl stop {timer}; systemctl start hamgr-zookeeper-filter; nft flush ruleset")
+    try:
+        wait_for(lambda: "hamgr_zookeeper" in node.run("nft list tables"), "the filter")
+    finally:
+        node.run(f"systemctl start {timer}")
+
+
 def test_dashboard_on_the_network_needs_a_password(cluster):
     node, password = cluster.site["n1"], "p" * 16
     for each in cluster.site.nodes:

@@ -12,7 +12,7 @@ from tests.unit.config.files import GOOD
 pytestmark = pytest.mark.nightly
 
 
-LOAD = ("unshare", "--net", "nft", "--echo", "--file", "-")
+LOAD = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
 
 
 @pytest.mark.parametrize("prefix", ["192.0.2.", "2001:db8::"])

@@ -55,6 +55,6 @@ def test_port_is_closed_before_its_service_starts_and_until_it_has_stopped(
     monkeypatch.setattr(quorum_filter, "load_configuration", lambda _: saved)
     monkeypatch.setattr(quorum_filter, "host", MagicMock(is_in_use=lambda _: False))
     monkeypatch.setattr(quorum_filter.files, "read_text", lambda _: "")
-    monkeypatch.setattr(quorum_filter, "replace_tables", nft)
+    monkeypatch.setattr(quorum_filter.subprocess, "run", nft)
     asyncio.run(apps.AppSetup("n1", ()).prepare(coming))
-    assert "{ 8001, 8002, 8003 } counter drop" in nft.call_args.args[2]
+    assert "{ 8001, 8002, 8003 } counter drop" in nft.call_args.kwargs["input"]
