@@ -133,6 +133,9 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
         if each.passed_ago_s <= target.interval_s + GRACE_S
     ]
     opt_out = f'if a firewall forbids the probe, add "{target.name}" to `disable` in [probes]'
+    lost = _unreachable_host(inputs, target) if target.kind is ProbeKind.ZOOKEEPER else ""
+    cause = lost and f"{ProblemCode.NODE_OFFLINE}/{lost}"
+    first = lost and f"bring {lost} back first, because this server runs there"
     if ages and (not failing or any(not each.error for each in results.values())):
         yield met(code, subject, min(ages))
         for node in sorted(failing.keys() & members):
@@ -140,13 +143,12 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
             yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
     elif failing and not _is_observer_partitioned(inputs, target, failing):
         remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
-        if node := _unreachable_host(inputs, target) if target.kind is ProbeKind.ZOOKEEPER else "":
-            remedy = f"bring {node} back first, because this server runs there"
+        text = _describe(target, failing)
         yield replace(
-            (failed if group else degraded)(code, subject, _describe(target, failing), remedy),
+            (failed if group else degraded)(code, subject, text, first or remedy),
             age_s=min(each.age_s for each in failing.values()),
             violated_for_s=min(each.failing_for_s or 0.0 for each in failing.values()),
-            cause=node and f"{ProblemCode.NODE_OFFLINE}/{node}",
+            cause=cause,
         )
     elif target.kind is ProbeKind.PING and results and all(r.is_skipped for r in results.values()):
         return  # A node needs no address in the subnet of a VIP.
@@ -154,7 +156,7 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
         causes = "".join(f"; {node}: {each.error}" for node, each in results.items() if each.error)
         text = f'no {"other " if holders else ""}node has recently passed the probe "{target.name}"'
         remedy = f"check that the other nodes run and are not overloaded; {opt_out}"
-        yield unverified(code, subject, text + causes, remedy)
+        yield replace(unverified(code, subject, text + causes, first or remedy), cause=cause)
 
 
 def _unreachable_host(inputs: StatusInputs, target: Target) -> NodeName:

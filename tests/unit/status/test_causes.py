@@ -42,6 +42,17 @@ def test_one_fault_is_one_problem(name, cause):
     assert first_causes(SCENES[name]) == [cause]
 
 
+def test_lost_node_explains_its_zookeeper_server_before_the_probe_has_failed_often():
+    inputs = inputs_of(SCENES["failover"])
+    probes = {
+        key: {node: replace(each, failures=min(each.failures, 1)) for node, each in results.items()}
+        for key, results in inputs.probes.items()
+    }
+    problems = build_status(replace(inputs, probes=probes)).problems
+    assert ("zookeeper_server_stopped", "unknown") in {(p.code, p.state) for p in problems}
+    assert [each.problem.key for each in by_cause(problems)] == ["node_offline/n1"]
+
+
 def test_independent_faults_stay_apart_and_the_worst_is_first():
     scene = dataclasses.replace(SCENES["application"], down=("n1",), backup_error="gone")
     first, *others = first_causes(scene)
