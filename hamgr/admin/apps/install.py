@@ -254,15 +254,12 @@ class AppChanges:
 
     def open(self, draft: AppDraft) -> list[str]:
         """Start or update the servers, wait until users are served, and return what is amiss."""
-        app, text = draft.app, draft.at_stage(RUNNING)
-        if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
-            alerts = with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE})
-            text = with_stored(alerts, validated(text).stored)
+        app = draft.app
         if app.backup and draft.has_new_repository:
             # Only now is the passphrase in a revision, so that a repeated command has the same one.
             AppRepository(app.backup, draft.secrets.copies, app).create()
         self.progress("updating the nodes" if app.is_installed else "starting the servers")
-        self._apply(draft, text, rollback=app.is_installed)
+        opened = self._apply(draft, draft.at_stage(RUNNING), rollback=app.is_installed)
         self._await(app, GROUP_SUFFIXES)
         if draft.adds_backup:
             self._restart_database(app)
@@ -273,7 +270,12 @@ class AppChanges:
             found = build_status(inputs).problems
             return "\n".join(each.message for each in found if each.about.group in own)
 
-        return self._poll(problems, min(self.timeout_s, SETTLE_S), quiet=True).splitlines()
+        amiss = self._poll(problems, min(self.timeout_s, SETTLE_S), quiet=True).splitlines()
+        if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
+            # Any earlier, the first start of the servers would be reported as an outage.
+            text = with_keys(opened.text, ("alerts",), {"urls_file": ALERTS_FILE})
+            self._apply(opened, with_stored(text, opened.config.stored), test=False)
+        return amiss
 
     def update(self, draft: AppDraft) -> None:
         """Apply a draft without changing the stage."""

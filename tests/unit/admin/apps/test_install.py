@@ -1,14 +1,16 @@
 """The steps of `hamgr app install` that depend on the state of the cluster."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from hamgr.admin.apps import install
+from hamgr.admin.apps.secrets import AppSecrets
 from hamgr.admin.changes.configuration import ConfigClient, StateUnknown
 from hamgr.control import Timeline
 from hamgr.status.inputs import StatusInputs
-from tests.support.dashboard.scenes import SCENES
+from tests.support.dashboard.scenes import SCENES, application_document
 
 pytestmark = pytest.mark.quick
 
@@ -31,3 +33,23 @@ def test_command_waits_for_an_agent_that_is_starting(
         install.AppChanges(tmp_path, -1, lambda _: None).await_leader()
     install.AppChanges(tmp_path, 30, lambda _: None).await_leader()
     assert not failures
+
+
+def test_alerts_begin_once_the_servers_have_started(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    text, steps = application_document(), list[str]()
+    secrets = AppSecrets(copies={install.ALERTS_FILE: "json://host\n"})
+    draft = install.AppDraft("crm", text, install.validated(text), secrets, 1)
+
+    def apply(_: object, old: install.AppDraft, text: str, **__: bool) -> install.AppDraft:
+        config = install.validated(text)
+        assert config.application("crm").is_installed
+        steps.append("alerts" if config.alerts.urls_file else "servers")
+        return replace(old, text=text, config=config)
+
+    monkeypatch.setattr(install.AppChanges, "_apply", apply)
+    monkeypatch.setattr(install.AppChanges, "_await", lambda *_: steps.append("served"))
+    monkeypatch.setattr(install.AppChanges, "_poll", lambda *_, **__: "")
+    install.AppChanges(tmp_path, 30, lambda _: None).open(draft)
+    assert steps == ["servers", "served", "alerts"]
