@@ -35,6 +35,7 @@ nav:
       - how-to/production-checklist.md
       - how-to/operate.md
       - how-to/upgrade.md
+      - how-to/upgrade-application.md
       - how-to/stop-and-restart.md
       - how-to/dashboard.md
       - how-to/alerts.md

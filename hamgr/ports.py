@@ -716,6 +716,10 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """`hamgr app install` has begun, but has not started the servers."""
     needs_restart: bool = False
     """A process has started before its generated files changed."""
+    is_outdated: bool = False
+    """The node lacks the software of the latest revision, or is changing it (rule 35.11)."""
+    has_failed: bool = False
+    """That change has failed, and the first of `problems` says why."""
     copy_url: str = ""
     """The URL of the restored copy that runs on this node."""
 

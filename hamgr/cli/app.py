@@ -18,7 +18,7 @@ from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
-from hamgr.cli import app_backup, app_restore, completion, screen
+from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
 from hamgr.cli.options import (
@@ -63,6 +63,8 @@ app.add_command(app_backup.backup)
 app.add_command(app_backup.list_backups)
 app.add_command(app_restore.restore)
 app.add_command(app_restore.remove_copy)
+app.add_command(app_upgrade.upgrade)
+app.add_command(app_upgrade.downgrade)
 
 
 def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
@@ -450,7 +452,9 @@ def logs(name: str, node: str | None, lines: int, follow: bool, run_dir: Path) -
         if not (found := select(config, name)).texts:
             raise AppError(f"{found.name} is not installed; run `hamgr app install`")
         runs = (job_unit_name(found.group(group), "*") for group in ("db", "jobs", "backup"))
-        units = (f"--unit={unit}" for unit in (*found.units.values(), *runs, UNIT))
+        units = (
+            f"--unit={unit}" for unit in (*found.units.values(), *runs, UNIT, found.software_unit)
+        )
         argv = ["journalctl", "--no-pager", "--quiet", f"--lines={lines}", *units]
         if node is None or node == host.local_node(config, None):
             sys.stdout.flush()

@@ -101,7 +101,7 @@ file_argument = click.argument(
 )
 
 
-def assignments(_: click.Context, __: click.Parameter, texts: tuple[str, ...]) -> dict[str, Any]:
+def assignments(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]:
     """Convert the values of an option such as --set. Raises click.BadParameter."""
     values = {}
     for key, separator, value in (text.partition("=") for text in texts):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB, SETUP, Application
+from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB, SETUP, UPGRADE_JOB, Application
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
@@ -111,9 +111,10 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
 
 
 def _backup_jobs(app: Application, drill: JobConfig) -> Iterator[JobConfig]:
-    """Yield an application's restore, and its drill, which replaces that of the database."""
+    """Yield an application's restore, upgrade and drill. The last replaces the database's."""
     yield _app_job(app, RESTORE_JOB, "hamgr.admin.apps.restore")
     if app.backup:
+        yield _app_job(app, UPGRADE_JOB, "hamgr.admin.apps.upgrade")
         own = _app_job(app, drill.name, "hamgr.admin.apps.drill")
         schedule = drill.schedule if app.is_installed else ""
         drill = replace(

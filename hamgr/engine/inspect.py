@@ -760,11 +760,15 @@ def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instan
             )
         elif (heartbeat := view.detector.last_heartbeat(node, now)) is not None:
             generation, report = heartbeat.generation, heartbeat.report(name)
+            seen = view.members.get(node)
+            is_absent = seen is not None and seen.record.state is MemberState.DEAD
+            is_excluded = report is not None and not report.eligible
             instance = Instance(
                 node=node,
                 up=report is not None and report.up,
                 epoch=report.epoch if report is not None else 0,
                 eligible=report is None or report.eligible,
+                is_stale=heartbeat.config != view.digest and (is_absent or is_excluded),
                 leaving=node in standby or heartbeat.shutting_down,
             )
         else:

@@ -43,6 +43,8 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """Why the operation is being undone."""
     closed: tuple[str, ...] = ()
     """The groups to which no balancer sends clients while the operation runs (rule 35.10)."""
+    spared: tuple[str, ...] = ()
+    """Each "APPLICATION/NODE" that may keep its former software for now (rule 35.11)."""
     planned_until: int = 0
     """The Unix time until which an outage of the operation's application is planned."""
     ended_at: int = 0

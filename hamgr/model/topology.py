@@ -36,6 +36,8 @@ class Instance(Struct, frozen=True, kw_only=True):
     """The epoch under which the group is active, or 0. It is always 0 for a clone."""
     eligible: bool = True
     """The node could take the group over, which implies that its replicas work."""
+    is_stale: bool = False
+    """The node has another configuration, and has not rejoined or knows that it must stop."""
     leaving: bool = False
     """The node is in standby, or its agent is stopping."""
 

@@ -19,16 +19,19 @@ from hamgr.status.model import Health, Problem, RequirementState
 from hamgr.status.probes import subject_of
 from hamgr.status.restarts import Pending, needs_agent_restart
 
+_RUNNING = "`hamgr {}` is running; `hamgr operation wait` shows the progress"
+_OF_UPGRADES = (Code.NODE_INELIGIBLE, Code.NO_SUCCESSOR, Code.APP_SETUP, Code.PENDING_RESTART)
+
 
 def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Problem, ...]:
     """Return the problems in their order, with `is_planned` set. They must have their causes."""
+    problems = _with_changing_software(problems, inputs)
     if downtime := _downtime(inputs):
         title, groups = downtime
-        remedy = f"`hamgr {title}` is running; `hamgr operation wait` shows the progress"
         # What follows from the failure of a node is not planned.
         own = {each.key for each in problems if each.about.group in groups}
         planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
-        return _marked(problems, planned, remedy)
+        return _marked(problems, planned, _RUNNING.format(title))
     if inputs.spec is None or (step := _current_step(inputs)) is None:
         return tuple(problems)
     target, groups = step
@@ -45,6 +48,19 @@ def _marked(problems: Sequence[Problem], planned: set[str], remedy: str) -> tupl
         replace(each, is_planned=True, remedy=remedy) if each.key in planned else each
         for each in problems
     )
+
+
+def _with_changing_software(problems: Sequence[Problem], inputs: StatusInputs) -> Sequence[Problem]:
+    """Mark what follows from taking a node out of an application, which an upgrade does."""
+    for request in inputs.records.requests if inputs.records else ():
+        operation, is_running = request.operation, request.operation_state is OperationState.RUNNING
+        if operation and is_running and operation.name in ("app upgrade", "app downgrade"):
+            name = operation.arguments.get("app")
+            groups = [f"{name}{suffix}" for suffix in ("", "-app", "-services", "-jobs")]
+            own = {p.key for p in problems if p.about.group in groups and p.code in _OF_UPGRADES}
+            planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
+            return _marked(problems, planned, _RUNNING.format(operation.title))
+    return problems
 
 
 def _downtime(inputs: StatusInputs) -> tuple[str, list[GroupName]] | None:

@@ -263,7 +263,7 @@ class KernelAddresses:
         self._reconciler.conditions.set_unreachable(group, reason)
 
     def set_excluded(self, reasons: dict[GroupName, str]) -> None:
-        """Replace the groups for which a rejected configuration makes this node ineligible."""
+        """Replace the groups for which its configuration or software makes this node ineligible."""
         self._reconciler.conditions.set_excluded(reasons)
 
     def macs(self) -> tuple[str, ...]:

@@ -47,7 +47,7 @@ class ConditionReporter:
             self.update(group, self._current[group])
 
     def set_excluded(self, reasons: dict[GroupName, str]) -> None:
-        """Replace the groups whose new configuration this node has rejected (rule 36.2)."""
+        """Replace the groups whose configuration or software this node lacks (36.2 and 35.11)."""
         previous, self._excluded = self._excluded, reasons
         for group in previous.keys() | reasons.keys():
             if previous.get(group) != reasons.get(group):

@@ -6,7 +6,6 @@ paths, over which the copy's files are mounted. One unit owns the namespace: whe
 the others, and the copy's directory is removed.
 """
 
-import http.client
 import os
 import pwd
 import re
@@ -28,6 +27,7 @@ from hamgr.admin.apps.database import LocalServer, await_pooler, run_step
 from hamgr.admin.apps.mirror import as_user
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.secrets import AppError, AppSecrets
+from hamgr.admin.changes.applications import check_health
 from hamgr.client import agent
 from hamgr.client.agent import Progress
 from hamgr.client.database import DatabaseClient
@@ -43,8 +43,6 @@ from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
-from hamgr.drivers.checks.probes import ProbeError, probe_http
-from hamgr.drivers.checks.settings import Probe
 from hamgr.files import make_directory, write_file
 from hamgr.model.database.backups import TaskKind
 from hamgr.model.types import SECOND
@@ -82,25 +80,6 @@ def remove(app: Application, kind: str = "copy") -> bool:
     return not subprocess.run(
         ["systemctl", "stop", app.copy_unit(kind)], capture_output=True, check=False
     ).returncode
-
-
-def check_health(app: Application, origin: str) -> str:
-    """Send the profile's health request to "SCHEME://ADDRESS:PORT". Return its error, or ""."""
-    health = app.profile.health
-    request = Probe(
-        kind="http",
-        target=origin + app.render(health.path),
-        timeout_s=30,
-        status=health.status,
-        body=health.body,
-        host=app.url.removeprefix("https://"),
-        verify=False,
-    )
-    try:
-        probe_http(request)
-    except (ProbeError, OSError, http.client.HTTPException) as error:
-        return str(error) or repr(error)
-    return ""
 
 
 @dataclass(kw_only=True)

@@ -21,6 +21,7 @@ from hamgr.adapters import restic
 from hamgr.admin.apps.certificate import with_certificate
 from hamgr.admin.apps.repository import AppRepository, database_key, prepare_directory
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
+from hamgr.admin.changes.applications import with_keys, with_release
 from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
 from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
 from hamgr.admin.changes.proposal import absence
@@ -41,6 +42,7 @@ from hamgr.config.apps.table import (
     RUNNING,
     App,
     StoredApp,
+    StoredRelease,
 )
 from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
@@ -221,6 +223,13 @@ class AppChanges:
         except ChangeRefused as error:
             raise ChangeRefused(_one_per_line(str(error))) from None
         prepare_directory(draft.app)
+
+    def check_release(self, name: str, release: StoredRelease) -> None:
+        """Validate an upgrade. Unless it installs anything, the running nodes must have it all."""
+        text, _, revision = self.applied()
+        diff = self._compare(with_release(text, name, str(revision + 1), release), revision)
+        if not release.install:
+            rehearse(self._client(), diff)
 
     # ---- The installation
 
@@ -438,25 +447,6 @@ def _require_unused_groups(config: Config, name: str) -> None:
             raise AppError(
                 f"{name} needs the name of the existing group {group}; give another --name"
             )
-
-
-def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
-    """Return a configuration without its stored section, in which a table has these keys."""
-    tree = tomlkit.parse(without_stored(text))
-    target: Any = tree
-    for step in table:
-        target = target.setdefault(step, tomlkit.table(is_super_table=step != table[-1]))
-    for key, value in keys.items():
-        outer, _, inner = key.partition(".")
-        if not inner:
-            target[outer] = value
-            continue
-        if not isinstance(present := target.get(outer), dict):
-            target[outer] = tomlkit.inline_table()
-            if present:
-                target[outer]["product"] = present  # Only `database` has a short form.
-        target[outer][inner] = value
-    return tomlkit.dumps(tree)
 
 
 def validated(text: str) -> Config:

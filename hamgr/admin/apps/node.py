@@ -24,6 +24,7 @@ from hamgr.admin.provision import files, host
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import COPIES, KEY_FILE, NEXT_REVISION, REPORT, ROOT, Application
 from hamgr.config.apps.prerequisites import output
+from hamgr.config.apps.software import NodeSoftware, software_file
 from hamgr.config.apps.table import MARIADB
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
@@ -218,6 +219,8 @@ def _set_up_member(
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
+    if not software_file(app).exists():  # The operator has installed this node's software.
+        NodeSoftware(releases=app.stored_releases).save(app)
     if app.product == MARIADB:
         settings = config.group[app.group("db")].service[0].settings
         if owner := _user(settings.user):

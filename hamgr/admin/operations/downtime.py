@@ -13,7 +13,7 @@ from functools import partial
 
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.groups import start_obstacle, stop_groups
-from hamgr.admin.operations.procedure import cluster_of
+from hamgr.admin.operations.procedure import cluster_of, is_down
 from hamgr.admin.operations.restore import SILENCE_S
 from hamgr.client import jobs
 from hamgr.client.agent import AgentDown, AgentRefused
@@ -42,7 +42,7 @@ class Downtime:
     run: OperationAttempt
     app: str
 
-    def begin(self, operation: str, planned_s: float) -> None:
+    def begin(self, operation: str, planned_s: float, *, keeps_backups: bool = False) -> None:
         """Stop the servers, services and schedulers until the operation with this name succeeds.
 
         An outage that lasts longer than `planned_s` raises an alert.
@@ -55,11 +55,16 @@ class Downtime:
             return "" if order is None else order.until or "stopped"
 
         run.remember("downtime", announce)
-        stop_groups(run, self._groups(*_STOPPED), self._servers, until=operation)
+        groups = self._groups(*(_STOPPED[:-1] if keeps_backups else _STOPPED))
+        stop_groups(run, groups, self._servers, until=operation)
+
+    def start_services(self) -> None:
+        """Start the services, such as a queue, which the application's own commands may need."""
+        self._start("starting the services", self._groups("services"))
 
     def start_servers(self) -> None:
-        """Start the servers and services for a test. Users still get the maintenance page."""
-        self._start("starting the servers for a test", self._groups("app", "services"))
+        """Start the servers, without waiting. Users still get the maintenance page."""
+        self.run.request("starting the servers", RequestKind.START, groups=(self._servers,))
 
     def end(self) -> None:
         """Start what `begin` has stopped, and wait until users are served."""
@@ -107,18 +112,25 @@ def run_job(
     name: str,
     *arguments: str,
     meanwhile: Callable[[], object] = lambda: None,
+    only: Run | None = None,
 ) -> Run:
     """Within a step, run a job until it has succeeded, and repeat it if its node fails.
 
-    The job must be repeatable. `meanwhile` is called at each poll. If it raises OperationError, the
-    run is cancelled. A run that has failed raises OperationError with its last line.
+    The job must be repeatable, unless the caller has started its `only` run. `meanwhile` is called
+    at each poll. If it raises OperationError, the run is cancelled. A run that has failed raises
+    OperationError with its last line.
     """
-    current: Run | None = None
-    last_contact = time.monotonic()
+    current, last_contact = only, time.monotonic()
 
-    def obstacle(_: StatusInputs) -> str:
+    def obstacle(inputs: StatusInputs) -> str:
         nonlocal current, last_contact
         meanwhile()
+        if (
+            only
+            and current
+            and (current.state is RunState.INTERRUPTED or is_down(inputs, only.node))
+        ):
+            raise OperationError(f"the job {name} was interrupted on {only.node}")
         try:
             if current is None or current.state is RunState.INTERRUPTED:
                 current = jobs.start(run.run_dir, group, name, arguments)

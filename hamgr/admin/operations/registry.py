@@ -1,6 +1,7 @@
 """The procedures that an operation can name."""
 
 from hamgr.admin.operations.app_restore import RestoreApp
+from hamgr.admin.operations.app_upgrade import DowngradeApp, UpgradeApp
 from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.database_upgrade import UpgradeDatabase
@@ -30,4 +31,6 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     StopApp,
     RestartApp,
     RestoreApp,
+    UpgradeApp,
+    DowngradeApp,
 )

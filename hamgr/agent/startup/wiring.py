@@ -48,6 +48,7 @@ from hamgr.agent.startup.archive import ArchiveExchange
 from hamgr.agent.startup.certificate_expiry import CertificateExpiry
 from hamgr.agent.startup.protections import ProtectionMonitor
 from hamgr.agent.startup.restarts import PendingRestarts
+from hamgr.agent.startup.software import SoftwareGuard
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.config.diff import changed_groups, groups_exempt_from_cleanup, missing_maintenance_items
 from hamgr.config.jobs import job_configs
@@ -125,6 +126,10 @@ class Adapters:
         )
         self.service_certificates = CertificateExpiry(service_certificates(config, startup.node))
         self.apps = AppSetup(startup.node, config.applications.values())
+        self.software = SoftwareGuard(
+            startup.node, config.applications.values(), self._operation, self._update_exclusion
+        )
+        self._rejected: dict[GroupName, str] = {}
         self.notifier = Notifier()
         self.journal = JournalProbe()
         self.garbage = ManualCollector()
@@ -257,11 +262,7 @@ class Adapters:
             engine = current_engine()
             return engine is not None and is_service_up(engine, group, service)
 
-        def operation() -> Request | None:
-            engine = current_engine()
-            return running_operation(engine) if engine is not None else None
-
-        self.restarts.operation = operation
+        self.restarts.operation = self._operation
         self.drivers.set_topology_source(topology)
         self.prober.topology = self.jobs.topology = topology
         self.drivers.checks.is_service_up = is_up
@@ -325,7 +326,16 @@ class Adapters:
 
     def exclude(self, groups: frozenset[GroupName], reason: str) -> None:
         """Make this node ineligible for these groups, and no longer for any others."""
-        self.addresses.set_excluded({name: reason for name in groups if name in self.config.group})
+        self._rejected = dict.fromkeys(groups, reason)
+        self._update_exclusion()
+
+    def _update_exclusion(self) -> None:
+        reasons = self.software.excluded | self._rejected
+        self.addresses.set_excluded({g: reasons[g] for g in reasons if g in self.config.group})
+
+    def _operation(self) -> Request | None:
+        engine = self._current_engine()
+        return running_operation(engine) if engine is not None else None
 
     def update_file(self, record: ConfigRecord) -> str:
         """Replace the local file unless it was edited. Returns why not, or ""."""
@@ -373,6 +383,7 @@ class Adapters:
         self.config, self._merged, self._text = config.config, config.merged, config.record.document
         self.prober.plan = config.probes
         self.apps.commit(self.config.applications.values())
+        self.software.commit(self.config.applications.values())
         self.jobs.configure(config.jobs)
         self._configure_rehearsals()
         self.coordinator.use_servers([str(server) for server in self.config.cluster.zookeeper])
@@ -457,6 +468,8 @@ class Adapters:
 
     def _on_zookeeper_event(self, event: Event) -> None:
         """Post an event, and keep a duplicate machine from damaging this node's other records."""
+        if isinstance(event, RecordRead):
+            self.software.observe(event)
         if isinstance(event, RecordRead) and event.path == member_path(self._node):
             member = event.record if isinstance(event.record, MemberRecord) else None
             is_own = member is None or member.boot == self.boot
@@ -568,7 +581,7 @@ class _Diagnostics:
                 has_filter_failed=FILTER_FAILED.exists(),
                 is_journal_stalled=adapters.journal.is_stalled,
                 macs=adapters.addresses.macs(),
-                apps=adapters.apps.reports(),
+                apps=adapters.software.amended(adapters.apps.reports()),
                 rehearsal=adapters.rehearsals.result(),
                 full_file_systems=adapters.rehearsals.full_file_systems,
                 restarts=adapters.restarts.facts,

@@ -30,6 +30,8 @@ from hamgr.config.apps.table import (
     AppBackup,
     StoredAdoption,
     StoredApp,
+    StoredRelease,
+    release_order,
 )
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.convert import convert
@@ -46,7 +48,7 @@ RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
-RESTORE_JOB = "restore"
+RESTORE_JOB, UPGRADE_JOB = "restore", "upgrade"
 DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
 """The names of the generated services, and of the job that initializes the data."""
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
@@ -164,6 +166,22 @@ class Application:
             "database": (self.group("db"), f"{data}/{POOLER}"),
         }
         return {part: subjects for part, subjects in parts.items() if subjects}
+
+    @property
+    def process_groups(self) -> list[GroupName]:
+        """The groups that run the application's own software."""
+        has = {"app": True, "services": self.profile.service, "jobs": self.profile.scheduler}
+        return [self.group(suffix) for suffix in has if has[suffix]]
+
+    @property
+    def releases(self) -> list[str]:
+        """The numbers of the releases, oldest first."""
+        return sorted(self.state.releases, key=release_order)
+
+    @property
+    def stored_releases(self) -> dict[str, StoredRelease]:
+        """A copy of the releases, oldest first."""
+        return {number: self.state.releases[number] for number in self.releases}
 
     # ---- Addresses and ports
 
@@ -322,6 +340,11 @@ class Application:
     def copy_unit(self, kind: str = "copy") -> str:
         """Return the unit of a restored copy. Its directory in RUN_ROOT has the file `url`."""
         return f"hamgr-{kind}.{self.name}.service"
+
+    @property
+    def software_unit(self) -> str:
+        """The unit that changes a node's software."""
+        return f"hamgr-software.{self.name}.service"
 
     @property
     def replaced_units(self) -> list[str]:

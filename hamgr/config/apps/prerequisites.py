@@ -24,7 +24,7 @@ SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_a
 """
 """The objects by which the PostgreSQL driver tells that a database has been used."""
 _IN_OWN_UNIT = ("systemd-run", "--quiet", "--wait", "--collect", "--pipe")
-_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PRIVILEGED = re.compile(r"""^\s*(PermissionsStartOnly|Exec\w+\s*=[\s\\"'@:|-]*[+!])""", re.M)
 """The settings by which a unit's command ignores User= (systemd.service(5), "Command lines")."""
 _SHARED_GROUPS = (100, 65534)
@@ -40,7 +40,7 @@ def output(*argv: str, user: str | None = None) -> subprocess.CompletedProcess[s
             stdin=subprocess.DEVNULL,
             capture_output=True,
             errors="replace",
-            env={"PATH": _PATH, "LANG": "C.UTF-8"},
+            env={"PATH": PATH, "LANG": "C.UTF-8"},
             cwd="/",
             user=entry and entry.pw_uid,
             group=entry and entry.pw_gid,
@@ -103,7 +103,7 @@ def used_database(app: Application) -> Iterator[str]:
 def missing_software(app: Application) -> Iterator[str]:
     """Yield what is not installed, with the command that installs it."""
     missing = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
-    if shutil.which("dpkg-query", path=_PATH):
+    if shutil.which("dpkg-query", path=PATH):
         wanted = map(app.render, app.profile.packages)
         missing += (name for name in wanted if not package_version(name))
     if names := " ".join(dict.fromkeys(missing)):
@@ -163,7 +163,7 @@ def _serves_php(app: Application) -> bool:
 
 
 def _is_installed(pattern: str) -> bool:
-    return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=_PATH))
+    return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=PATH))
 
 
 def unprivileged_units(app: Application) -> Iterator[str]:

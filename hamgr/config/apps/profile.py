@@ -165,7 +165,8 @@ class ProfileCommands(Struct, frozen=True, kw_only=True):
     """Prints the version, which must be the same on all nodes. It gets no secrets, database or
     files. The default is the version of `packages`, and the ID of each image."""
     migrate: tuple[ProfileStep, ...] = ()
-    """Adapt the database to the installed version. hamgr does not run these steps yet."""
+    """Adapt the database to the installed version, once in an
+    [upgrade](../how-to/upgrade-application.md). Without steps, one server starts alone first."""
     neutralize: tuple[ProfileStep, ...] = ()
     """Run in a [copy](../how-to/restore.md) before its servers start, for example to replace a
     stored URL. The copy has no network in any case."""

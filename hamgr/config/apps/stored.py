@@ -13,12 +13,13 @@ from contextlib import suppress
 from msgspec import structs, to_builtins
 
 from hamgr.config.apps.profile import read_profile
-from hamgr.config.apps.table import REMOVED, StoredTables
+from hamgr.config.apps.table import REMOVED, StoredTables, release_order
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
 
 _END = "# End of the tables that hamgr maintains."
 _SECTION = re.compile(rf"(?ms)\n?^\[stored\]$.*?^{re.escape(_END)}$\n?")
+_RELEASE = re.compile(r'(?m)^\[stored\.app\."([^"]+)"\.releases\."([^"]+)"\]$')
 _NOTE = "# hamgr maintains these tables. To change a profile, edit its own file, and apply again."
 
 
@@ -72,6 +73,14 @@ def with_state_of(text: str, applied: StoredTables) -> str:
     return _replaced(text, stored, carried)
 
 
+def release_numbers(text: str) -> dict[str, list[str]]:
+    """Return the keys of each application's releases, also if this node cannot use the text."""
+    found: dict[str, list[str]] = {}
+    for name, number in _RELEASE.findall(text):
+        found.setdefault(name, []).append(number)
+    return found
+
+
 def _replaced(text: str, old: StoredTables, new: StoredTables) -> str:
     with suppress(ValueError, RecursionError):
         if old != new and tomllib.loads(text):
@@ -95,9 +104,11 @@ def _lines(stored: StoredTables) -> Iterator[str]:
     yield from ("[stored]", _NOTE, f"key = {_value(stored.key)}")
     for name, state in sorted(stored.app.items()):
         values, header = to_builtins(state), f"stored.app.{_value(name)}"
-        adoption = values.pop("adoption")
+        adoption, releases = values.pop("adoption"), values.pop("releases")
         yield from _table(header, values)
         yield from _table(f"{header}.adoption", adoption) if any(adoption.values()) else ()
+        for number in sorted(releases, key=release_order):
+            yield from _table(f"{header}.releases.{_value(number)}", releases[number])
     for name, texts in sorted(stored.profile.items()):
         yield from _table(f"stored.profile.{_value(name)}", texts)
 

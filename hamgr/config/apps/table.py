@@ -123,6 +123,23 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
     """For a conversion: the hand-written group that stays, and those that are replaced."""
 
 
+class StoredRelease(Struct, frozen=True, kw_only=True):
+    """The software that one `hamgr app upgrade` has given to the nodes."""
+
+    settings: dict[str, Scalar] = field(default_factory=dict)
+    former_settings: dict[str, Scalar] = field(default_factory=dict)
+    install: str = ""
+    revert: str = ""
+    """Shell commands for root."""
+    restore_point: int = 0
+    """A Unix time between the last work of users and the migration, or 0 without a migration."""
+
+
+def release_order(number: str) -> str:
+    """Return the key by which the numbers of releases are sorted."""
+    return number.zfill(20)
+
+
 class StoredApp(Struct, frozen=True, kw_only=True):
     """What `hamgr app install` has decided. It outlives the table, as the data does."""
 
@@ -138,6 +155,8 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     site: int = 0
     """The Unix time of `hamgr init --from-backup`. The site with the latest owns the backups."""
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
+    releases: dict[str, StoredRelease] = field(default_factory=dict)
+    """By the number of the revision that has added them."""
 
 
 class StoredTables(Struct, frozen=True, kw_only=True):

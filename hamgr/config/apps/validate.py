@@ -127,6 +127,14 @@ def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:
     profile = app.profile
+    # An older file or revision would start the former software on the migrated data.
+    upgraded = {k: v for each in app.stored_releases.values() for k, v in each.settings.items()}
+    for name, value in upgraded.items():
+        if name in profile.settings and app.table.settings.get(name) != value:
+            issues.error(
+                (*path, "settings", name),
+                f"has been set by an upgrade; write {value}, or use `hamgr app upgrade`",
+            )
     for name, value in app.table.settings.items():
         if name not in profile.settings:
             valid = ", ".join(profile.settings) or "none"

@@ -126,7 +126,8 @@ def desired_backends(
     }
     active = {node for node, is_usable in usable.items() if is_usable}
     if role is BackendRole.INSTANCES:  # A fault that all of them share must not empty the pool.
-        active = active.difference(observation.failing) or active
+        stale = (each.node for each in observation.instances if each.is_stale)  # Rule 35.11
+        active = active.difference(observation.failing, stale) or active
     is_uncertain = not observation.is_quorate or observation.in_maintenance
     if (
         (is_uncertain and not active)

@@ -148,6 +148,7 @@ def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
         "Host": probe.host or url.netloc,
         "User-Agent": f"hamgr/{hamgr.__version__}",
         "Connection": "close",
+        **probe.headers,
     }
     if secret and SECRET_PLACE not in probe.target:
         headers["Authorization"] = secret.encode().decode("latin-1")

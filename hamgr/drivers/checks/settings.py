@@ -152,6 +152,7 @@ class Probe(Struct, frozen=True, kw_only=True, tag=True):
     secret_file: str = ""
     ca_file: str = ""
     verify: bool = True
+    headers: dict[str, str] = {}
 
 
 class QueryProbe(Struct, frozen=True, kw_only=True, tag=True):

@@ -163,6 +163,8 @@ def recovery_text(key: str) -> str:
 def _grace_s(key: str) -> float:
     if (code := split_key(key)[0]) in _OUTAGES:
         return math.inf  # The status stops calling it planned when the operation overruns.
+    if code in (ProblemCode.NODE_INELIGIBLE, ProblemCode.APP_SETUP):
+        return math.inf  # The rehearsal of an upgrade lasts as long as a restore.
     return PENDING_GRACE_S if code == ProblemCode.PENDING_RESTART else STEP_GRACE_S
 
 

@@ -7,6 +7,7 @@ It runs on the nodes, and needs only Python and psql.
 import json
 import os
 import secrets
+import socket
 import ssl
 import subprocess
 import sys
@@ -15,6 +16,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 VERSION = "1.0"
+"""Tests replace it. Each major version has another schema, and a suffix names a defect."""
+COLUMN = f"text_{VERSION.partition('.')[0]}"
+DEFECT = VERSION.partition("-")[2] if len(socket.if_nameindex()) > 1 else ""
+"""A copy has no network, so a rehearsal does not find the defect."""
 PAUSE = Path("/etc/notes-pause")
 """While this file exists, the initialization stays unfinished."""
 
@@ -43,8 +48,8 @@ def serve(port: int) -> None:
         if path == "/ticks":
             return sql("SELECT count(*) FROM ticks")
         if body:
-            return sql("INSERT INTO notes VALUES (:'value')", body.decode())
-        return json.dumps(sql("SELECT * FROM notes").split())
+            return sql(f"INSERT INTO notes ({COLUMN}) VALUES (:'value')", body.decode())
+        return json.dumps(sql(f"SELECT {COLUMN} FROM notes").split())
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -52,7 +57,11 @@ def serve(port: int) -> None:
             is_login = self.path == "/login" and body.decode() == sql("SELECT * FROM admin")
             try:
                 if self.path == "/health" or is_login:
-                    status, text = 200, sql("SELECT :'value' FROM admin", settings["greeting"])
+                    query = f"SELECT {COLUMN} FROM notes LIMIT 0; SELECT :'value' FROM admin"
+                    status, text = (
+                        500 if DEFECT == "sick" else 200,
+                        sql(query, settings["greeting"]),
+                    )
                 elif self.headers["Cookie"] == cookie:
                     status, text = 200, answer(self.path, body)
                 else:
@@ -80,15 +89,35 @@ def listen(server: ThreadingHTTPServer, certificate: str) -> None:
 
 
 def initialize() -> None:
-    sql("CREATE TABLE notes (text text); CREATE TABLE ticks (ran timestamptz)")
+    sql(f"CREATE TABLE notes ({COLUMN} text); CREATE TABLE ticks (ran timestamptz)")
     sys.stderr.write("created the tables\n")
     while PAUSE.exists():
         time.sleep(0.2)
     sql("CREATE TABLE admin AS SELECT :'value'::text AS password", sys.stdin.read())
 
 
+def migrate() -> None:
+    present = sql("SELECT column_name FROM information_schema.columns WHERE table_name = 'notes'")
+    if present != COLUMN:
+        sql(f"ALTER TABLE notes RENAME {present} TO {COLUMN}")
+    if DEFECT:
+        sql("DELETE FROM notes")
+        for file in Path(
+            json.loads(Path(os.environ["NOTES_CONFIG"]).read_text())["uploads"]
+        ).iterdir():
+            file.unlink()
+        sys.stderr.write("removed the old data\n")
+    while DEFECT == "slow":
+        time.sleep(1)
+    sys.exit("cannot convert the data" if DEFECT == "half" else 0)
+
+
 if __name__ == "__main__":
+    if sys.argv[1:2] in (["serve"], ["tick"]):
+        sys.stderr.write(f"notes {VERSION} runs\n")
     match sys.argv[1:]:
+        case ["migrate"]:
+            migrate()
         case ["serve", port]:
             serve(int(port))
         case ["initialize"]:

@@ -1,0 +1,306 @@
+"""The upgrade of an application, and the return to the version before it.
+
+With a migration, the application stays stopped or closed from before the restore point until the
+new version has passed its check, so a return until then loses nothing (rule 34.6).
+"""
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+
+from msgspec import json
+from msgspec.structs import replace
+
+from hamgr.admin.changes.applications import with_release, without_release
+from hamgr.admin.operations.app_restore import PLANNED_S, RestoreApp
+from hamgr.admin.operations.apps import RestartApp
+from hamgr.admin.operations.downtime import Downtime, find_application, run_job
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
+from hamgr.admin.operations.groups import check_stop
+from hamgr.admin.operations.procedure import Procedure, cluster_of, require_no_trial, started_group
+from hamgr.admin.operations.releases import ReleaseChange, reports, running_on
+from hamgr.admin.operations.revision import applied_record, await_revision
+from hamgr.client import jobs
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.apps.application import FILES_JOB, UPGRADE_JOB
+from hamgr.config.apps.table import StoredRelease
+from hamgr.model.jobs import Run
+from hamgr.model.types import GroupName
+from hamgr.status.formatting import format_duration
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_rows
+
+OVERHEAD_S = 15
+"""What hamgr's own steps add to the downtime."""
+MARGIN_S = 120
+"""The downtime is planned for twice the prediction, plus this time."""
+_RELEASE, _MIGRATING, _CHECKED = "release", "migrating", "checked"
+"""Have results from when the software may have changed, the data, and users may have written."""
+
+
+class UpgradeApp(Procedure, frozen=True):
+    """Rehearses an upgrade, performs it, and returns to the former version if it fails."""
+
+    name = "app upgrade"
+    app: str
+    release: StoredRelease
+    migrates: bool = True
+    only_rehearses: bool = False
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse unless the nodes have one version, and there can be a way back."""
+        has_backups = _check_changeable(inputs, self.app)
+        if (stop := inputs.group_plan(f"{self.app}-app").stop) and stop.until == self.name:
+            raise OperationError(
+                "an upgrade is unfinished; return with `hamgr app downgrade`, or accept the "
+                "present state with `hamgr app start --force`"
+            )
+        started_group(inputs, f"{self.app}-app")
+        for node, report in reports(inputs, self.app).items():
+            if report.problems or report.is_outdated:
+                raise OperationError(f"{self.app} is not set up on {node}; see `hamgr status`")
+        if len(_versions(inputs, self.app)) > 1:
+            raise OperationError("the nodes have different versions; see `hamgr status`")
+        needed = 2 if self.release.install or not self.migrates else 1
+        if len(running_on(inputs, f"{self.app}-app")) < needed:
+            raise OperationError("too few nodes serve users to take one out; see `hamgr status`")
+        if self.migrates or self.only_rehearses:
+            if not has_backups:
+                raise OperationError(
+                    "the rehearsal and the way back need backups; run `hamgr app install --backup`"
+                )
+            RestoreApp(self.app).check(inputs)
+        if self.only_rehearses:
+            return ""
+        if self.migrates:
+            return "After a rehearsal, users will get a maintenance page during the migration."
+        unverified = "" if has_backups else " Without backups, hamgr cannot rehearse that."
+        return f"Both versions will serve users from the same database for a while.{unverified}"
+
+    def run(self, run: OperationAttempt) -> str:
+        """Upgrade the application, and describe the result."""
+        change = ReleaseChange(run, self.app)
+        former = run.remember("version", lambda: self._version(run))
+        serving = change.serving_nodes()
+        predicted = run.remember("prediction", partial(self._rehearse, change))
+        if predicted and self.migrates:
+            text = f"the rehearsal predicts a downtime of {format_duration(float(predicted))}"
+        else:
+            text = (
+                "the rehearsal has found no migration" if predicted else "no rehearsal is possible"
+            )
+        run.step(text, lambda: change.await_software([*change.app.nodes]))
+        if self.only_rehearses:
+            return text
+        if self.migrates:
+            # A check that even the former version fails must not cost a downtime.
+            run.remember("healthy", lambda: change.await_servers(serving))
+            times = self._migrate(change, serving, 2 * float(predicted) + MARGIN_S)
+        else:
+            times = ""
+            change.roll(self._adding(run, self.release), serving)
+        return f"{self.app} has changed from version {former} to {self._version(run)}{times}"
+
+    def undo(self, run: OperationAttempt) -> str:
+        """Return to the former version, unless users may have written to a migrated database."""
+        change, downtime = ReleaseChange(run, self.app), Downtime(run, self.app)
+        if run.result(_CHECKED) is not None:
+            downtime.end()
+            return "nothing was undone, as users may have worked; see `hamgr app downgrade`"
+        if (number := run.result(_RELEASE)) is None:
+            downtime.abandon()
+            change.await_software([*change.app.nodes])
+            return "nothing has changed"
+        point = 0 if run.result(_MIGRATING) is None else int(run.result("restore point") or 0)
+        back, nodes = DowngradeApp(self.app, number, point), change.serving_nodes()
+        with run.part("going back"):
+            if self.migrates:
+                # The page ends with the operation, so the servers must stop before anything fails.
+                downtime.begin(self.name, run.checkpoint.planned_until - time.time())
+                back.while_stopped(run)
+            else:
+                back.in_turn(run, nodes[::-1])
+        return f"{self.app} has returned to version {run.result('version')}, and has lost nothing"
+
+    def _rehearse(self, change: ReleaseChange) -> str:
+        """Return the predicted downtime in seconds, or "" if no rehearsal is possible."""
+        run, app = change.run, change.app
+        if not app.backup:
+            return ""
+        with run.part("rehearsal"):
+            for node in running_on(run.inputs(), app.group("db")) if self.release.install else ():
+                change.vacate(node)
+        seconds = run.step(
+            "rehearsing on a copy of the data",
+            lambda: run_job(run, app.group("db"), UPGRADE_JOB, "rehearse").details.get("seconds"),
+        )
+        runs = (
+            row.last_success for row in job_rows(run.inputs()) if row.group == app.group("backup")
+        )
+        backup_s = sum(each.ended_at - each.started_at for each in runs if each)
+        return seconds and str(round(float(seconds) + backup_s + OVERHEAD_S))
+
+    def _migrate(self, change: ReleaseChange, serving: list[str], planned_s: float) -> str:
+        """Run the steps of the downtime, and describe their durations."""
+        run, downtime, app = change.run, Downtime(change.run, self.app), change.app
+        downtime.begin(self.name, planned_s, keeps_backups=True)
+        point = int(
+            run.remember("restore point", lambda: _next_second(run.inputs(), app.group("db")))
+        )
+
+        def switch() -> None:
+            digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
+            time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
+            run.remember("files", lambda: run_job(run, app.group("backup"), FILES_JOB).text)
+            await_revision(run, digest)
+            change.await_software([*app.nodes])
+            if len(versions := _versions(run.inputs(), self.app)) > 1:
+                raise OperationError(f"the nodes have got the versions {' and '.join(versions)}")
+
+        def start() -> None:
+            downtime.start_servers()
+            change.await_servers(serving)
+
+        software = _timed(run, "saving the files, and changing the software on all nodes", switch)
+        downtime.start_services()
+        migration = _timed(run, "migrating", lambda: _run_migration(run, app.group("db")))
+        started = _timed(run, "checking the new version", start)
+        run.remember(_CHECKED, lambda: "")
+        downtime.end()
+        _back_up(run, self.app)
+        return f"; the software took {software}, the migration {migration}, the start {started}"
+
+    def _adding(self, run: OperationAttempt, release: StoredRelease) -> Callable[[str], str]:
+        number = run.remember(_RELEASE, lambda: str(applied_record(run.run_dir).revision + 1))
+        return partial(with_release, name=self.app, number=number, release=release)
+
+    def _version(self, run: OperationAttempt) -> str:
+        return " and ".join(_versions(run.inputs(), self.app)) or "unknown"
+
+
+class DowngradeApp(Procedure, frozen=True):
+    """Withdraws a release, and returns the data to the time before its migration."""
+
+    name = "app downgrade"
+    app: str
+    number: str
+    restore_point: int = 0
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse unless the application can be stopped, or restarted on one node at a time."""
+        _check_changeable(inputs, self.app)
+        if self.restore_point:
+            RestoreApp(self.app).check(inputs)
+        else:
+            started_group(inputs, f"{self.app}-app")
+        return ""
+
+    def run(self, run: OperationAttempt) -> str:
+        """Return to the former version."""
+        if self.restore_point:
+            notes = self.while_stopped(run)
+        else:
+            notes = self.in_turn(run, ReleaseChange(run, self.app).serving_nodes())
+        return f"{self.app} has its former version; {notes}"
+
+    def undo(self, run: OperationAttempt) -> str:
+        """Finish once the software or the data has changed, because they must match."""
+        if run.result("replaced" if self.restore_point else "spared") is not None:
+            return self.run(run)
+        return self._restore.undo(run) if self.restore_point else "nothing has changed"
+
+    def while_stopped(self, run: OperationAttempt) -> str:
+        """Run the steps behind the maintenance page, which the caller may have begun."""
+        change, downtime, notes = ReleaseChange(run, self.app), Downtime(run, self.app), ""
+        if self.restore_point:
+            obstacle = partial(_missing_primary, group=change.app.group("db"))
+            run.remember("primary", partial(run.require, obstacle))
+            self._restore.prepare(run)
+        downtime.begin(self.name, PLANNED_S)
+        if self.restore_point:
+            notes = self._restore.replace(run)
+        digest = change.store(self._withdrawal)
+        run.step("changing the software on all nodes", lambda: await_revision(run, digest))
+        change.clear_failures()
+        downtime.end()
+        _back_up(run, self.app)
+        run.remember("software", lambda: change.await_software([*change.app.nodes]))
+        return notes
+
+    def in_turn(self, run: OperationAttempt, nodes: list[str]) -> str:
+        """Run the steps on one node at a time."""
+        ReleaseChange(run, self.app).roll(self._withdrawal, nodes)
+
+        def unrestarted() -> str:
+            """A node that has kept the former version has had other settings in between."""
+            found = reports(run.inputs(), self.app)
+            return " ".join(node for node in found if found[node].needs_restart)
+
+        if run.remember("unrestarted", unrestarted):
+            with run.part("restart"):
+                RestartApp(self.app).run(run)
+        return "its data is unchanged"
+
+    @property
+    def _restore(self) -> RestoreApp:
+        return RestoreApp(self.app, self.restore_point, accepts_version=True)
+
+    def _withdrawal(self, text: str) -> str:
+        return without_release(text, self.app, self.number)
+
+
+def _check_changeable(inputs: StatusInputs, app: str) -> bool:
+    """Refuse during maintenance or a trial. Return whether the application has backups."""
+    found = find_application(inputs, app)
+    check_stop(inputs, [name for name in found.groups if cluster_of(inputs).group(name)])
+    require_no_trial(inputs)
+    return bool(found.backup_group)
+
+
+def _versions(inputs: StatusInputs, app: str) -> list[str]:
+    return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
+
+
+def _missing_primary(inputs: StatusInputs, group: GroupName) -> str:
+    return "" if running_on(inputs, group) else "the database has no primary"
+
+
+def _next_second(inputs: StatusInputs, database: GroupName) -> str:
+    """Return a Unix time after all commits. The primary's clock may be ahead of this node's."""
+    clocks = (inputs.agents[node].wall_clock for node in running_on(inputs, database))
+    return str(
+        int(max([time.time(), *(datetime.fromisoformat(c).timestamp() for c in clocks)])) + 1
+    )
+
+
+def _run_migration(run: OperationAttempt, group: GroupName) -> None:
+    """Within a step, run the migration at most once, since a half of it may not be repeatable."""
+    may_have_begun = run.result(_MIGRATING) is not None
+    run.remember(_MIGRATING, lambda: "")
+
+    def begin() -> str:
+        if may_have_begun:
+            raise OperationError("the leader has failed at the start of the migration")
+        try:
+            return json.encode(jobs.start(run.run_dir, group, UPGRADE_JOB, ["migrate"])).decode()
+        except (AgentDown, AgentRefused) as error:
+            raise OperationError(f"the migration has not started: {error}") from None
+
+    run_job(run, group, UPGRADE_JOB, only=json.decode(run.remember("migration", begin), type=Run))
+
+
+def _timed(run: OperationAttempt, text: str, action: Callable[[], None]) -> str:
+    def timed() -> str:
+        began = time.monotonic()
+        action()
+        return f"{time.monotonic() - began:.0f} s"
+
+    return run.step(text, timed)
+
+
+def _back_up(run: OperationAttempt, app: str) -> None:
+    """Begin a backup, which records the version, and the files as they are now."""
+    with suppress(AgentDown, AgentRefused):
+        jobs.start(run.run_dir, f"{app}-backup", FILES_JOB, ("allow-empty",))

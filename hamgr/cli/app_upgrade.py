@@ -1,0 +1,87 @@
+"""`hamgr app upgrade` and `downgrade`."""
+
+import time
+from typing import Any
+
+import click
+
+from hamgr.admin.apps.secrets import AppError
+from hamgr.admin.operations.app_upgrade import DowngradeApp, UpgradeApp
+from hamgr.cli import screen
+from hamgr.cli.app_access import app_changes, installed, name_argument
+from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.cli.options import assignments
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import StoredRelease
+from hamgr.options.times import format_time
+from hamgr.status.formatting import format_duration
+
+
+@click.command(epilog=EXIT_HELP, short_help="Change to a new version, with a way back.")
+@name_argument
+@click.option(
+    "--set",
+    "keys",
+    multiple=True,
+    metavar="settings.NAME=VALUE",
+    help="A setting that selects the new image or directory. Repeatable.",
+)
+@click.option("--install", default="", metavar="COMMAND", help="Installs the new version.")
+@click.option("--revert", default="", metavar="COMMAND", help="Installs the present version again.")
+@click.option("--no-migration", is_flag=True, help="Upgrade one node at a time, without downtime.")
+@click.option("--rehearse", is_flag=True, help="Only rehearse, and predict the downtime.")
+@operation_options
+def upgrade(
+    name: str, keys: tuple[str, ...], no_migration: bool, rehearse: bool, **options: Any
+) -> None:
+    """Rehearse a new version on a copy of the data, and then give it to all nodes.
+
+    Users get a maintenance page while the profile's migration runs. If that or the health check
+    fails, hamgr returns to the former software and data before it lets them in.
+
+    The commands run as root in a shell on each node, also on one that returns later. They must be
+    repeatable, and contain no secret.
+    """
+    install, revert = options.pop("install").strip(), options.pop("revert").strip()
+    if bool(install) != bool(revert) or not (keys or install):
+        raise click.UsageError("give --set, or both --install and --revert")
+    with app_changes(options["run_dir"]) as cluster:
+        app = installed(cluster.applied()[1], name)
+        release = StoredRelease(settings=_settings(app, keys), install=install, revert=revert)
+        cluster.check_release(app.name, release)
+    run_operation(UpgradeApp(app.name, release, not no_migration, rehearse), **options)
+
+
+def _settings(app: Application, texts: tuple[str, ...]) -> dict[str, Any]:
+    settings = {}
+    for text in texts:
+        [(key, value)] = assignments(None, None, (text,)).items()
+        if (name := key.removeprefix("settings.")) not in app.profile.settings:
+            valid = ", ".join(f"settings.{each}" for each in app.profile.settings) or "none"
+            raise AppError(f"{key} is unknown; the profile's settings: {valid}")
+        is_text = isinstance(app.profile.settings[name], str) and not isinstance(value, str)
+        settings[name] = text.partition("=")[2] if is_text else value  # 2.10 is not 2.1.
+    return settings
+
+
+@click.command(epilog=EXIT_HELP, short_help="Return to the version before the last upgrade.")
+@name_argument
+@operation_options
+def downgrade(name: str, **options: Any) -> None:
+    """Undo the last upgrade. If that had a migration, all work since then is discarded."""
+    with app_changes(options["run_dir"]) as cluster:
+        app = installed(cluster.applied()[1], name)
+        if not app.releases:
+            raise AppError(f"{app.name} has had no upgrade that could be undone")
+        release = app.stored_releases[number := app.releases[-1]]
+        steps = [f"set settings.{key}={value}" for key, value in release.former_settings.items()]
+        steps += [f"run `{release.revert}`"] if release.revert else []
+        warning = f"To undo the upgrade in revision {number}, all nodes will {' and '.join(steps)}."
+        if point := release.restore_point:
+            warning += (
+                f" The data will return to {format_time(point)}. All work of the last "
+                f"{format_duration(time.time() - point)} will be discarded."
+            )
+        if not options["yes"]:
+            screen.confirm(warning, as_json=options["as_json"], retype=app.name if point else "")
+    run_operation(DowngradeApp(app.name, number, point), **options | {"yes": True})

@@ -1,0 +1,207 @@
+"""`hamgr app upgrade`, judged by users who write and upload. The tests share one cluster."""
+
+import json
+import re
+import time
+import tomllib
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+
+from hamgr.options.times import format_time
+from tests.integration.app.backups import s3_repository
+from tests.integration.app.harness import KEPT_SITE, App, formed_cluster
+from tests.integration.app.products import PRODUCTS
+from tests.integration.app.users import ERRORS, Browser, Staff
+from tests.integration.install.nodes import Node, wait_for
+from tests.soak import health
+from tests.soak.background import repeating
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
+
+UPGRADE_S, OVERHEAD_S = 1500, 15
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
+    with formed_cluster(PRODUCTS["notes"]) as cluster:
+        directory = cluster.site.directory / "s3" if KEPT_SITE else tmp_path_factory.mktemp("s3")
+        with s3_repository(cluster, directory) as options:
+            cluster.app.install(options)
+            yield cluster.app
+
+
+@pytest.fixture
+def app(installed: App) -> App:
+    installed.cluster.site.heal()
+    installed.cluster.wait_healthy()
+    return installed
+
+
+def program(node: Node) -> str:
+    table = tomllib.loads(node.run("hamgr config show --applied"))["app"]["crm"]
+    return str(table.get("settings", {}).get("program", "/usr/local/bin/notes"))
+
+
+class Versions:
+    """The present version, and a next one that all nodes have in /opt/notes."""
+
+    def __init__(self, app: App, *, migrates: bool = True, defect: str = "") -> None:
+        self._site, self.program = app.cluster.site, program(app.cluster.site.nodes[0])
+        self.old = self._site.nodes[0].run(f"{self.program} version").strip()
+        major, minor = map(int, self.old.split("."))
+        self.new = f"{major + 1}.0" if migrates else f"{major}.{minor + 1}"
+        self.new += f"-{defect}" if defect else ""
+        text = self._site.nodes[0].read(self.program)
+        for node in self._site.nodes:
+            for each in (self.old, self.new):
+                line = f'VERSION = "{each}"'
+                node.write(f"/opt/notes/{each}", re.sub('VERSION = ".*"', line, text), 0o755)
+            node.flush()
+
+    @property
+    def by_commands(self) -> str:
+        install, revert = (f"cp /opt/notes/{each} {self.program}" for each in (self.new, self.old))
+        return f"--install '{install}' --revert '{revert}'"
+
+    @property
+    def by_setting(self) -> str:
+        link = f"/usr/local/bin/notes-{self.new}"  # Later tests overwrite it.
+        self._site.each(lambda node: node.run(f"cp /opt/notes/{self.new} {link}; sync -f {link}"))
+        return f"--set settings.program={link}"
+
+    def assert_serving(self, version: str) -> None:
+        """Require this version on the disk of each node, and in its running server."""
+        path = program(self._site.nodes[0])
+        for node in self._site.nodes:
+            assert node.run(f"{path} version").strip() == version
+            assert started(node, "-u", "hamgr-app-crm.web")[-1] == version
+            assert node.processes(f"{path} serve")
+
+
+def started(node: Node, *filters: str) -> list[str]:
+    """Return the versions of the servers and scheduled jobs that a node has started."""
+    return re.findall(r"notes (\S+) runs", node.journal(*filters))
+
+
+def upgrade(node: Node, options: str, status: int = 0) -> str:
+    result = node.attempt(f"hamgr app upgrade --yes {options}", UPGRADE_S)
+    print(output := result.stdout + result.stderr)  # noqa: T201 - shown only for a failed test
+    assert result.returncode == status
+    return output
+
+
+def assert_only_maintenance(staff: Staff) -> None:
+    """A server with the wrong schema would answer with status 500."""
+    assert [each for each in staff.requests if each.error and "status 503" not in each.error] == []
+
+
+def front_page(browser: Browser) -> tuple[int, str | None]:
+    with suppress(*ERRORS), browser.connection() as connection:
+        connection.request("GET", "/health")
+        with connection.getresponse() as response:
+            response.read()
+            return response.status, response.headers["Retry-After"]
+    return 0, None
+
+
+def test_upgrade_without_a_migration_fails_no_request(app: App) -> None:
+    versions = Versions(app, migrates=False)
+    with app.judged() as staff:
+        upgrade(app.cluster.site.nodes[1], f"--no-migration {versions.by_commands}")
+    staff.assert_no_failure()
+    versions.assert_serving(versions.new)
+
+
+def test_migration_has_a_short_and_planned_maintenance_page(app: App) -> None:
+    versions, browser, node = Versions(app), app.browser(), app.cluster.site.nodes[0]
+    seen, began = list[tuple[float, int, str | None]](), int(time.time())
+    with (
+        app.judged() as staff,
+        repeating(lambda: seen.append((time.time(), *front_page(browser))), 0.5),
+    ):
+        output = upgrade(node, versions.by_setting)
+    assert_only_maintenance(staff)
+    versions.assert_serving(versions.new)
+    closed = [each for each in seen if each[1] != 200]
+    assert closed and all(code == 503 and retry for _, code, retry in closed)
+    report = json.loads(node.run(f"hamgr report --json --since {format_time(began)}"))["summary"]
+    assert report["planned_s"] > report["down_s"] / 2
+    parts = [int(each) for each in re.findall(r"(\d+) s\b", output.strip().splitlines()[-1])]
+    print(f"the page lasted {(page_s := closed[-1][0] - closed[0][0]):.0f} s")  # noqa: T201
+    assert len(parts) == 3 and page_s <= sum(parts) + OVERHEAD_S
+
+
+@pytest.mark.parametrize("defect", ["half", "sick"])
+def test_failed_migration_or_check_returns_to_the_old_version(app: App, defect: str) -> None:
+    versions, began = Versions(app, defect=defect), f"--since=@{int(time.time())}"
+    with app.judged() as staff:
+        switch = versions.by_commands if defect == "half" else versions.by_setting
+        upgrade(app.cluster.site.nodes[2], switch, status=1)
+    assert any("removed the old data" in node.journal(began) for node in app.cluster.site.nodes)
+    assert_only_maintenance(staff)
+    versions.assert_serving(versions.old)
+
+
+def test_power_cut_of_the_migrating_node_loses_nothing(app: App) -> None:
+    versions, primary = Versions(app, defect="slow"), app.holder("db")
+    node, began = app.cluster.others(primary)[0], f"--since=@{int(time.time())}"
+    with app.judged() as staff:
+        upgrade(node, f"--no-wait {versions.by_commands}")
+        wait_for(
+            lambda: "removed the old data" in primary.journal(began), "the migration", UPGRADE_S
+        )
+        primary.power_off()
+        result = node.attempt("hamgr operation wait", UPGRADE_S)
+        print(result.stdout, result.stderr)  # noqa: T201
+        assert result.returncode == 1
+        staff.wait_served()
+        returned = f"--since=@{int(time.time())}"
+    assert set(started(primary, returned)) == {versions.old}
+    versions.assert_serving(versions.old)
+
+
+@pytest.mark.parametrize("fault", ["power_off", "unplug"])
+def test_absent_node_serves_only_with_the_new_version(app: App, fault: str) -> None:
+    versions, primary = Versions(app), app.holder("db")
+    absent = app.cluster.others(primary)[-1]
+    getattr(absent, fault)()
+    wait_for(lambda: "node_offline" in health.api_problems(primary), "the eviction")
+    with app.judged() as staff:
+        upgrade(primary, versions.by_commands.replace("'cp", "'sleep 3; cp", 1))
+        staff.wait_served()
+        returned = f"--since=@{int(time.time())}"
+    assert set(started(absent, returned)) == {versions.new}
+    assert_only_maintenance(staff)
+    versions.assert_serving(versions.new)
+
+
+def test_refusals_fail_no_request(app: App) -> None:
+    versions, node = Versions(app), app.holder("db")
+    node.run("install -o nobody /bin/true /opt/notes/foreign")
+    install = versions.by_commands.partition(" --revert")[0]
+    with app.judged() as staff:
+        upgrade(node, "--set settings.program=/opt/notes/missing", status=1)
+        upgrade(node, "--install '/opt/notes/foreign; touch /run/ran' --revert true", status=1)
+        upgrade(node, f"--no-migration {versions.by_commands}", status=1)
+        try:
+            upgrade(node, f"{install} --revert true", status=1)
+        finally:
+            node.run(f"cp /opt/notes/{versions.old} {versions.program}")
+    staff.assert_no_failure()
+    assert node.attempt("test -e /run/ran").returncode
+    versions.assert_serving(versions.old)
+
+
+def test_downgrade_needs_a_confirmation_and_discards_only_later_work(app: App) -> None:
+    versions, node, session = Versions(app), app.cluster.site.nodes[0], app.log_in()
+    session.write(before := f"before-{versions.new}")
+    name = session.upload(b"kept")
+    upgrade(node, versions.by_setting)
+    session.write(after := f"after-{versions.new}")
+    assert node.attempt("hamgr app downgrade").returncode == 1
+    print(node.run("hamgr app downgrade --yes", UPGRADE_S))  # noqa: T201
+    app.cluster.wait_healthy()
+    assert {before, after} & session.records() == {before} and session.download(name) == b"kept"
+    versions.assert_serving(versions.old)
