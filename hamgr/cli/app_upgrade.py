@@ -84,4 +84,5 @@ def downgrade(name: str, **options: Any) -> None:
             )
         if not options["yes"]:
             screen.confirm(warning, as_json=options["as_json"], retype=app.name if point else "")
-    run_operation(DowngradeApp(app.name, number, point), **options | {"yes": True})
+    options["yes"] = True
+    run_operation(DowngradeApp(app.name, number, point), **options)
