@@ -115,7 +115,10 @@ def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int
         if node not in app.nodes or (app == former and not app.is_adopting):
             continue
         known = [*prerequisites.missing_software(former)] if former and former.is_installed else []
-        yield from (each for each in prerequisites.missing_software(app) if each not in known)
+        # A node that has missed an upgrade runs its command only after it has adopted the revision.
+        missed = app.state.releases.keys() - (former or app).state.releases.keys()
+        if not any(app.state.releases[number].install for number in missed):
+            yield from (each for each in prerequisites.missing_software(app) if each not in known)
         own = [*former.internal_ports] if former else []
         own += former.public_ports if former and not former.is_adopting else ()
         own += ports if app.adoption.groups else ()

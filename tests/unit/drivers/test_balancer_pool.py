@@ -50,6 +50,12 @@ def test_instance_that_fails_requests_leaves_unless_all_do():
     assert desired("instances", [UP["n1"], IDLE["n2"]], failing=("n1",)) == "active drain close"
 
 
+def test_instance_with_a_stale_configuration_is_used_only_if_it_is_the_last():
+    stale = Instance(node="n2", up=True, is_stale=True)
+    assert desired("instances", [UP["n1"], stale]) == "active drain close"
+    assert desired("instances", [IDLE["n1"], stale]) == "drain active close"
+
+
 @pytest.mark.parametrize("role", ["instances", "primary", "replicas"])
 def test_missing_status_keeps_the_pool(role):
     assert desired(role, [], ["n2"], quorate=False) == "drain active drain"
