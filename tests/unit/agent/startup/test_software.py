@@ -38,7 +38,7 @@ def test_node_stays_excluded_until_its_program_has_succeeded(monkeypatch):
         guard.commit([new])
         assert not guard.excluded
         node.spared = ()
-        while node.results or guard.excluded:
+        while node.results or guard.excluded:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
     monkeypatch.setattr(software, "read_software", lambda _: node.software)
