@@ -54,8 +54,8 @@ class UpgradeApp(Procedure, frozen=True):
         has_backups = _check_changeable(inputs, self.app)
         if (stop := inputs.group_plan(f"{self.app}-app").stop) and stop.until == self.name:
             raise OperationError(
-                "an upgrade is unfinished; return with `hamgr app downgrade`, or accept the "
-                "present state with `hamgr app start --force`"
+                "an upgrade is unfinished; run `hamgr app downgrade` if the nodes have its new "
+                "version, and otherwise `hamgr app start --force`"
             )
         started_group(inputs, f"{self.app}-app")
         for node, report in reports(inputs, self.app).items():
@@ -119,6 +119,7 @@ class UpgradeApp(Procedure, frozen=True):
             if self.migrates:
                 # The page ends with the operation, so the servers must stop before anything fails.
                 downtime.begin(self.name, run.checkpoint.planned_until - time.time())
+                run.remember("migration ended", lambda: _end_migration(run, change.app.group("db")))
                 back.while_stopped(run)
             else:
                 back.in_turn(run, nodes[::-1])
@@ -289,6 +290,13 @@ def _run_migration(run: OperationAttempt, group: GroupName) -> None:
             raise OperationError(f"the migration has not started: {error}") from None
 
     run_job(run, group, UPGRADE_JOB, only=json.decode(run.remember("migration", begin), type=Run))
+
+
+def _end_migration(run: OperationAttempt, group: GroupName) -> None:
+    """A run that an earlier worker has started would otherwise change the restored data."""
+    with suppress(AgentDown, AgentRefused):
+        last = jobs.cancel(run.run_dir, group, UPGRADE_JOB)
+        jobs.follow(run.run_dir, group, UPGRADE_JOB, last, lambda _: None)
 
 
 def _timed(run: OperationAttempt, text: str, action: Callable[[], None]) -> str:

@@ -93,6 +93,8 @@ class Site:
             return self.cluster.command(run_dir, request, *rest)
         job = request["request"]
         action = "migrate" if job.action == "query" else "".join(job.arguments) or job.name
+        if job.action == "cancel":
+            return to_builtins(JobReply(refusal="it does not run"))
         if job.arguments == ("migrate",):
             self.migrations, self.is_migrated = self.migrations + 1, True
         state = RunState.FAILED if action in self.failing else RunState.SUCCEEDED
