@@ -25,7 +25,7 @@ markdown_extensions:
 nav:
   - index.md
   - Tutorial:
-      - tutorial/first-failover.md
+      - developer/lab.md
       - tutorial/crm.md
   - How-to guides:
       - how-to/application.md
@@ -61,7 +61,7 @@ nav:
       - how-to/migrate-from-keepalived.md
       - how-to/migrate-from-pacemaker.md
       - how-to/migrate-from-patroni.md
-      - how-to/write-a-driver.md
+      - developer/write-a-driver.md
   - Reference:
       - reference/cli.md
       - reference/configuration.md
@@ -70,7 +70,7 @@ nav:
       - reference/troubleshooting.md
       - reference/jobs.md
       - reference/import.md
-      - reference/http-api.md
+      - developer/http-api.md
       - reference/metrics.md
       - reference/report.md
       - reference/network.md
@@ -91,23 +91,23 @@ nav:
       - reference/systemd-units.md
       - reference/log-messages.md
       - reference/ports.md
-      - reference/protocol.md
-      - reference/replication.md
+      - developer/protocol.md
+      - developer/replication.md
       - reference/adoption.md
-      - reference/self-electing.md
-      - reference/glossary.md
+      - developer/self-electing.md
+      - developer/glossary.md
       - reference/limitations.md
       - reference/test-coverage.md
   - Explanation:
       - explanation/concepts.md
       - explanation/services.md
       - explanation/replication-modes.md
-      - explanation/placement.md
-      - explanation/fencing.md
-      - explanation/security.md
-      - explanation/architecture.md
-      - explanation/design.md
-      - explanation/simulator.md
-      - explanation/models.md
-      - explanation/performance.md
+      - developer/placement.md
+      - developer/fencing.md
+      - developer/threat-model.md
+      - developer/architecture.md
+      - developer/design.md
+      - developer/simulator.md
+      - developer/models.md
+      - developer/benchmarks.md
       - explanation/comparison.md

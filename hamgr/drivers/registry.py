@@ -159,7 +159,7 @@ def _load_entry_point(entry: "EntryPoint") -> "DriverClass":
         # Nothing would call it, so a request that it refuses would be executed.
         raise DriverLoadError(
             f"{subject} defines operate, which Database.begin_operation and Database.run_task "
-            f"have replaced (docs/how-to/write-a-driver.md); {remedy}"
+            f"have replaced (docs/developer/write-a-driver.md); {remedy}"
         )
     if missing_bases := undeclared(driver):
         # A driver for version 0.3 declares no protocol. Without this, hamgr would ignore its

@@ -6,7 +6,7 @@ from hamgr.model.types import MILLISECOND, SECOND, Duration
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """The protocol's durations in nanoseconds. See "Timing" in docs/reference/protocol.md."""
+    """The protocol's durations in nanoseconds. See "Timing" in docs/developer/protocol.md."""
 
     interval: Duration = 100 * MILLISECOND
     """The time between two regular heartbeats to a peer."""

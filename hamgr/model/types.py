@@ -47,7 +47,7 @@ def majority(voters: Collection[NodeName]) -> int:
 
 class MemberState(str, Enum):
     """A node's membership state as stored in ZooKeeper. See the diagram in
-    docs/reference/protocol.md.
+    docs/developer/protocol.md.
     """
 
     ZK_LEASE = "zk-lease"
@@ -61,7 +61,7 @@ class MemberState(str, Enum):
 
 
 class LeaseState(StrEnum):
-    """A node's local lease state. See the diagram in docs/reference/protocol.md."""
+    """A node's local lease state. See the diagram in docs/developer/protocol.md."""
 
     JOINING = "joining"
     """The node has no lease and no active groups, and is acquiring a ZooKeeper lease."""

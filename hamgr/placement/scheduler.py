@@ -4,7 +4,7 @@
 and does not backtrack, which keeps each decision explainable. A selection has to predict where
 later groups will go. If the prediction was wrong, the connected groups are placed again with the
 last result as the prediction. Only a group that then has no node causes a search for another
-arrangement. docs/explanation/placement.md lists the differences from Pacemaker.
+arrangement. docs/developer/placement.md lists the differences from Pacemaker.
 """
 
 from collections.abc import Collection

@@ -1,7 +1,7 @@
 """Select the node for a single non-clone group.
 
 A sequence of rules narrows down the candidates, and the highest score decides among the rest.
-docs/explanation/placement.md lists the rules.
+docs/developer/placement.md lists the rules.
 """
 
 from collections.abc import Iterator

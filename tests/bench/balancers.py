@@ -1,4 +1,4 @@
-"""`make balancer-bench`: the comparisons in docs/explanation/performance.md, "Load balancers"."""
+"""`make balancer-bench`: the comparisons in docs/developer/benchmarks.md, "Load balancers"."""
 
 import json
 import re

@@ -1,5 +1,5 @@
 /* Eviction while the plan changes: rules 4, 6, 7, 9.1, 10.2, 17 to 20 and 23 of
-   docs/reference/protocol.md.
+   docs/developer/protocol.md.
 
    Node 0 is the holder and node 1 the successor. Nodes 2 and 3 can only vote. The model has no
    time. It takes from lease.pml that a voter's acks have expired when it suspects, and from rule

@@ -1,5 +1,5 @@
 /* Leases and eviction in time: rules 2.1, 2.3, 4.1, 4.4, 8, 9 and 10.2 of
-   docs/reference/protocol.md.
+   docs/developer/protocol.md.
 
    The three voters are the holder, the successor S, and V, which may restart at any time. Time
    advances in steps. Each timestamp is kept as an age, which stops growing at OLD. A message stays

@@ -1,4 +1,4 @@
-/* The promotion of a database: rules R1 to R5, R7, R14 and R15 of docs/reference/replication.md.
+/* The promotion of a database: rules R1 to R5, R7, R14 and R15 of docs/developer/replication.md.
 
    There are three nodes. Any member may begin a promotion at any time, and the former primary is
    not told. Each step lets one node see the state of one other, and a candidate keeps what it has

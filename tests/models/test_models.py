@@ -1,4 +1,4 @@
-"""Checks the Promela models with spin. See docs/explanation/models.md.
+"""Checks the Promela models with spin. See docs/developer/models.md.
 
 A configuration is a model's name followed by its preprocessor definitions.
 """

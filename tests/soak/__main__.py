@@ -4,7 +4,7 @@ Example: `make crm-soak FAULTS=200 SEED=1`
 
 The database runs on three installed nodes under the shipped units. A fault is one of the kinds that
 --kinds lists, or a pair of them. Clients write through the VIP and to each node's own address.
-"Verification" in docs/reference/replication.md defines the counts of the last line.
+"Verification" in docs/developer/replication.md defines the counts of the last line.
 
 The exit status is 1 if a count from "lost" on is not 0, except "decisions" and those that the run
 announces as reported only.

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.quick
 
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/explanation/architecture.md").read_text()
+PAGE = (ROOT / "docs/developer/architecture.md").read_text()
 PACKAGES = {
     path.relative_to(ROOT / "hamgr").parts[0].removesuffix(".py")
     for pattern in ("[!_]*.py", "*/__init__.py")

@@ -384,7 +384,7 @@ def test_every_rule_is_quoted(files: list[Path]) -> None:
 
 def test_the_protocol_has_exactly_these_rules() -> None:
     numbers = re.findall(
-        r"^### Rule (\d+):", (ROOT / "docs/reference/protocol.md").read_text(), re.M
+        r"^### Rule (\d+):", (ROOT / "docs/developer/protocol.md").read_text(), re.M
     )
     assert [int(number) for number in numbers] == sorted(RULES)
 

@@ -4,7 +4,7 @@ The functions only add to a `Changes` object, so an error leaves the machine unt
 ProvisionError.
 
 Every node keeps the key of the cluster's CA and issues its own certificate. No node is therefore
-special, and no node's private key is ever copied. See docs/explanation/security.md for leaks.
+special, and no node's private key is ever copied. See docs/developer/threat-model.md for leaks.
 """
 
 import secrets

@@ -4,7 +4,7 @@ Invariant: a member bootstraps only while no other group exists, and only with e
 transaction. Only an operator can accept a loss.
 
 The database replicates and elects by itself. It cannot decide which member forms the group at the
-first start or after a total outage. docs/reference/self-electing.md has the rules, cited as "M1".
+first start or after a total outage. docs/developer/self-electing.md has the rules, cited as "M1".
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Database-neutral decisions about promotion (docs/reference/replication.md).
+"""Database-neutral decisions about promotion (docs/developer/replication.md).
 
 Invariant: in the synchronous modes, a new primary has every acknowledged commit, and no earlier
 primary gets a further commit acknowledged. Only an operator can accept a loss.

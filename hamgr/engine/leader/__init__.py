@@ -1,4 +1,4 @@
 """Leader election and planning. The leader assigns each group a holder and a successor.
 
-Rule numbers refer to docs/reference/protocol.md.
+Rule numbers refer to docs/developer/protocol.md.
 """

@@ -1,6 +1,6 @@
 """Classify the intended differences between the placements of hamgr and Pacemaker.
 
-docs/explanation/placement.md describes the classes. Most classes have a function that removes one
+docs/developer/placement.md describes the classes. Most classes have a function that removes one
 feature from the input. A difference belongs to the class if removing that feature resolves it.
 """
 

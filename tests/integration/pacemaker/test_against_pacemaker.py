@@ -30,7 +30,7 @@ pytestmark = pytest.mark.nightly
 
 SEEDS = range(100)
 WORKERS = 2
-PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/developer/placement.md"
 
 
 def class_of_seed(seed: int) -> str:

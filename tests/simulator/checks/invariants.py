@@ -2,7 +2,7 @@
 
 At most one node is active for a group. Each epoch is granted once and used in order. No node is
 active after its lease has expired. An overlap is tolerated for a bounded time if a host was paused,
-or if both its agent and its deadman were dead or frozen (see docs/reference/protocol.md). Such
+or if both its agent and its deadman were dead or frozen (see docs/developer/protocol.md). Such
 overlaps are counted separately.
 """
 

@@ -42,7 +42,7 @@ from tests.unit.config.files import GOOD
 pytestmark = pytest.mark.quick
 
 
-GUIDE = (Path(__file__).parents[3] / "docs/how-to/write-a-driver.md").read_text()
+GUIDE = (Path(__file__).parents[3] / "docs/developer/write-a-driver.md").read_text()
 (EXAMPLE,) = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
 PYPROJECT, SERVICE = re.findall(r"```toml\n(.*?)```", GUIDE, re.DOTALL)
 ENTRY_POINTS = tomllib.loads(PYPROJECT)["project"]["entry-points"][registry.ENTRY_POINT_GROUP]

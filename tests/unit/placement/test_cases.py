@@ -16,7 +16,7 @@ from tests.unit.placement.interpreter import CASES, Case
 pytestmark = pytest.mark.quick
 
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/explanation/placement.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/developer/placement.md"
 
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)
