@@ -23,91 +23,98 @@ markdown_extensions:
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
 nav:
-  - index.md
-  - Tutorial:
-      - developer/lab.md
-      - tutorial/crm.md
-  - How-to guides:
-      - how-to/application.md
+  - Start:
+      - index.md
       - how-to/install.md
-      - how-to/install-with-pip.md
-      - how-to/ansible.md
+      - tutorial/crm.md
+      - how-to/application.md
+      - explanation/concepts.md
+  - Prepare for production:
       - how-to/production-checklist.md
+      - how-to/backups.md
+      - how-to/alerts.md
+      - how-to/monitoring.md
+      - how-to/drills.md
+      - how-to/fencing.md
+      - how-to/watchdog.md
+      - explanation/security.md
+  - Operate:
       - how-to/operate.md
+      - how-to/dashboard.md
+      - how-to/change-configuration.md
+      - how-to/change-nodes.md
       - how-to/upgrade.md
       - how-to/upgrade-application.md
       - how-to/stop-and-restart.md
-      - how-to/dashboard.md
-      - how-to/alerts.md
-      - how-to/monitoring.md
-      - how-to/change-configuration.md
-      - how-to/health-checks.md
-      - how-to/load-balancing.md
-      - how-to/network.md
-      - how-to/fencing.md
-      - how-to/watchdog.md
-      - how-to/secure-zookeeper.md
-      - how-to/change-nodes.md
-      - how-to/renew-certificates.md
       - how-to/secrets.md
-      - how-to/rotate-key.md
-      - how-to/diagnostics.md
-      - how-to/drills.md
-      - how-to/backups.md
+      - how-to/ansible.md
+  - Handle an incident:
+      - how-to/troubleshoot.md
       - how-to/restore.md
       - how-to/disaster-recovery.md
-      - how-to/rebuild-zookeeper.md
       - how-to/recover-last-node.md
+      - how-to/rebuild-zookeeper.md
+  - VIPs and your own services:
+      - explanation/services.md
+      - how-to/network.md
+      - how-to/health-checks.md
+      - how-to/load-balancing.md
+      - reference/jobs.md
+      - explanation/replication-modes.md
+      - reference/adoption.md
+  - Drivers:
+      - reference/drivers/systemd.md
+      - reference/drivers/hook.md
+      - reference/drivers/ocf.md
+      - reference/drivers/postgresql.md
+      - reference/drivers/pgbouncer.md
+      - reference/drivers/mariadb.md
+      - reference/drivers/mysql.md
+      - reference/drivers/mongodb.md
+      - reference/drivers/self-electing.md
+      - reference/drivers/balancers.md
+      - reference/drivers/replicated-directory.md
+      - reference/drivers/shared-mount.md
+  - Evaluate and migrate:
+      - explanation/comparison.md
+      - reference/limitations.md
+      - reference/test-coverage.md
       - how-to/migrate-from-keepalived.md
       - how-to/migrate-from-pacemaker.md
       - how-to/migrate-from-patroni.md
-      - developer/write-a-driver.md
+      - reference/import.md
   - Reference:
       - reference/cli.md
       - reference/configuration.md
       - reference/profiles.md
       - reference/status.md
       - reference/troubleshooting.md
-      - reference/jobs.md
-      - reference/import.md
-      - developer/http-api.md
-      - reference/metrics.md
-      - reference/report.md
-      - reference/network.md
-      - Drivers:
-          - reference/drivers/hook.md
-          - reference/drivers/systemd.md
-          - reference/drivers/ocf.md
-          - reference/drivers/postgresql.md
-          - reference/drivers/mariadb.md
-          - reference/drivers/pgbouncer.md
-          - reference/drivers/replicated-directory.md
-          - reference/drivers/shared-mount.md
-          - reference/drivers/mysql.md
-          - reference/drivers/mongodb.md
-          - reference/drivers/balancers.md
-      - reference/debian-package.md
-      - reference/zookeeper-versions.md
-      - reference/systemd-units.md
       - reference/log-messages.md
+      - reference/metrics.md
       - reference/ports.md
+      - reference/systemd-units.md
+      - reference/debian-package.md
+      - how-to/install-with-pip.md
+      - how-to/secure-zookeeper.md
+  - Developer guide:
+      - developer/index.md
+      - developer/architecture.md
+      - developer/design.md
+      - developer/glossary.md
       - developer/protocol.md
       - developer/replication.md
-      - reference/adoption.md
       - developer/self-electing.md
-      - developer/glossary.md
-      - reference/limitations.md
-      - reference/test-coverage.md
-  - Explanation:
-      - explanation/concepts.md
-      - explanation/services.md
-      - explanation/replication-modes.md
+      - developer/jobs.md
       - developer/placement.md
       - developer/fencing.md
       - developer/threat-model.md
-      - developer/architecture.md
-      - developer/design.md
+      - developer/zookeeper-versions.md
+      - developer/lab.md
       - developer/simulator.md
       - developer/models.md
       - developer/benchmarks.md
-      - explanation/comparison.md
+      - developer/import-coverage.md
+      - developer/write-a-driver.md
+      - developer/http-api.md
+      - developer/status-json.md
+      - developer/report.md

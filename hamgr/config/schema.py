@@ -343,7 +343,7 @@ class Service(Struct, frozen=True, kw_only=True):
     start_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
         SERVICE_DEFAULTS.start_timeout
     )
-    """Maximum duration of a start without [progress](protocol.md#slow-work)."""
+    """Maximum duration of a start without progress."""
     stop_timeout: Annotated[TimeSpan, POSITIVE, AT_NEXT_ACTION] = TimeSpan(
         SERVICE_DEFAULTS.stop_timeout
     )

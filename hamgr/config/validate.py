@@ -159,7 +159,7 @@ def _warn_if_expiring(issues: Issues, name: str, file: str) -> None:
             issues.warn(
                 _zookeeper_key(name),
                 f"{file}: {which}{when}; ZooKeeper connections that depend on it fail after that "
-                f"time, so renew it (docs/how-to/renew-certificates.md){or_else}",
+                f"time, so renew it (docs/how-to/secrets.md){or_else}",
             )
 
 

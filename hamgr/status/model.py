@@ -1,7 +1,7 @@
 """The cluster status. These structures are also the schema of `hamgr status --json`.
 
 None (null) means that the available sources cannot provide a value. The fields are documented for
-users in docs/reference/status.md.
+users in docs/developer/status-json.md.
 """
 
 from collections.abc import Iterable

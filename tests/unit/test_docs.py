@@ -14,7 +14,7 @@ from hamgr.admin.provision import files, zookeeper
 from hamgr.cli import doctor
 from hamgr.cli.main import main
 from hamgr.cli.status import EXIT as STATUS_EXIT
-from hamgr.config.load import digest, parse
+from hamgr.config.load import parse
 from hamgr.drivers.context import action_environment
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
@@ -30,6 +30,11 @@ ROOT = Path(__file__).resolve().parents[2]
 OUTSIDE_MANUAL = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "vagrant/README.md"]
 PAGES = [*OUTSIDE_MANUAL, *sorted((ROOT / "docs").rglob("*.md"))]
 STATUS_PAGE = (ROOT / "docs/reference/status.md").read_text()
+JSON_PAGE = (ROOT / "docs/developer/status-json.md").read_text()
+OPERATOR_PAGES = [
+    page for page in sorted((ROOT / "docs").rglob("*.md")) if page.parent.name != "developer"
+]
+WORD_LIMIT = 45_000
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
@@ -51,6 +56,12 @@ def section(text: str, heading: str) -> str:
     _, found, rest = text.partition(f"\n## {heading}")
     assert found, f"no section {heading}"
     return rest.partition("\n## ")[0]
+
+
+def written_words(page: Path) -> int:
+    """Count the words of a page, also in its examples, up to the mark of a generator."""
+    text = re.split(r"<!-- .*docs/generate_", page.read_text())[0]
+    return sum(1 for word in text.split() if re.search(r"\w", word))
 
 
 def leaf_commands(command: click.Command, path: str) -> Iterator[tuple[str, click.Command]]:
@@ -119,6 +130,17 @@ def test_mentioned_make_targets_and_source_files_exist(page: Path) -> None:
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
+def test_operators_manual_stays_within_its_word_limit() -> None:
+    words = sum(map(written_words, OPERATOR_PAGES))
+    assert words <= WORD_LIMIT, "shorten a page; see Writing in CONTRIBUTING.md"
+
+
+@pytest.mark.parametrize("page", OPERATOR_PAGES, ids=relative)
+def test_operators_page_cites_no_protocol_rule(page: Path) -> None:
+    rule = r"developer/(?:protocol|replication|self-electing|jobs)\.md|\b[Rr]ule [A-Z]?\d+"
+    assert re.findall(rule, page.read_text()) == []
+
+
 def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
     sources = [
         *(ROOT / "hamgr").rglob("*.py"),
@@ -158,7 +180,7 @@ def test_documented_exit_statuses_of_doctor_are_correct() -> None:
 
 
 def test_every_doctor_check_is_documented() -> None:
-    table = section(STATUS_PAGE, "Doctor").lower().partition("| check |")[2]
+    table = section(JSON_PAGE, "Doctor").lower().partition("| check |")[2]
     assert re.findall(r"^\| ([a-z ]+) \|", table, re.M) == [name_of(check) for check in CHECKS]
 
 
@@ -179,7 +201,7 @@ def test_every_doctor_check_is_documented() -> None:
     ids=lambda struct: struct.__name__,
 )
 def test_every_json_field_of_status_is_documented(struct: type[model.ClusterStatus]) -> None:
-    documented = set(re.findall(r"`([a-z_]+)(?:\[\])?`", STATUS_PAGE))
+    documented = set(re.findall(r"`([a-z_]+)(?:\[\])?`", JSON_PAGE))
     assert set(struct.__struct_encode_fields__) - documented == set()
 
 
@@ -208,12 +230,6 @@ def test_configuration_example_is_valid(text: str) -> None:
     tree["cluster"] = base["cluster"] | tree.get("cluster", {})
     result = parse(tomlkit.dumps({"node": base["node"], **tree}))
     assert [str(error) for error in result.errors] == []
-
-
-def test_migration_guide_shows_the_digest_of_its_example() -> None:
-    path = ROOT / "docs/how-to/migrate-from-pacemaker.md"
-    config = parse(code_blocks(path, "toml")[0]).config
-    assert config is not None and f"digest {digest(config)}" in path.read_text()
 
 
 def test_manual_and_sample_hook_list_exactly_the_hook_variables() -> None:

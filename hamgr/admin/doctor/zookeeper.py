@@ -123,7 +123,7 @@ def server_certificates(ensemble: EnsembleFacts) -> Iterator[Finding]:
             yield warning(
                 server.name,
                 f"its certificate {server.expires}",
-                "run `hamgr certificate renew` on that node; see docs/how-to/renew-certificates.md",
+                "run `hamgr certificate renew` on that node; see docs/how-to/secrets.md",
             )
     if not any(server.expires for server in ensemble.servers):
         yield ok("ensemble", "no server presents a certificate that expires within 30 days")
@@ -131,7 +131,7 @@ def server_certificates(ensemble: EnsembleFacts) -> Iterator[Finding]:
 
 def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that no server is exposed to a known defect that loses acknowledged writes."""
-    guide = "see docs/reference/zookeeper-versions.md"
+    guide = "see docs/how-to/secure-zookeeper.md"
     if is_managed(here.config):
         remedy = f"upgrade hamgr on all nodes, then restart {UNIT} on one node at a time"
     else:

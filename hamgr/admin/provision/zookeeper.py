@@ -25,7 +25,7 @@ JARS = (
 )
 UNIT = "hamgr-zookeeper.service"
 JAVA_PROPERTIES = ("-Dzookeeper.forceSnapshotSync=true", "-Dzookeeper.fips-mode=false")
-"""The options of UNIT that docs/reference/zookeeper-versions.md explains.
+"""The options of UNIT that docs/developer/zookeeper-versions.md explains.
 
 They are not in zoo.cfg, because an upgrade of the package does not change that file.
 """

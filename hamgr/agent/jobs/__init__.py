@@ -1,4 +1,4 @@
-"""Runs the scheduled jobs of each group on its holder (docs/reference/jobs.md).
+"""Runs the scheduled jobs of each group on its holder (docs/developer/jobs.md).
 
 Scheduling, supervision and the records of runs belong here. What a backup job does belongs in its
 database's package.

@@ -28,7 +28,7 @@ SERVERS = ["zk1", "zk2", "zk3"]
 
 def published(section):
     """Return the figures of a table in the manual, by the text of their row."""
-    text = (ROOT / "docs/reference/import.md").read_text().partition(f"### {section}")[2]
+    text = (ROOT / "docs/developer/import-coverage.md").read_text().partition(f"### {section}")[2]
     rows = re.findall(r"^\| (.+?) \| (\d+) \|$", text.partition("\n#")[0], re.M)
     return {name: int(count) for name, count in rows}
 

@@ -20,7 +20,7 @@ from tests.support.zookeeper import ensemble
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 
-INSTALL, RENEW, REPLACE = "install.md", "renew-certificates.md", "change-nodes.md"
+INSTALL, RENEW, REPLACE = "install.md", "secrets.md", "change-nodes.md"
 CREATE, JOIN = "2. Create the cluster", "3. Join the other nodes"
 ABOUT_OWN_FILES = {
     "configuration",
@@ -134,7 +134,7 @@ def test_certificates_are_renewed_without_moving_the_group(site: Site) -> None:
     assert n1.read(files.NODE_IDENTITY) == identities[0]
     n3.run("hamgr certificate renew")
 
-    follow(site, guide.section(RENEW, "Renew"))
+    follow(site, guide.section(RENEW, "Renew the nodes' certificates"))
     assert not set(identities) & {node.read(files.NODE_IDENTITY) for node in site.nodes}
     Cluster(site).wait_healthy()
     assert site.each(complaints) == [[], [], []]

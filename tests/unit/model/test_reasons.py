@@ -120,4 +120,4 @@ def test_every_code_is_used_and_callers_pass_its_fields() -> None:
 def test_manual_lists_every_log_message() -> None:
     page = (Path(hamgr.__file__).parents[1] / "docs/reference/log-messages.md").read_text()
     for code in LOG_CODES:
-        assert f"| `{code.name}` | {code.severity.name.lower()} | ``{code.template}" in page
+        assert f"| `{code.name}` | {code.severity.name.lower()} | `` {code.template}" in page
