@@ -39,8 +39,8 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
-    """Time after which a primary [whose commits are blocked](drivers/self-electing.md#hung-servers) is
-    killed. Raise it if a backup holds a global lock on the primary for longer."""
+    """Time after which a primary whose commits are [blocked](drivers/self-electing.md#hung-servers)
+    is killed. Raise it if a backup holds a global lock on the primary for longer."""
     backup: BackupSettings | None = None
     """[Backups](drivers/mariadb.md#backups), with [PostgreSQL's keys](#driver-postgresql)."""
     limits: dict[str, int] = {}

@@ -51,11 +51,11 @@ class MongodbSettings(Struct, frozen=True, kw_only=True):
     """Time without the primary after which the members elect another. It applies when hamgr
     initiates the replica set. MongoDB's own default is 10 seconds."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
-    """Time after which a server that [cannot write to its disk](drivers/self-electing.md#hung-servers) is
-    killed. Raise it if your storage pauses for longer, as in a path failover."""
+    """Time after which a server that [cannot write](drivers/self-electing.md#hung-servers) to its
+    disk is killed. Raise it if your storage pauses for longer, as in a path failover."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
-    """Time after which a primary [whose commits are blocked](drivers/self-electing.md#hung-servers) is
-    killed. Raise it if a backup holds a global lock on the primary for longer."""
+    """Time after which a primary whose commits are [blocked](drivers/self-electing.md#hung-servers)
+    is killed. Raise it if a backup holds a global lock on the primary for longer."""
     parameters: dict[str, Scalar] = {}
     """Command-line options of the server, such as `wiredTigerCacheSizeGB`. Write `true` for an
     option without a value. They apply when a server starts."""

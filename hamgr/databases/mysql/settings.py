@@ -78,11 +78,11 @@ class MysqlSettings(Struct, frozen=True, kw_only=True):
     multi_primary: bool = False
     """Let every member accept writes. The group must have `mode = "clone"`."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
-    """Time after which a server that [cannot write to its disk](drivers/self-electing.md#hung-servers) is
-    killed. Raise it if your storage pauses for longer, as in a path failover."""
+    """Time after which a server that [cannot write](drivers/self-electing.md#hung-servers) to its
+    disk is killed. Raise it if your storage pauses for longer, as in a path failover."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)
-    """Time after which a primary [whose commits are blocked](drivers/self-electing.md#hung-servers) is
-    killed. Raise it if a backup holds a global lock on the primary for longer."""
+    """Time after which a primary whose commits are [blocked](drivers/self-electing.md#hung-servers)
+    is killed. Raise it if a backup holds a global lock on the primary for longer."""
     parameters: dict[str, Scalar] = {}
     """Server options. They override `config_file`, and apply when a server starts."""
     limits: dict[str, int] = {}
