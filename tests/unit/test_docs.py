@@ -14,7 +14,7 @@ from hamgr.admin.provision import files, zookeeper
 from hamgr.cli import doctor
 from hamgr.cli.main import main
 from hamgr.cli.status import EXIT as STATUS_EXIT
-from hamgr.config.load import parse
+from hamgr.config.load import digest, parse
 from hamgr.drivers.context import action_environment
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
@@ -230,6 +230,12 @@ def test_configuration_example_is_valid(text: str) -> None:
     tree["cluster"] = base["cluster"] | tree.get("cluster", {})
     result = parse(tomlkit.dumps({"node": base["node"], **tree}))
     assert [str(error) for error in result.errors] == []
+
+
+def test_migration_guide_shows_the_digest_of_its_example() -> None:
+    path = ROOT / "docs/how-to/migrate-from-pacemaker.md"
+    config = parse(code_blocks(path, "toml")[0]).config
+    assert config is not None and f"digest {digest(config)}" in path.read_text()
 
 
 def test_manual_and_sample_hook_list_exactly_the_hook_variables() -> None:
