@@ -180,7 +180,7 @@ def test_documented_exit_statuses_of_doctor_are_correct() -> None:
 
 
 def test_every_doctor_check_is_documented() -> None:
-    table = section(JSON_PAGE, "Doctor").lower().partition("| check |")[2]
+    table = section(STATUS_PAGE, "Doctor").lower().partition("| check |")[2]
     assert re.findall(r"^\| ([a-z ]+) \|", table, re.M) == [name_of(check) for check in CHECKS]
 
 
