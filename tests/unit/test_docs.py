@@ -84,7 +84,8 @@ def invocations(page: Path) -> Iterator[list[str]]:
     spans = re.findall(r"`(hamgr [^`]+)`", prose(page))
     lines = re.findall(r"^ *(hamgr [^#|\n]+)", "".join(code_blocks(page, "sh")), re.M)
     for text in (*spans, *lines):
-        yield text.partition(" -- ")[0].split()
+        # The options in a quoted value belong to another program.
+        yield re.sub(r"'[^']*'", "VALUE", text).partition(" -- ")[0].split()
 
 
 @pytest.mark.parametrize("page", OUTSIDE_MANUAL, ids=relative)
