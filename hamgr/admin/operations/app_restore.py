@@ -34,6 +34,7 @@ from hamgr.status.inputs import StatusInputs
 PLANNED_S = 600.0
 """Users wait only for a stop, a promotion and a start, however much data there is."""
 ATTEMPTS = 3
+ARCHIVE_S = 180.0
 _REPLACING = "replacing"
 """Has a result from the moment at which the data may have changed."""
 _UNFINISHED = "unfinished"
@@ -99,6 +100,20 @@ class RestoreApp(Procedure, frozen=True):
             )
         Downtime(run, self.app).abandon()
         return "the data has not changed"
+
+    def await_target(self, run: OperationAttempt) -> None:
+        """Run a step that lets the archive reach a recent target, also after a failover."""
+
+        def obstacle(inputs: StatusInputs) -> str:
+            if not (node := self._holder(run)):
+                return "the database has no primary"
+            place = (*self.database(inputs), node, secrets.token_hex(8))
+            try:
+                return RestoreDatabase(*place, self.target).check_target(run)
+            except OperationError as error:
+                return str(error)
+
+        run.step("archiving the latest commits", lambda: run.poll(obstacle, ARCHIVE_S))
 
     def prepare(self, run: OperationAttempt) -> None:
         """Run the steps that restore the data beside the present one, which stays in use."""

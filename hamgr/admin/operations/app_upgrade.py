@@ -36,6 +36,10 @@ OVERHEAD_S = 15
 """What hamgr's own steps add to the downtime."""
 MARGIN_S = 120
 """The downtime is planned for twice the prediction, plus this time."""
+_UNFINISHED = (
+    "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
+    "`hamgr app start --force`"
+)
 _RELEASE, _MIGRATING, _CHECKED = "release", "migrating", "checked"
 """Have results from when the software may have changed, the data, and users may have written."""
 
@@ -53,10 +57,7 @@ class UpgradeApp(Procedure, frozen=True):
         """Refuse unless the nodes have one version, and there can be a way back."""
         has_backups = _check_changeable(inputs, self.app)
         if (stop := inputs.group_plan(f"{self.app}-app").stop) and stop.until == self.name:
-            raise OperationError(
-                "an upgrade is unfinished; run `hamgr app downgrade` if the nodes have its new "
-                "version, and otherwise `hamgr app start --force`"
-            )
+            raise OperationError(f"an upgrade is unfinished; {_UNFINISHED}")
         started_group(inputs, f"{self.app}-app")
         for node, report in reports(inputs, self.app).items():
             if report.problems or report.is_outdated:
@@ -120,7 +121,13 @@ class UpgradeApp(Procedure, frozen=True):
                 # The page ends with the operation, so the servers must stop before anything fails.
                 downtime.begin(self.name, run.checkpoint.planned_until - time.time())
                 run.remember("migration ended", lambda: _end_migration(run, change.app.group("db")))
-                back.while_stopped(run)
+                try:
+                    back.while_stopped(run)
+                except OperationError as error:
+                    is_stopped = run.result("open") is None
+                    raise OperationError(
+                        f"{error}; {_UNFINISHED}" if is_stopped else str(error)
+                    ) from None
             else:
                 back.in_turn(run, nodes[::-1])
         return f"{self.app} has returned to version {run.result('version')}, and has lost nothing"
@@ -216,8 +223,7 @@ class DowngradeApp(Procedure, frozen=True):
         """Run the steps behind the maintenance page, which the caller may have begun."""
         change, downtime, notes = ReleaseChange(run, self.app), Downtime(run, self.app), ""
         if self.restore_point:
-            obstacle = partial(_missing_primary, group=change.app.group("db"))
-            run.remember("primary", partial(run.require, obstacle))
+            self._restore.await_target(run)
             self._restore.prepare(run)
         downtime.begin(self.name, PLANNED_S)
         if self.restore_point:
@@ -262,10 +268,6 @@ def _check_changeable(inputs: StatusInputs, app: str) -> bool:
 
 def _versions(inputs: StatusInputs, app: str) -> list[str]:
     return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
-
-
-def _missing_primary(inputs: StatusInputs, group: GroupName) -> str:
-    return "" if running_on(inputs, group) else "the database has no primary"
 
 
 def _next_second(inputs: StatusInputs, database: GroupName) -> str:

@@ -95,6 +95,11 @@ class RestoreDatabase(Procedure, frozen=True):
             return "the data has been replaced; hamgr keeps trying the remaining steps"
         return "the restore has not taken effect"
 
+    def check_target(self, run: OperationAttempt) -> str:
+        """Have the member archive its latest commits. Return why it could not restore, or ""."""
+        check = Task(kind=TaskKind.CHECK, id=self.task, target=self.target)
+        return self._finish(run, check, SILENCE_S).error
+
     def keep_staging(self, run: OperationAttempt) -> None:
         """Have the member begin or continue `stage`, without waiting. Raise its error."""
         database = DatabaseClient(run.run_dir, self.group, self.service)

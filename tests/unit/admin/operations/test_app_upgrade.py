@@ -51,7 +51,8 @@ class Site:
         monkeypatch.setattr(releases, "time", execution.time)
         clock = SimpleNamespace(**vars(execution.time), time=time.time)
         monkeypatch.setattr(app_upgrade, "time", clock)
-        monkeypatch.setattr(RestoreApp, "prepare", lambda *_: None)
+        for step in ("await_target", "prepare"):
+            monkeypatch.setattr(RestoreApp, step, lambda *_: None)
         monkeypatch.setattr(RestoreApp, "replace", self._restore)
 
     @property
