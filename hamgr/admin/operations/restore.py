@@ -188,7 +188,7 @@ class RestoreDatabase(Procedure, frozen=True):
                     raise OperationError(str(error)) from None
                 return str(error)
             is_done = state.error or state.result or (state.is_staged and task.is_held)
-            return "" if is_done else state.progress or "reading the repository"
+            return "" if is_done else state.progress or "preparing"
 
         run.poll(obstacle, math.inf)
         return state

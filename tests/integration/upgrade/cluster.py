@@ -49,7 +49,11 @@ class Upgradable(Pooled):
 
     def mark(self, word: str) -> str:
         """Insert a word, and return a time at which it was the last one."""
-        self.sql(self.holder(), f"INSERT INTO words VALUES ('-{word}')", database=DATABASE)
+        self.sql(
+            self.holder(),
+            f"INSERT INTO words VALUES ('-{word}') ON CONFLICT DO NOTHING",
+            database=DATABASE,
+        )
         time.sleep((at := math.ceil(time.time())) + 1 - time.time())
         return format_time(at)
 

@@ -26,6 +26,12 @@ def install(node: Node) -> None:
     node.run(f"ln -sfn {_PREFIX} /usr/lib/postgresql/{NEW}; sync -f /usr")
 
 
+def remove_column_options(primary: Node, database: str) -> None:
+    """Debian's 15.20 gives each column the option pg_attver, which conda-forge's 17.10 rejects."""
+    update = "UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384"
+    primary.run(f"cd /; runuser -u postgres -- psql -h /run/postgresql -d {database} -c '{update}'")
+
+
 def conversion_s(primary: Node) -> float:
     """Return how long the last pg_upgrade and its reindexing took, according to the log."""
     return float(

@@ -14,7 +14,7 @@ import pytest
 from tests.integration.install import images
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.pooled import POOLER_PORT
-from tests.integration.postgresql.writer import Writer
+from tests.integration.postgresql.writer import DATABASE, Writer
 from tests.integration.upgrade import newer_postgresql
 from tests.integration.upgrade.cluster import OPERATION_S, OPTIONS, UPGRADE, Upgradable
 from tests.integration.upgrade.newer_postgresql import NEW, OLD, conversion_s
@@ -36,6 +36,10 @@ class TwoVersions(Upgradable):
     def prepare(self, node: Node) -> None:
         super().prepare(node)
         newer_postgresql.install(node)
+
+    def create_schema(self, primary: Node) -> None:
+        super().create_schema(primary)
+        newer_postgresql.remove_column_options(primary, DATABASE)
 
 
 @pytest.fixture(scope="module")
@@ -111,7 +115,7 @@ def test_upgrade_holds_clients_and_rebuilds_an_absent_member(cluster, writer):
         "the sync set",
     )
     began, answers = time.monotonic_ns(), []
-    with cluster.session(replica.address, POOLER_PORT) as pooled:
+    with cluster.session("127.0.0.1", POOLER_PORT, on=replica) as pooled:
         with repeating(lambda: answers.append(pooled.execute("SELECT 1").fetchone()), 0.5):
             print(replica.run(UPGRADE, OPERATION_S))  # noqa: T201
         assert answers and pooled.execute("SHOW server_version").fetchone()[0].startswith(str(NEW))

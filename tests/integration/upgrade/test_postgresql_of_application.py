@@ -36,6 +36,7 @@ def test_users_lose_no_request_and_a_restore_brings_the_old_version_back() -> No
         node.run(f"mkdir -p {STORAGE}/backups")
         app.install(f"--backup {STORAGE}/backups")
         cluster.site.each(newer_postgresql.install)
+        newer_postgresql.remove_column_options(app.holder("db"), app.name)
         cluster.wait_healthy()
         ledger, session = Ledger(), app.log_in()
         ledger.write(session)

@@ -4,6 +4,7 @@ pg_upgrade starts the old server and so changes its data. It therefore gets a co
 links. The servers are private like those of a restore. The coroutines raise ServerError or OSError.
 """
 
+import re
 import shutil
 import tempfile
 import time
@@ -220,8 +221,11 @@ def _explain(output: str, data: Path) -> str:
         each.read_text(errors="replace") for each in data.glob("pg_upgrade_output.d/*/*.txt")
     ]
     for file in () if details else data.glob("pg_upgrade_output.d/*/log/*.log"):
-        lines = file.read_text(errors="replace").splitlines()
-        details += [line for line in lines if "ERROR:" in line or "FATAL:" in line][:1]
+        text = file.read_text(errors="replace")
+        details += re.findall(r"(?:ERROR|FATAL): .*", text)[:1]
     # This only selects the text to show.
-    complaint = output.rpartition(" ok\n")[2].partition("A list of")[0]
-    return " ".join(f"pg_upgrade has failed: {complaint[:400]} {' '.join(details)}".split())[:700]
+    complaint = output.rpartition(" ok\n")[2]
+    complaint = re.split("A list of|Consult the", complaint)[0]
+    return " ".join(
+        f"pg_upgrade has failed: {complaint[:400]} {' '.join(dict.fromkeys(details))}".split()
+    )[:700]
