@@ -23,7 +23,7 @@ from hamgr.databases.promotion.model import (
 from hamgr.model.database.state import Ballot, State
 from hamgr.model.types import NodeName, majority
 
-REPLACED = "a restore from a backup has replaced the data that this node has"
+REPLACED = "a restore or an upgrade has replaced the data that this node has"
 
 
 class Evaluation(NamedTuple):

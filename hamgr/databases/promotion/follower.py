@@ -77,10 +77,10 @@ class Follower:
         if local.is_replaced:
             record = local.stored.sync_set
             remedy = remedies.restore(
-                "start the node that was restored, or repeat {}",
+                "start the node that has the new data, or repeat {}",
                 is_served=local.primary(now) is not None
                 or any(record and peer.origin == record.origin for peer in local.peers(now)),
-                otherwise="it gets a copy of the restored data",
+                otherwise="it gets a copy of the new data",
             )
             return f"{election.REPLACED}; {remedy}"
         if not seen.system:
@@ -168,7 +168,7 @@ class Follower:
         if self.reinitialize:
             return "an operator has requested it"
         if election.is_replaced(local.origin, primary.sync_set):
-            return "the database was restored from a backup"
+            return "the database was restored or upgraded"
         # A missing or wrong mount looks like this, and a copy would go to the wrong file system.
         if self.data_problem(now):
             return None

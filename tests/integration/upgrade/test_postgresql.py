@@ -124,9 +124,7 @@ def test_upgrade_holds_clients_and_rebuilds_an_absent_member(cluster, writer):
     assert pause_s <= took_s + 15
     assert cluster.index_file(primary) != index
     wait_for(lambda: f"version = {NEW}" in replica.read("/etc/hamgr/hamgr.toml"), "the new file")
-    assert [each["version"] for each in json.loads(replica.run("pg_lsclusters --json"))] == [
-        str(NEW)
-    ]
+    assert [each["version"] for each in json.loads(replica.run("pg_lsclusters --json"))] == [NEW]
 
     absent.power_on()
     absent.wait_booted()
@@ -139,6 +137,7 @@ def test_upgrade_holds_clients_and_rebuilds_an_absent_member(cluster, writer):
 
 
 def test_backups_of_both_versions_can_be_restored(cluster):
+    """This needs the previous test."""
     before, after = "".join(node.read("before") for node in cluster.nodes), cluster.mark("after")
     assert cluster.restore(before) == {"before"}
     cluster.wait_replicated([], OLD)
