@@ -43,6 +43,9 @@ _SAME_OUTAGE_S = 0.05
 """How much the times that two nodes give for one event may differ."""
 _GROUP_SEEN_S = 10.0
 """How long after its last mention a group is assumed to have existed."""
+_FIRST_START_MARGIN_S = 5.0
+_FIRST_START_PROBLEM_S = 600.0
+"""A problem that begins with a group's first start is an incident only if it lasts this long."""
 _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
@@ -146,7 +149,7 @@ def build_report(
         store.periods(*context),
         store.entries(context[0] - BOOT_S, context[1] + BOOT_S),
     )
-    groups, states = [], {}
+    groups, states, first_starts = [], {}, []
     for name, (first_seen, last_seen) in seen.items():
         outages = store.outages(name, since, until)
         start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
@@ -157,6 +160,10 @@ def build_report(
         if since <= first_seen:
             first_served = _first_served(clip(active, start, end), known)
             known = clip(known, min([first_served, *(each.began for each in failovers)]), end)
+            if 0 < first_served < math.inf:
+                # The formation of the cluster precedes its first group.
+                is_first = first_seen == min(seen.values())[0]
+                first_starts.append((0 if is_first else first_seen, first_served))
         states[name] = known
         failovers += _total_failures(name, cold_starts(active, entries), known, failovers)
         # An outage belongs to the period in which it began, so that periods can be added up.
@@ -165,6 +172,8 @@ def build_report(
         plotted = (own, steps) if name in measured else ({}, range(0))
         group = _group(name, until - since, known, failovers, *plotted)
         groups.append(replace(group, drills=store.drills(name, since, until)))
+    events = [e for e in entries if e.ended >= since and e.began <= until]
+    events = [e for e in events if not _is_part_of_first_start(e, first_starts)]
     return Report(
         since=since,
         until=until,
@@ -172,13 +181,17 @@ def build_report(
         step_s=step_s,
         summary=_summary(states, store.checkpoint(), entries),
         groups=tuple(groups),
-        incidents=tuple(
-            incidents(
-                [e for e in entries if e.ended >= since and e.began <= until],
-                states,
-                _last_contact(periods, entries),
-            )
-        ),
+        incidents=tuple(incidents(events, states, _last_contact(periods, entries))),
+    )
+
+
+def _is_part_of_first_start(entry: Entry, starts: Iterable[tuple[float, float]]) -> bool:
+    """Return whether an entry is a passing problem that began while a new group was starting."""
+    margin = _FIRST_START_MARGIN_S
+    return (
+        entry.kind is EntryKind.PROBLEM
+        and entry.ended - entry.began < _FIRST_START_PROBLEM_S
+        and any(began - margin <= entry.began <= ended + margin for began, ended in starts)
     )
 
 

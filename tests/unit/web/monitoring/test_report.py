@@ -47,6 +47,18 @@ def test_recovery_of_a_hung_service_counts_from_the_failed_probe(store: Monitori
     assert (group.down_s, group.recovery_mean_s, group.recovery_max_s) == (62, 31, 32)
 
 
+def test_passing_problems_of_the_first_start_are_no_incidents(store: MonitoringStore) -> None:
+    observe(store, "n2", [(0, 1000)], outage(0, 60, "unknown"))
+    spans = {"forming": (-40, -10), "starting": (20, 90), "lasting": (40, 900), "later": (200, 230)}
+    problems = [
+        Entry(id=name, kind=EntryKind.PROBLEM, subject=name, began=START + a, ended=START + b)
+        for name, (a, b) in spans.items()
+    ]
+    store.add_entries(problems, MonitoringCheckpoint())
+    found = build_report(store, START - 100, START + 1000).incidents
+    assert [each.problems for each in found] == [("lasting",), ("later",)]
+
+
 def test_time_without_observers_is_unknown_and_not_uptime(store: MonitoringStore) -> None:
     observe(store, "n1", [(0, 200), (800, 1000)], outage(100, 140))
     group = report(store)
