@@ -398,6 +398,12 @@ def _missing_copy(
     volume: Volume, directory: _Directory, reports: dict[NodeName, CopyReport]
 ) -> str:
     """Return why the directory does not have three current copies, or ""."""
+    offline = [node for node in volume.hosts if node not in (volume.node, *reports)]
+    if len(offline) == COPIES - 1:
+        return (
+            f"{volume.path} cannot be used without its copies on {' and '.join(offline)}; start "
+            "one of these nodes, or replace both"
+        )
     working = [node for node in (volume.node, *reports) if directory.connected.get(node)]
     if absent := [node for node in volume.hosts if node not in working]:
         return f"{volume.path} lacks its copy on {', '.join(absent)}; see the status of that node"
