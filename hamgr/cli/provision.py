@@ -548,7 +548,9 @@ def _applied(run_dir: Path) -> tuple[str, Config] | None:
 
 def _warn(text: str, config: Config) -> None:
     for warning in parse(text).warnings:
-        screen.echo(f"warning: {warning.key}: {warning.text}", err=True)
+        # A new cluster normally has no group until `hamgr app install`.
+        if config.group or warning.key != "group":
+            screen.echo(f"warning: {warning.key}: {warning.text}", err=True)
     if config.zookeeper.ca_file is None or not config.zookeeper.set_acls:
         screen.echo(
             "warning: without TLS and ACLs, other clients of ZooKeeper can disrupt the cluster, "

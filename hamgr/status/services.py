@@ -111,6 +111,7 @@ def service_findings(
     """Yield the findings about a group's services on all nodes whose status is known."""
     for node, agent in inputs.agents.items():
         view = inputs.group_view(group.name, node)
+        read_log = _application_log(inputs, group, node)
         for service in view.services if view is not None else ():
             assert view is not None
             details = agent.service_details.get(group.name, {}).get(service.name, _NO_DETAILS)
@@ -120,7 +121,7 @@ def service_findings(
                 remedy = f"run `hamgr clear {group.name}` to retry"
                 is_blocked = service.state == InstanceState.BLOCKED
                 yield degraded(
-                    ProblemCode.SERVICE_PROBLEM, subject, text, remedy if is_blocked else ""
+                    ProblemCode.SERVICE_PROBLEM, subject, text, remedy if is_blocked else read_log
                 )
             elif view.up and details.observed in _DOWN and not details.problem:
                 remedy = f"start it, or run `hamgr maintenance off --group {group.name}`"
@@ -135,6 +136,14 @@ def service_findings(
     for name, balancer in inputs.expected.balancers:
         if name == group.name:
             yield from _pool_findings(inputs, group, balancer)
+
+
+def _application_log(inputs: StatusInputs, group: GroupRow, node: NodeName) -> str:
+    """Return the remedy for a failed process of an application, or "" for any other group."""
+    for app in inputs.expected.applications:
+        if group.name in (*app.parts.get("servers", ()), *app.parts.get("scheduler", ())):
+            return f"read `hamgr app logs {app.name}` on {node}"
+    return ""
 
 
 def _is_in_role(group: GroupSpec, view: GroupView, service: ServiceView) -> bool:

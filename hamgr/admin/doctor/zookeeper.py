@@ -233,8 +233,8 @@ def latency(ensemble: EnsembleFacts) -> Iterator[Finding]:
 def fsync(ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that each server syncs its transaction log, and does so quickly."""
     remedy = (
-        "put dataLogDir on a disk of its own, away from databases and logs (ZooKeeper "
-        'Administrator\'s Guide: "A dedicated transaction log device is key")'
+        "keep databases and logs off the disk with ZooKeeper's data, which is in "
+        "/var/lib/hamgr-zookeeper by default, or use a faster disk"
     )
     for server in ensemble.servers:
         if "mntr" not in server.answers:

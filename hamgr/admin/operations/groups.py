@@ -386,6 +386,8 @@ def start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
         own = [each for each in status.problems if each.about.group == row.name]
         excused = Trait.CAUSED_BY_OTHER_GROUPS if stopped else Trait.NONE
         if not row.active or any(each.is_outage and not each.code.has(excused) for each in own):
+            if own and own[0].is_planned and own[0].code is ProblemCode.END_TO_END_FAILING:
+                return "no test request has passed yet"  # The last one got the maintenance page.
             return own[0].text if own else f"{row.name} is not running"
     return ""
 

@@ -133,6 +133,11 @@ def test_stopped_application_has_one_cause_and_its_own_command(monkeypatch):
     assert "hamgr app start crm" in cause.problem.remedy
 
 
+def test_remedy_for_a_failed_server_names_the_log_of_the_application():
+    [cause] = by_cause(observe(crashed={"crm-app": "exit 1"}).status.problems)
+    assert "hamgr app logs crm" in cause.problem.remedy
+
+
 def test_unfinished_installation_is_not_served():
     seen = observe()
     document = application_document().replace(f'"{RUNNING}"', f'"{INITIALIZING}"')
