@@ -24,10 +24,10 @@ from hamgr.admin.apps.install import (
     backup_copies,
     hosts_of,
     validated,
-    with_keys,
 )
 from hamgr.admin.apps.repository import AppRepository, SavedConfiguration
 from hamgr.admin.apps.secrets import AppError, seal, sealed_key, secrets_key, unseal
+from hamgr.admin.changes.applications import with_keys
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.app_restore import RestoreApp
 from hamgr.admin.provision import files
