@@ -106,6 +106,7 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
     return 0, None
 
 
+@pytest.mark.affected
 def test_upgrade_without_a_migration_fails_no_request(app: App) -> None:
     versions = Versions(app, migrates=False)
     with app.judged() as staff:
