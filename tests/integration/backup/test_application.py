@@ -94,7 +94,7 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
 
 
 def test_restore_returns_rows_and_files_behind_a_maintenance_page(app: App) -> None:
-    (ledger, at), browser, node = lose_attachment(app), app.browser(), app.cluster.site.nodes[1]
+    (ledger, at), browser, node = lose_attachment(app), app.browser(), app.cluster.site.nodes[-1]
     seen: list[tuple[float, int, str | None]] = []
     began = time.time()
     with repeating(lambda: seen.append((time.time(), *front_page(browser))), 0.5):
@@ -113,7 +113,7 @@ def test_restore_returns_rows_and_files_behind_a_maintenance_page(app: App) -> N
 
 
 def test_copy_shows_what_was_deleted_and_reaches_nothing(app: App) -> None:
-    (ledger, at), node = lose_attachment(app), app.cluster.site.nodes[2]
+    (ledger, at), node = lose_attachment(app), app.cluster.site.nodes[-1]
     browser = Browser(app.cluster.site.switch, node.address, node.address, "", port=8443)
     app.cluster.cleanup.callback(browser.close)
     print(node.run(restore_command(at, "--copy"), RESTORE_S))  # noqa: T201
