@@ -197,6 +197,7 @@ class RestoreApp(Procedure, frozen=True):
         place = (*self.database(run.inputs()), self._member(run), secrets.token_hex(8))
         origin = RestoreDatabase(*place).present_origin(run)
         chosen = RestoreDatabase(*place, self.target, origin, self.is_old_site_down, self.backup)
+        chosen.archive_target(run)
         return json.encode(chosen).decode()
 
     def _member(self, run: OperationAttempt) -> NodeName:

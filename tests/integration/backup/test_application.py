@@ -184,7 +184,6 @@ def test_refused_restores_leave_production_alone(app: App) -> None:
     staff.assert_no_failure()
 
 
-@notes_only
 @pytest.mark.parametrize("step", ["beside the present data", "replacing the database"])
 def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) -> None:
     (ledger, at), primary = lose_attachment(app), app.holder("db")
