@@ -221,14 +221,13 @@ class Database(Cluster, ABC):
             raise LabError(f"{node}: {error}") from error
 
 
-def member_of(node: str, status: dict[str, Any] | None, group: str = GROUP) -> dict[str, Any]:
+def member_of(node: str, status: dict[str, Any] | None) -> dict[str, Any]:
     """Return a member's entry in an agent's status, or {}."""
-    members = _summary(status, group)["members"]
-    return next((dict(each) for each in members if each["node"] == node), {})
+    return next((dict(each) for each in _summary(status)["members"] if each["node"] == node), {})
 
 
-def _summary(status: dict[str, Any] | None, group: str = GROUP) -> dict[str, Any]:
-    summary = (status or {}).get("databases", {}).get(group, {}).get(SERVICE)
+def _summary(status: dict[str, Any] | None) -> dict[str, Any]:
+    summary = (status or {}).get("databases", {}).get(GROUP, {}).get(SERVICE)
     return {"members": [], "traffic": {}, **(summary or {})}
 
 

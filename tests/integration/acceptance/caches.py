@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.integration.acceptance.example_crm import ExampleCrm
+from tests.integration.app.products import Tryton
 from tests.integration.install import images
 from tests.integration.postgresql import tryton_cache
 
@@ -11,7 +11,7 @@ def main() -> None:
     """Build the package, the nodes' root file system and Tryton's database. Raises LabError."""
     with ThreadPoolExecutor() as pool:
         application = pool.submit(tryton_cache.installation)
-        images.root_file_system(images.dependencies(images.build_package()), ExampleCrm.packages)
+        images.root_file_system(images.dependencies(images.build_package()), Tryton.packages)
         application.result()
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.acceptance.example_crm import ExampleCrm
 from tests.integration.host.clusters import Clusters
+from tests.integration.host.example_crm import ExampleCrm
 from tests.integration.mariadb.cluster import Galera
 from tests.integration.operations.cluster import OperatedCluster
 

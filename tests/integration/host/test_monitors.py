@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from tests.integration.acceptance.example_crm import ExampleCrm
+from tests.integration.host.example_crm import ExampleCrm
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mariadb.cluster import Galera

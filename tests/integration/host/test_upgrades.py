@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.acceptance.example_crm import ExampleCrm
+from tests.integration.host.example_crm import ExampleCrm
 from tests.integration.host.packages import Upgrade, installed, replaced_files, wait_restarted
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import wait_for
