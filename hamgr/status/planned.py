@@ -28,8 +28,10 @@ def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Pro
     problems = _with_changing_software(problems, inputs)
     if downtime := _downtime(inputs):
         title, groups = downtime
+        # A server fails its checks while it starts again.
+        checks = [c.name for a in inputs.agents.values() for c in a.checks if c.group in groups]
+        own = {each.key for each in problems if each.about.group in (*groups, *checks)}
         # What follows from the failure of a node is not planned.
-        own = {each.key for each in problems if each.about.group in groups}
         planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
         return _marked(problems, planned, _RUNNING.format(title))
     if inputs.spec is None or (step := _current_step(inputs)) is None:

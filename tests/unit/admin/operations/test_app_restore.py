@@ -17,6 +17,8 @@ from hamgr.model.database.state import Ballot, State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.jobs import JobReply, Run, RunState, Trigger
 from hamgr.model.probes import Expectations, ExpectedApplication
+from hamgr.model.types import CheckState
+from hamgr.ports import CheckStatus
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.admin.operations.outcomes import done
@@ -147,6 +149,25 @@ def test_outage_is_planned(site):
     site.cluster.on_save = observe
     done(site.cluster, RestoreApp("crm"))
     assert outages and all(outages)
+
+
+def test_only_the_checks_of_the_stopped_application_may_fail(site):
+    planned, amend = set(), site.cluster.amend_status
+    checks = tuple(
+        CheckStatus(name=f"{group}-ready", kind="tcp", group=group, state=CheckState.FAILING)
+        for group in ("crm-app", "other")
+    )
+
+    def observe():
+        problems = build_status(StatusInputs.from_agent(agent.status(None))).problems
+        planned.update(
+            p.about.group for p in problems if p.code == "check_failing" and p.is_planned
+        )
+
+    site.cluster.amend_status = lambda status: replace(amend(status), checks=checks)
+    site.cluster.on_save = observe
+    done(site.cluster, RestoreApp("crm"))
+    assert planned == {"crm-app-ready"}
 
 
 def test_database_of_an_application_is_not_restored_alone(site):
