@@ -40,7 +40,7 @@ _UNFINISHED = (
     "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
     "`hamgr app start --force`"
 )
-_RELEASE, _MIGRATING, _CHECKED = "release", "migrating", "checked"
+_RELEASE, _MIGRATING, _CHECKED = "release", "migration begun", "checked"
 """Have results from when the software may have changed, the data, and users may have written."""
 
 

@@ -117,6 +117,13 @@ def test_migration_runs_at_most_once_although_the_worker_keeps_dying(site, perio
     assert site.is_new == site.is_migrated == (state == "done")
 
 
+def test_next_worker_awaits_the_result_of_a_running_migration(site):
+    deaths, site.failing = [True], "migrate"
+    site.cluster.on_save = lambda: site.migrations and deaths and deaths.pop()
+    assert site.cluster.operate(UpgradeApp("crm", RELEASE)).state == "failed"
+    assert site.is_served and not site.is_new and not deaths
+
+
 @pytest.mark.parametrize("failing", ["rehearse", "files", "migrate", "health"])
 def test_failure_ends_with_the_former_version(site, failing):
     site.failing = failing
