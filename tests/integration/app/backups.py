@@ -88,8 +88,8 @@ class Ledger:
             session.delete(attachment.name)
 
     def work(self, session: Session) -> None:
-        """Send one random request. Two of three attachments are eventually deleted."""
-        present = [each for each in self.attachments if each.deletion.sent == math.inf]
+        """Send one random request. The first attachment is never deleted."""
+        present = [each for each in self.attachments[1:] if each.deletion.sent == math.inf]
         with suppress(*ERRORS):
             if (choice := random.randrange(8)) < 3:
                 self.write(session)
