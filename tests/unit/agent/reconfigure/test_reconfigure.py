@@ -18,9 +18,9 @@ from hamgr.engine.inspect import config_state
 from hamgr.model.effects import Write
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead, WriteAnswered
 from hamgr.model.reasons import Reason
-from hamgr.model.records import CONFIG, PLAN, ConfigRecord, Proposal, Trial
+from hamgr.model.records import CONFIG, PLAN, ConfigRecord, Proposal, Request, Trial
 from hamgr.model.spec import ClusterSpec
-from hamgr.model.types import MILLISECOND, Outcome
+from hamgr.model.types import MILLISECOND, Outcome, RequestKind
 from hamgr.ports import ConfigRefusedError, NodeConfig, RefusalCode
 from tests.unit.engine import cluster as engines
 from tests.unit.engine.script_runner import ScriptRunner
@@ -37,6 +37,7 @@ UNUSABLE = Reason("UNUSABLE")
 def fake_engine(monkeypatch: pytest.MonkeyPatch) -> None:
     """Read the engine state from the harness, and shorten the intervals."""
     monkeypatch.setattr(module, "config_state", lambda harness: harness.state)
+    monkeypatch.setattr(module, "running_operation", lambda harness: harness.running)
     monkeypatch.setattr(module, "RECHECK_INTERVAL", 20 * MILLISECOND)
     monkeypatch.setattr(module, "REFUSAL_RETRY", 100 * MILLISECOND)
 
@@ -54,6 +55,7 @@ class Harness:
         self.file = ""
         self.refusals: dict[str, str] = {}
         self.state = ConfigState(spec=SPEC, is_leader=is_leader)
+        self.running: Request | None = None
         self.calls, self.disk = PendingCalls(), DiskWorker()
         self.disk.start()
         fake: Any = self
@@ -366,3 +368,15 @@ def test_operation_lets_a_change_end_but_not_begin(record: ConfigRecord, is_writ
             await harness.manager.apply(record, print)
 
     assert bool(run(scenario).written) == is_written
+
+
+@pytest.mark.parametrize("sender", ["running", "former", ""])
+def test_only_the_running_operation_may_store_a_revision(sender: str) -> None:
+    async def scenario(harness: Harness) -> None:
+        harness.set_state(operation=Reason("OPERATION"))
+        harness.running = Request(id="running", kind=RequestKind.OPERATION)
+        harness.read(CURRENT)
+        with suppress(CommandError):
+            await harness.manager.apply(config(5), print, sender)
+
+    assert bool(run(scenario).written) == (sender == "running")
