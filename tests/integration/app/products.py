@@ -8,16 +8,17 @@ import re
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from tests.integration.app.users import Browser, Session
+from tests.integration.app import odoo_cache
+from tests.integration.app.users import ERRORS, Browser, Session
 from tests.integration.crm import creme_cache
-from tests.integration.install.nodes import Node
+from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import tryton, tryton_cache
 
 
@@ -47,6 +48,9 @@ class Product(ABC):
 
     def assert_closed(self, node: Node, browser: Browser) -> None:  # noqa: B027
         """Fail if a visitor can reach an installer, or have an uploaded file executed."""
+
+    def assert_notifies(self, session: Session) -> None:  # noqa: B027
+        """Fail unless the application pushes new messages to a user, if it has that feature."""
 
     @abstractmethod
     def log_in(self, browser: Browser, password: str) -> Session:
@@ -194,6 +198,113 @@ class Creme(Product):
         return CremeSession(browser, password)
 
 
+class OdooSession:
+    """Creates leads and attachments with the calls of Odoo's web client."""
+
+    def __init__(self, browser: Browser, password: str) -> None:
+        self._browser = browser
+        self._request("/web/session/authenticate", db="crm", login="admin", password=password)
+
+    def _request(self, path: str, **parameters: Any) -> Any:
+        body = json.dumps({"params": parameters}).encode()
+        answer = json.loads(self._browser.request(path, body, {"Content-Type": "application/json"}))
+        if "error" in answer:  # Its HTTP status is 200.
+            raise OSError(f"{path}: {answer['error']['data']['message']}")
+        return answer.get("result")
+
+    def call(self, model: str, method: str, *arguments: Any, **keywords: Any) -> Any:
+        """Call a method of a model, and return its result."""
+        path = f"/web/dataset/call_kw/{model}/{method}"
+        return self._request(path, model=model, method=method, args=arguments, kwargs=keywords)
+
+    def write(self, reference: str) -> None:
+        self.call("crm.lead", "create", {"name": reference})
+
+    def records(self) -> set[str]:
+        return {row["name"] for row in self.call("crm.lead", "search_read", [], ["name"])}
+
+    def upload(self, content: bytes) -> str:
+        values = {"name": secrets.token_hex(8), "datas": base64.b64encode(content).decode()}
+        return str(self.call("ir.attachment", "create", values))
+
+    def download(self, name: str) -> bytes:
+        return self._browser.request(f"/web/content/{name}")
+
+    def delete(self, name: str) -> None:
+        self.call("ir.attachment", "unlink", [int(name)])
+
+    def start_job(self) -> Callable[[], bool]:
+        (model,) = self.call("ir.model", "search", [("model", "=", "crm.lead")])
+        task = self.call("ir.cron", "create", {"name": "Test", "model_id": model, "code": "pass"})
+        return lambda: bool(self.call("ir.cron", "read", [task], ["lastcall"])[0]["lastcall"])
+
+    def receive_messages(self) -> None:
+        """Open a WebSocket (RFC 6455), and post two messages that must arrive on it."""
+        browser, (channel, *_) = self._browser, self.call("discuss.channel", "search", [])
+        handshake = (
+            f"GET /websocket HTTP/1.1\r\nHost: {browser.hostname}\r\n"
+            f"Origin: https://{browser.hostname}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+            f"Cookie: session_id={browser.cookies['session_id']}\r\nSec-WebSocket-Version: 13\r\n"
+            f"Sec-WebSocket-Key: {base64.b64encode(secrets.token_bytes(16)).decode()}\r\n\r\n"
+        )
+        data = {"channels": [f"discuss.channel_{channel}"], "last": 0}
+        event = json.dumps({"event_name": "subscribe", "data": data}).encode()
+        with browser.connect() as stream:
+
+            def expect(text: str) -> None:
+                received = b""
+                while text.encode() not in received:
+                    if not (part := stream.recv(65536)):
+                        raise OSError(f"the WebSocket was closed after {received[:200]!r}")
+                    received += part
+
+            stream.settimeout(20)
+            stream.sendall(handshake.encode())
+            expect(" 101 ")
+            stream.sendall(bytes((0x81, 0x80 | len(event), 0, 0, 0, 0)) + event)
+            for _ in range(2):  # The subscription itself can find the first, without LISTEN.
+                text = secrets.token_hex(8)
+                self.call("discuss.channel", "message_post", [channel], body=text)
+                expect(text)
+
+
+class Odoo(Product):
+    """The shipped profile, with the package of Debian unstable."""
+
+    profile = "odoo"
+    packages = (
+        *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
+        *odoo_cache.DEPENDENCIES,
+    )
+    options = "--set settings.workers=2"
+    scheduler_period_s = 70
+
+    def shared(self) -> list[Path]:
+        return [Path(f"{odoo_cache.root()}{path}:{path}") for path in odoo_cache.PATHS]
+
+    def assert_closed(self, node: Node, browser: Browser) -> None:
+        for path in ("/web/database/manager", "/web/%64atabase/selector"):
+            with pytest.raises(OSError, match="HTTP status 403"):
+                browser.request(path)
+        for method, arguments in (("list", []), ("dump", ["admin", "crm", "zip"])):
+            call = json.dumps({"params": {"service": "db", "method": method, "args": arguments}})
+            headers = {"Content-Type": "application/json"}
+            assert b"AccessDenied" in browser.request("/jsonrpc", call.encode(), headers)
+
+    def assert_notifies(self, session: Session) -> None:
+        def arrives() -> bool:
+            assert isinstance(session, OdooSession)
+            with suppress(*ERRORS):
+                session.receive_messages()
+                return True
+            return False
+
+        wait_for(arrives, "a message on the WebSocket")
+
+    def log_in(self, browser: Browser, password: str) -> Session:
+        return OdooSession(browser, password)
+
+
 class NotesSession:
     """A user of notes/notes.py."""
 
@@ -330,6 +441,7 @@ class Wordpress(Product):
 PRODUCTS: dict[str, Product] = {
     "tryton": Tryton(),
     "creme": Creme(),
+    "odoo": Odoo(),
     "notes": Notes(),
     "wordpress": Wordpress(),
 }

@@ -32,6 +32,7 @@ def app(installed: App) -> Iterator[App]:
 
 def assert_scheduler_runs(app: App, session: Session) -> None:
     wait_for(session.start_job(), "the scheduler", 2 * app.product.scheduler_period_s)
+    app.product.assert_notifies(session)
 
 
 def test_outsiders_reach_only_the_login(app: App) -> None:

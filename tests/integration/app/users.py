@@ -42,7 +42,7 @@ class Browser:
         try:
             if kept.sock is None or select.select([kept.sock], [], [], 0)[0]:
                 kept.close()
-                kept.sock = self._connect()
+                kept.sock = self.connect()
             yield kept
         except BaseException:
             kept.close()
@@ -67,13 +67,14 @@ class Browser:
 
     def certificate(self) -> bytes:
         """Return the certificate that a new connection gets."""
-        with self._connect() as connection:
+        with self.connect() as connection:
             return connection.getpeercert(binary_form=True) or b""
 
     def close(self) -> None:
         self._kept.close()
 
-    def _connect(self) -> ssl.SSLSocket:
+    def connect(self) -> ssl.SSLSocket:
+        """Open a further connection."""
         with netns.open_socket(self._namespace, socket.AF_INET, socket.SOCK_STREAM) as plain:
             plain.settimeout(TIMEOUT_S)
             # A user who waited for a dead node would send nothing that could be judged.
