@@ -64,8 +64,9 @@ def upgrade_debian(cluster: Upgradable, directory: Path) -> None:
         "ansible_ssh_private_key_file": str(cluster.nodes[0].file(".ssh/id_ed25519")),
         "ansible_ssh_common_args": "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no",
         "ansible_pipelining": True,
+        "ansible_user": "root",
     }
-    inventory = ",".join(node.address for node in cluster.nodes)
+    inventory = "".join(f"{node.address}," for node in cluster.nodes)
     playbook = str(images.ROOT / "packaging/ansible/patch.yml")
     command = ("ansible-playbook", "-i", inventory, "-e", json.dumps(variables), playbook)
     environment = {"PATH": f"{os.defpath}:/usr/sbin", "LC_ALL": "C.UTF-8", "HOME": str(directory)}
