@@ -6,6 +6,7 @@ systemd/ need only a different prefix.
 """
 
 import email.utils
+import fcntl
 import gzip
 import hashlib
 import os
@@ -214,7 +215,12 @@ def build(output: Path, architecture: str, suffix: str = "") -> Path:
     timestamp = int(os.environ.get("SOURCE_DATE_EPOCH") or time.time())
     bundled = bundled_libraries()
     output.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=output) as scratch:
+    with (
+        bundled.with_suffix(".linked").open("w") as lock,
+        tempfile.TemporaryDirectory(dir=output) as scratch,
+    ):
+        # Another build's hard links would change the cached files while tar reads them.
+        fcntl.flock(lock, fcntl.LOCK_EX)
         tree, unfinished = Tree(Path(scratch, "tree")), Path(scratch, package.name)
         add_program(tree, bundled, architecture)
         add_system_files(tree)
