@@ -277,10 +277,10 @@ def test_second_application_has_its_own_data(app: App) -> None:
     app.cluster.site["n1"].run(f"mkdir -p {STORAGE}/shop")
     with app.judged() as staff:
         shop.install(f"--backup {STORAGE}/shop")
-        shop.log_in().write("only in shop")
+        shop.log_in().write("only-in-shop")
     staff.assert_no_failure()
-    assert shop.log_in().records() == {"only in shop"} and shop.password != app.password
-    assert "only in shop" not in app.log_in().records()
+    assert shop.log_in().records() == {"only-in-shop"} and shop.password != app.password
+    assert "only-in-shop" not in app.log_in().records()
     app.cluster.site["n1"].run("hamgr app remove shop --yes", 600)
 
 
