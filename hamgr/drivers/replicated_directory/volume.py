@@ -2,7 +2,7 @@
 
 A *brick* is the server of one copy. The translators and their options are those that glusterd
 generates for `replica 3`, without the client's caches: a write returns only when the bricks have
-answered, and each node sees at once what another one has written.
+answered, and each node reads at once what another one has written. The kernel caches only names.
 """
 
 import uuid
@@ -166,7 +166,8 @@ def units(volume: Volume) -> dict[str, str]:
         "mount": unit(
             "Mount of",
             CLIENT,
-            f"{served}.mount --fs-display-name={SOURCE} "
+            # With a cached size, the kernel would truncate what another node has just written.
+            f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout=0 "
             f"--fuse-mountopts=nosuid,nodev {volume.path}",
             f"ExecStopPost=-/bin/umount --lazy --quiet --no-canonicalize {volume.path}",
         ),
