@@ -17,6 +17,7 @@ MEMORY_MB = 2500
 
 SMALL = [
     "copies",
+    "galera",
     "lease",
     "grants BUMPS=1 CHANGES=1 FALLBACKS=1",
     "promotion FORGETFUL=4 VERSIONS=1",
@@ -70,6 +71,11 @@ BUGS = {
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
     "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
     "replaced_primary_upgraded": "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=0",
+    "restored_without_founding": "galera",
+    "last_component_ignored": "galera",
+    "restore_not_counted": "galera",
+    "ancestors_dropped": "galera",
+    "request_outlives_join": "galera",
     "joined_unrecorded": "copies",
     "recorded_by_one": "copies",
     "recorded_without_mark": "copies",
