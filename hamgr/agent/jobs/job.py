@@ -41,6 +41,8 @@ class LocalJob:
         self.config = config
         self._node, self._records, self._launcher = node, records, launcher
         self._epoch: Epoch = 0
+        self._held_epoch: Epoch = 0
+        """The last epoch other than 0. No other node holds the group until that changes."""
         self._held_since = self._started_at = 0.0
         self._able_since = 0.0
         """The Unix time from which this node has been responsible for the current schedule."""
@@ -64,7 +66,9 @@ class LocalJob:
         """
         if epoch != self._epoch:
             self.stop(RunState.INTERRUPTED, f"the group stopped on {self._node}", now)
-            self._epoch, self._held_since, self._able_since = epoch, float("inf"), now.wall
+            self._epoch, self._able_since = epoch, now.wall
+            if epoch not in (0, self._held_epoch):
+                self._held_epoch, self._held_since = epoch, float("inf")
         elif epoch:
             # The group may have started after the first `now`, but not after the second.
             self._held_since = min(self._held_since, now.monotonic)

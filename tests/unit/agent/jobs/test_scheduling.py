@@ -74,13 +74,13 @@ class World:
     def runs(self):
         return [(each.run.node, each.run.trigger) for each in self.processes]
 
-    def hold(self, holder, seconds, frozen="", zookeeper=True, is_paused=False):
+    def hold(self, holder, seconds, frozen="", zookeeper=True, is_paused=False, is_up=True):
         self.epoch, self.holder = self.epoch + (holder != self.holder), holder
         for _ in range(seconds * 2):
             self.now += 0.5
             for node, records in self.records.items():
                 if node != frozen:
-                    epoch = self.epoch * (node == holder)
+                    epoch = self.epoch * (node == holder and is_up)
                     self.jobs[node].advance(epoch, self.clock, is_paused=is_paused)
                 if node != frozen and zookeeper:
                     records.read("crm:j", self.znode)
@@ -96,7 +96,9 @@ def overlaps():
     for _ in range(100):
         holder, other = dice.sample(["n1", "n2"], 2)
         world.offset += dice.choice([0, 0, 3600, -3600])
-        world.hold(holder, dice.randrange(1, 30), dice.choice(["", other]), dice.random() < 0.5)
+        frozen, zookeeper = dice.choice(["", other]), dice.random() < 0.5
+        world.hold(holder, dice.randrange(1, 30), frozen, zookeeper)
+        world.hold(holder, dice.choice([0, 0, 2]), frozen, zookeeper, is_up=False)
     assert len(world.processes) > 30
     return sum(later.began < earlier.end for earlier, later in pairwise(world.processes))
 
@@ -108,6 +110,27 @@ def test_runs_never_overlap():
 def test_a_holder_that_does_not_wait_for_the_permit_causes_an_overlap(monkeypatch):
     monkeypatch.setattr(job_module, "TAKEOVER_S", STOP_S)
     assert overlaps()
+
+
+def test_a_holder_that_waits_only_under_its_first_epoch_causes_an_overlap(monkeypatch):
+    advance = LocalJob.advance
+
+    def mutant(job, epoch, *arguments, **keys):
+        job._held_epoch = epoch if epoch and job._held_epoch else job._held_epoch
+        advance(job, epoch, *arguments, **keys)
+
+    monkeypatch.setattr(LocalJob, "advance", mutant)
+    assert overlaps()
+
+
+def test_a_holder_that_keeps_its_epoch_through_a_restart_does_not_wait_again():
+    world = World(schedule="")
+    world.hold("n1", 15)
+    world.hold("n1", 5, is_up=False)
+    world.hold("n1", 1)
+    world.jobs["n1"].request((), world.clock)
+    world.hold("n1", 1)
+    assert world.runs == [("n1", "request")]
 
 
 @pytest.mark.parametrize("catch_up", [False, True])
