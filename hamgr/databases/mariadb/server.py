@@ -516,6 +516,12 @@ class MariadbServer(SelfElectingServer):
             if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
                 state.set_provider_option(session, "pc.weight=1")
 
+    async def stop(self) -> None:
+        """Shut the server down. During a full copy, it would ignore that until the copy ends."""
+        if self._seen.is_copying:
+            self.kill()  # The next start returns to the previous data (rule M24).
+        await super().stop()
+
     async def leave(self) -> None:
         """Stop the server."""
         await self.stop()
