@@ -102,7 +102,7 @@ class RestoreApp(Procedure, frozen=True):
         return "the data has not changed"
 
     def await_target(self, run: OperationAttempt) -> None:
-        """Run a step that lets the archive reach a recent target, also after a failover."""
+        """Run a step that waits until the target can be restored, as after a failover."""
 
         def obstacle(inputs: StatusInputs) -> str:
             if not (node := self._holder(run)):
@@ -197,7 +197,6 @@ class RestoreApp(Procedure, frozen=True):
         place = (*self.database(run.inputs()), self._member(run), secrets.token_hex(8))
         origin = RestoreDatabase(*place).present_origin(run)
         chosen = RestoreDatabase(*place, self.target, origin, self.is_old_site_down, self.backup)
-        chosen.archive_target(run)
         return json.encode(chosen).decode()
 
     def _member(self, run: OperationAttempt) -> NodeName:

@@ -10,13 +10,7 @@ from hamgr.admin.operations.execution import Obstacle, OperationAttempt, Operati
 from hamgr.admin.operations.procedure import Procedure, standby_nodes, started_group
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import DatabaseClient, DatabaseError
-from hamgr.model.database.backups import (
-    BACKUP_JOB,
-    RECOVERABLE_UNTIL,
-    Task,
-    TaskKind,
-    TaskState,
-)
+from hamgr.model.database.backups import BACKUP_JOB, Task, TaskKind, TaskState
 from hamgr.model.database.details import Details
 from hamgr.model.database.state import NO_BALLOT, Ballot, State
 from hamgr.model.database.summary import MemberSummary
@@ -127,17 +121,6 @@ class RestoreDatabase(Procedure, frozen=True):
     def present_origin(self, run: OperationAttempt) -> Ballot:
         """Ask the member for the origin of its data."""
         return self._finish(run, _ASK_ORIGIN, SILENCE_S).origin or NO_BALLOT
-
-    def archive_target(self, run: OperationAttempt) -> None:
-        """Have the primary archive its latest commits, unless the target is known to be archived.
-
-        The restore reports the error if it cannot.
-        """
-        primary = self._primary(run.inputs())
-        until = primary.details.get(RECOVERABLE_UNTIL, "") if primary else ""
-        if self.target is None or until <= format_time(math.ceil(self.target)):
-            task = Task(kind=TaskKind.LIST, id=f"{self.task}l", target=self.target)
-            self._finish(run, task, SILENCE_S)
 
     def _task(self, *, is_held: bool) -> Task:
         return Task(

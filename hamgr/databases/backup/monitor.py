@@ -74,6 +74,11 @@ class ArchiveMonitor(ABC):
         if period != self._period:
             self._period, self._advanced_at = period, time.monotonic()
 
+    def has_archived(self, target: float | None) -> bool:
+        """Return whether the archive is known to reach a Unix time. None is the present."""
+        period = self._period
+        return period is not None and target is not None and target < period.end
+
     def update(self, *, is_primary: bool) -> None:
         """Start or stop the rounds. This never waits for the repository."""
         wanted = self._configured() if is_primary else None

@@ -167,11 +167,7 @@ class MariadbBackups(BackupTasks):
 
     async def _inspect(self, task: Task, progress: Progress) -> TaskResult:
         archive = LogArchive(self._server.config)
-        if task.target is not None and 0 < (early_s := task.target - time.time()) <= 1:
-            await asyncio.sleep(early_s + 0.01)
-        if task.kind is not TaskKind.COPY:
-            await self._archive_latest(archive)
-        catalog, ancestry = await archive.read(), None
+        catalog, ancestry = await self._read_catalog(archive, task), None
         with suppress(ServerError):  # A copy needs no running server.
             ancestry = await run_blocking(archive.ancestry)
         listed = catalog.backups[-LISTED_MAX:]
@@ -185,6 +181,14 @@ class MariadbBackups(BackupTasks):
             periods=catalog.periods[-LISTED_MAX:],
             is_foreign=bool(ancestry and ancestry.foreign_histories(catalog)),
         )
+
+    async def _read_catalog(self, archive: LogArchive, task: Task) -> SnapshotCatalog:
+        if task.target is not None and 0 < (early_s := task.target - time.time()) <= 1:
+            await asyncio.sleep(early_s + 0.01)
+        is_recent = task.kind is TaskKind.RESTORE and not self._monitor.has_archived(task.target)
+        if is_recent or task.kind in (TaskKind.LIST, TaskKind.CHECK):
+            await self._archive_latest(archive)
+        return await archive.read()
 
     async def _archive_latest(self, archive: LogArchive) -> None:
         if self._member.report.is_valid_primary:
@@ -232,7 +236,8 @@ class MariadbBackups(BackupTasks):
         self, task: Task, progress: Progress, install: Callable[[Staged], "asyncio.Future[None]"]
     ) -> None:
         archive = LogArchive(self._server.config)
-        catalog, ancestry = await archive.read(), await run_blocking(archive.ancestry)
+        catalog = await self._read_catalog(archive, task)
+        ancestry = await run_blocking(archive.ancestry)
         if (foreign := ancestry.foreign_histories(catalog)) and not task.is_old_site_down:
             raise ServerError(FOREIGN)
         recovery = LogRecovery(archive, _choose(catalog, task, ancestry), _target(task))

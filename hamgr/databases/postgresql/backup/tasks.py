@@ -166,7 +166,8 @@ class PostgresBackups:
         repository = self._files.repository()
         if task.target is not None and 0 < (early_s := int(task.target) + 1 - time.time()) <= 1:
             await asyncio.sleep(early_s)  # A period ends at a whole second.
-        if task.kind in (TaskKind.LIST, TaskKind.CHECK):
+        is_recent = task.kind is TaskKind.RESTORE and not self._monitor.has_archived(task.target)
+        if is_recent or task.kind in (TaskKind.LIST, TaskKind.CHECK):
             await self._archive_latest()
         return await Catalog.read(repository, self._layout.bin)
 
