@@ -99,7 +99,8 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 group=group,
                 name=FILES_JOB,
                 command=(sys.executable, "-I", "-m", "hamgr.admin.apps.backup", app.name),
-                schedule=f"every {backup.files_interval}",
+                # Each interval must contain a whole run, also if a failover delays one.
+                schedule=f"every {backup.files_interval // SECOND // 2}s",
                 timeout=int(backup.timeout),
                 catch_up=True,
                 runs_at_once=True,

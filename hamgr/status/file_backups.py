@@ -15,7 +15,7 @@ from hamgr.status.jobs import job_rows
 from hamgr.status.model import GroupRow, ProblemCode, Requirement, degraded, met
 
 DELAY_MAX_S = 90.0
-"""By how much the last backup may be older than two intervals before that is reported."""
+"""By how much the last backup may be older than `files_interval` before that is reported."""
 _PERIOD = (RECOVERABLE_FROM, RECOVERABLE_UNTIL)
 
 
@@ -39,14 +39,15 @@ def _defect(application: ExpectedApplication, job: JobStatus, now: float) -> tup
         return "the last one has failed", "remove the cause, and run `hamgr app backup`"
     if last is None:
         return "the first one is not complete", "wait, or see `hamgr job list`"
-    age_s, took_s = now - last.started_at, last.ended_at - last.started_at
-    if abs(age_s) <= 2 * interval_s + DELAY_MAX_S:
-        return None
-    text = f"the last one began {format_duration(max(0, age_s))} ago"
-    if took_s > interval_s or any(run.state is RunState.RUNNING for run in job.runs):
+    age_s = now - last.started_at
+    is_overdue = abs(age_s) > interval_s + DELAY_MAX_S
+    is_running = any(run.state is RunState.RUNNING for run in job.runs)
+    lacks_period = application.has_saved_files and RECOVERABLE_UNTIL not in last.details
+    if lacks_period or (is_overdue and is_running):
         remedy = "check the repository and the file system, or raise backup.files_interval"
-        return f"{text}, because a backup takes longer than the interval", remedy
-    return text, "see `hamgr job list`"
+        return "one takes longer than half the interval, so files can be missing", remedy
+    text = f"the last one began {format_duration(max(0, age_s))} ago"
+    return (text, "see `hamgr job list`") if is_overdue else None
 
 
 def file_backup_notes(inputs: StatusInputs) -> Iterator[str]:

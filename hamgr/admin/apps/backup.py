@@ -1,6 +1,9 @@
 """The job that saves an application's directories and configuration, and expires old backups.
 
 Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty]
+
+A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
+of the previous one. Any file that exists for that long in the period is thus in a snapshot.
 """
 
 import errno
@@ -51,7 +54,7 @@ from hamgr.ports import AppReport
 CREATE, ALLOW_EMPTY = "create", "allow-empty"
 """The job's arguments, which only an operator's command gives."""
 HOUR_S, DAY_S = 3600, 86400
-REDUNDANT_MAX = 250
+REDUNDANT_MAX = 500
 """A removal locks the repository, so the job collects about a day's snapshots for it."""
 _REPACK = "--max-repack-size=1G"
 """Limits how long a removal delays the next backup."""
@@ -92,7 +95,7 @@ class AppBackupRun:
         assert app.backup is not None
         self._app, self._secrets, self._settings = app, secrets, app.backup
         self._repository = AppRepository(app.backup, secrets.copies, app)
-        self._restic = self._repository.restic
+        self._restic, self._interval_s = self._repository.restic, app.backup.files_interval / SECOND
         self._growth_file, self._growth = stored.CACHE / app.name / "growth.json", _Growth()
         with suppress(OSError, DecodeError):
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
@@ -130,38 +133,67 @@ class AppBackupRun:
         )
 
     def _save_files(self, may_be_empty: bool) -> Iterator[str]:
-        app, began = self._app, time.time()
+        app = self._app
         if not app.saved_directories:
             yield "the configuration is saved"
             return
-        earlier = self._repository.part(FILES)
-        last, used = earlier[-1] if earlier else None, self._used_directories()
+        last, used = self._last(), self._used_directories()
         if last and not may_be_empty:
             for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
                 raise AppError(
                     f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
                     "backup --allow-empty`"
                 )
-        since = str(int(began))
-        if last and 0 <= began - last.began <= 2 * self._settings.files_interval / SECOND:
-            # No backup has the files that were uploaded just before a restore replaced them.
-            replaced = Path(app.files).glob(f"{RESTORE_PREFIX}*/old")
-            if all(each.lstat().st_ctime < last.began for each in replaced):
-                since = last.value("since")
+        lines = self._continue_period(used)
+        if not lines:
+            began = time.time()
+            lines = [self._scan(used, since="", timeout_s=None)]
+            if time.time() - began < self._interval_s / 2:  # A second one begins the next period.
+                del self._repository.snapshots
+                # Its line would say that no file is new.
+                lines = [*self._continue_period(used)[:-1], *lines]
+        yield from lines
+
+    def _last(self) -> ResticSnapshot | None:
+        return next(reversed(self._repository.part(FILES)), None)
+
+    def _continue_period(self, used: set[str]) -> list[str]:
+        """Take a snapshot if it can end in time. Return the job's output, or else nothing."""
+        last, began = self._last(), time.time()
+        if last is None or not 0 <= began - last.began < self._interval_s:
+            return []
+        # No backup has the files that were uploaded just before a restore replaced them.
+        replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
+        if any(each.lstat().st_ctime >= last.began for each in replaced):
+            return []
+        since, deadline = last.value("since") or str(int(began)), last.began + self._interval_s
+        try:
+            result = self._scan(used, since, deadline - time.time())
+        except ResticError:
+            if time.time() < deadline:
+                raise
+            return []
+        own = (each.began for each in self._repository.part(FILES) if each.value("since") == since)
+        return [
+            f"hamgr-value {RECOVERABLE_FROM}={format_time(int(next(own, began)))}",
+            f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(began))}",
+            result,
+        ]
+
+    def _scan(self, used: set[str], since: str, timeout_s: float | None) -> str:
+        """Take a snapshot, and describe it. `since` identifies its period, and is "" for none."""
+        app, last = self._app, self._last()
         output = self._restic.run(
             *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
             *([f"--parent={last.id}"] if last else []),
             *("--", *(n for n in app.saved_directories if os.path.lexists(f"{app.files}/{n}"))),
             prefix=(*_OWN_MOUNTS, "sh", "-c", _WITHOUT_LINKS, app.files),
-            timeout_s=None,
+            timeout_s=timeout_s,
             on_error=partial(_refuse_incomplete, app.files),
         )
         summary = decoded(output.strip().rpartition("\n")[2], _Summary)
         self._note_growth(last, summary)
-        start = next((each.began for each in earlier if each.value("since") == since), began)
-        yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(start))}"
-        yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(began))}"
-        yield (
+        return (
             f"saved {summary.total_files_processed} files, of which "
             f"{summary.files_new + summary.files_changed} are new or changed"
         )

@@ -20,7 +20,7 @@ from hamgr.admin.apps import copy as copies
 from hamgr.admin.apps.copy import AppCopy
 from hamgr.admin.apps.database import query_as_owner, read_application, show
 from hamgr.admin.apps.mirror import as_user
-from hamgr.admin.apps.repository import AppRepository
+from hamgr.admin.apps.repository import FILES, AppRepository
 from hamgr.admin.apps.secrets import AppError
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import DatabaseError
@@ -94,7 +94,7 @@ def _await_first_backup(config: Config, app: Application) -> None:
     deadline = time.monotonic() + FIRST_BACKUP_S
     while app.saved_directories and time.monotonic() < deadline:
         with suppress(MissingRepository):
-            if AppRepository.open(config, app).periods():
+            if AppRepository.open(config, app).part(FILES):
                 return
         time.sleep(10)
 

@@ -180,8 +180,9 @@ class AppRepository:
         return decoded(text, SavedConfiguration)
 
     def periods(self) -> list[Period]:
-        """Return the periods in which no two backups of the files are far apart."""
-        runs = [[*run] for _, run in groupby(self.part(FILES), lambda each: each.value("since"))]
+        """Return the periods in which each file that existed for `files_interval` is saved."""
+        groups = groupby(self.part(FILES), lambda each: each.value("since"))
+        runs = [[*run] for since, run in groups if since]
         return [Period(int(run[0].began), int(run[-1].began)) for run in runs]
 
     def version(self, target: float | None) -> str:
@@ -203,7 +204,7 @@ class AppRepository:
         older, base, newer = [None, *files, None][count - 1 : count + 2]
         assert base is not None
         warning = ""
-        if newer and newer.value("since") != base.value("since"):
+        if newer and not (base.value("since") and base.value("since") == newer.value("since")):
             gap = format_period(int(base.began), int(newer.began))
             warning = f"no files were saved from {gap}; those that existed only then are missing"
         return RestorePoint(at, base, older, newer, warning)

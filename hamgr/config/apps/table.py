@@ -57,7 +57,7 @@ class AppFiles(Struct, frozen=True, kw_only=True):
 class AppBackup(BackupSettings, frozen=True, kw_only=True):
     """The value of `App.backup`."""
 
-    files_interval: Annotated[TimeSpan, Range(TimeSpan(SECOND))] = TimeSpan(300 * SECOND)
+    files_interval: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(300 * SECOND)
 
 
 class App(Struct, frozen=True, kw_only=True):
@@ -92,9 +92,9 @@ class App(Struct, frozen=True, kw_only=True):
     """See [Application files](#application-files)."""
     backup: dict[str, Scalar] = field(default_factory=dict)
     """[Backs up](../how-to/backups.md) the database, the directories and the configuration. It has
-    the keys of a [database's table](#driver-postgresql), and `files_interval`, the time between two
-    backups of the directories (default `"5m"`). Change it with `hamgr app install`, which copies
-    the files that it names to all nodes."""
+    the keys of a [database's table](#driver-postgresql), and `files_interval` (default `"5m"`).
+    The directories are saved twice in that time, so a file that exists for as long is in a backup.
+    Change the table with `hamgr app install`, which copies the files that it names to all nodes."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Values for the `[settings]` of the profile."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500

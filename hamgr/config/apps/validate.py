@@ -19,7 +19,6 @@ from hamgr.config.apps.profile import (
     profile_path,
 )
 from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL, AppBackup
-from hamgr.model.types import SECOND
 from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
@@ -121,8 +120,6 @@ def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
     validate_backup(backup, path, issues)
     if not backup.encryption_key_file:
         issues.error(path, "has no encryption_key_file; `hamgr app install --backup` creates one")
-    if backup.files_interval % SECOND:
-        issues.error((*path, "files_interval"), "has a fraction; write whole seconds")
 
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:

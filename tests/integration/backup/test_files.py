@@ -122,7 +122,7 @@ def test_thinning_and_expiry_keep_every_time_restorable(
     monkeypatch.setattr(backup, "REDUNDANT_MAX", 0)
     own.job().remove_obsolete(time.time())
     thinned = own.repository()
-    assert len(thinned.part("files")) == 4 and thinned.periods() == periods
+    assert len(thinned.part("files")) == 5 and thinned.periods() == periods
     for at, expected in states[2:6:1]:
         assert restored(own, at).items() >= expected.items()
     own.job().remove_obsolete(time.time() + 16 * 86400)
@@ -141,15 +141,34 @@ def test_a_missing_directory_or_repository_is_not_taken_for_the_truth(
     (own.uploads / "file").unlink()
     with pytest.raises(AppError, match="empty"):
         own.back_up()
-    own.interval = "1s"
-    time.sleep(2)
     own.back_up(ALLOW_EMPTY)
     subprocess.run(["umount", own.mount], check=True)
     own.uploads.mkdir()
     write(own, stray="text")
     with pytest.raises(AppError, match="not mounted"):
         own.back_up(ALLOW_EMPTY)
-    assert len(own.repository().periods()) == 2
+    assert len(own.repository().part("files")) == 3
+
+
+@pytest.mark.parametrize("delay", ["start", "scan"])
+def test_a_period_omits_a_file_that_existed_for_an_interval_and_was_not_saved(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch, delay: str
+) -> None:
+    write(own, kept="text")
+    own.back_up(CREATE)
+    own.interval, file = "10s", own.uploads / "brief"
+    file.write_text("text")
+    at = time.time() + 5
+    if delay == "start":
+        time.sleep(10)
+        file.unlink()
+    else:
+        slow = f"if test -e {file}; then sleep 10; rm -f {file}; fi; {backup._WITHOUT_LINKS}"
+        monkeypatch.setattr(backup, "_WITHOUT_LINKS", slow)
+    own.back_up()
+    source = own.repository()
+    assert source.point(at).warning and "brief" not in restored(own, at)
+    assert not any(each.start <= at <= each.end for each in source.periods())
 
 
 def test_a_backup_that_cannot_read_a_file_leaves_no_snapshot(

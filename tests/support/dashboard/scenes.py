@@ -97,6 +97,7 @@ class Scene:
     """The fault of a storage system that all members use."""
     backup_error: str = ""
     files_age_s: float = 130
+    is_scan_slow: bool = False
     files_error: str = ""
     """The age of an application's last backup of its files, and the failure of the next."""
     requests: tuple[Request, ...] = ()
@@ -226,14 +227,14 @@ class Scene:
             backups.RECOVERABLE_UNTIL: format_time(int(began)),
         }
         run = Run(id=1, node="n2", trigger=Trigger.SCHEDULE, started_at=began, ended_at=began + 3)
-        last = replace(run, state=RunState.SUCCEEDED, details=period)
+        last = replace(run, state=RunState.SUCCEEDED, details={} if self.is_scan_slow else period)
         failure = replace(run, id=2, state=RunState.FAILED, message=self.files_error)
         for each in self._probes.expected.applications:
             if each.backup_group:
                 yield JobStatus(
                     group=each.backup_group,
                     name=each.backup_job,
-                    schedule="every 5m",
+                    schedule="every 150s",
                     last_success=last,
                     failure=failure if self.files_error else None,
                 )

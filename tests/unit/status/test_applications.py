@@ -81,7 +81,8 @@ def test_application_is_served_only_with_evidence_and_the_faulty_part_is_named(
 @pytest.mark.parametrize(
     ("faults", "codes"),
     [
-        ({"files_age_s": 800}, {"not_recoverable"}),
+        ({"files_age_s": 400}, {"not_recoverable"}),
+        ({"is_scan_slow": True}, {"not_recoverable"}),
         ({"files_error": "no space"}, {"not_recoverable", "job_failed"}),
     ],
 )
