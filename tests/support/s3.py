@@ -3,7 +3,7 @@
 import json
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.integration.install.nodes import wait_for
@@ -14,6 +14,16 @@ KEY, SECRET, BUCKET, PORT = "test-access-key", "test-secret-key", "backups", 844
 _MOUNTS = 'mount --bind . /mnt && cd /mnt && mount -t tmpfs tmpfs /tmp && exec "$@"'
 _OWN_TMP = ("unshare", "--mount", "sh", "-c", _MOUNTS, "sh")
 """The server has sockets with fixed names in /tmp, so that two servers would mix their data."""
+
+
+def request(address: str, prefix: Sequence[str], path: str, body: bytes | None = None) -> bytes:
+    """Send GET, or PUT with a body, and return the answer. Raises CalledProcessError."""
+    login = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}")
+    curl = ("curl", "-ksf", "-m20", "--noproxy", "*", *login)
+    options = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]
+    options += [] if body is None else ["-XPUT", "--data-binary", "@-"]
+    argv = [*prefix, *curl, *options, f"https://{address}:{PORT}/{path}"]
+    return subprocess.run(argv, input=body or b"", capture_output=True, check=True).stdout
 
 
 @contextmanager
@@ -37,11 +47,10 @@ def s3_server(
     ca_file = directory / f"{certificates.CA}.pem"
 
     def put(path: str) -> bool:
-        login = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{KEY}:{SECRET}")
-        curl = ("curl", "-ksf", "-m20", "--noproxy", "*", "-XPUT", *login)
-        body = ("-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-d", "x" * ("/" in path))
-        argv = [*prefix, *curl, *body, f"https://{address}:{PORT}/{path}"]
-        return not subprocess.run(argv, capture_output=True, check=False).returncode
+        with suppress(subprocess.CalledProcessError):
+            request(address, prefix, path, b"x" * ("/" in path))
+            return True
+        return False
 
     with open(directory / "log", "a") as log:
         argv = [*prefix, *_OWN_TMP, str(PROGRAM), *options.split()]

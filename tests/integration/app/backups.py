@@ -3,16 +3,18 @@
 import math
 import os
 import random
+import re
 import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from tests.integration.app.harness import AppCluster
 from tests.integration.app.users import ERRORS, Session
-from tests.integration.install.nodes import CLIENT_ADDRESS, Node
+from tests.integration.install.nodes import CLIENT_ADDRESS, Site
 from tests.support import s3
 
 _FILES = {
@@ -20,6 +22,12 @@ _FILES = {
     "s3_secret_file": "/etc/s3.secret",
     "ca_file": "/etc/s3.pem",
 }
+ACCESS = " ".join(
+    f"--set backup.{key}={value}"
+    for key, value in {"s3_endpoint": f"s3.test:{s3.PORT}", **_FILES}.items()
+)
+"""The options with which the first node reaches the server."""
+_LARGE_BYTES = 100_000
 
 
 @contextmanager
@@ -27,19 +35,36 @@ def s3_repository(cluster: AppCluster, directory: Path) -> Iterator[str]:
     """Serve a bucket from `directory` on the client. Yield the options of `hamgr app install`."""
     site = cluster.site
     with s3.s3_server(directory, "s3.test", CLIENT_ADDRESS, site.client_command()) as ca_file:
+        give_access(site, ca_file.read_text())
+        yield f"--backup s3://{s3.BUCKET}/{cluster.app.name} {ACCESS}"
 
-        def resolve(node: Node) -> None:
-            if "s3.test" not in (hosts := node.read("/etc/hosts")):
-                node.write("/etc/hosts", f"{hosts}{CLIENT_ADDRESS} s3.test\n")
 
-        site.each(resolve)
-        first = site.nodes[0]
-        first.write(_FILES["s3_key_file"], s3.KEY, 0o600)
-        first.write(_FILES["s3_secret_file"], s3.SECRET, 0o600)
-        first.write(_FILES["ca_file"], ca_file.read_text())
-        keys = {"s3_endpoint": f"s3.test:{s3.PORT}", **_FILES}
-        further = " ".join(f"--set backup.{key}={value}" for key, value in keys.items())
-        yield f"--backup s3://{s3.BUCKET}/{cluster.app.name} {further}"
+def give_access(site: Site, authority: str) -> None:
+    """Let all nodes resolve the server's name. Only the first gets the files of ACCESS."""
+    for node in site.nodes:
+        if "s3.test" not in (hosts := node.read("/etc/hosts")):
+            node.write("/etc/hosts", f"{hosts}{CLIENT_ADDRESS} s3.test\n")
+    first = site.nodes[0]
+    first.write(_FILES["s3_key_file"], s3.KEY, 0o600)
+    first.write(_FILES["s3_secret_file"], s3.SECRET, 0o600)
+    first.write(_FILES["ca_file"], authority)
+
+
+@contextmanager
+def damaged(site: Site, pattern: str) -> Iterator[None]:
+    """Overwrite the large objects whose names match with zeros. The small ones are metadata."""
+    request = partial(s3.request, CLIENT_ADDRESS, site.client_command())
+    listing = re.findall(r"<Key>(.*?)</Key>.*?<Size>(\d+)<", request(s3.BUCKET).decode())
+    names = (name for name, size in listing if re.match(pattern, name) and int(size) > _LARGE_BYTES)
+    contents = {path: request(path) for path in (f"{s3.BUCKET}/{name}" for name in names)}
+    assert contents
+    try:
+        for path, content in contents.items():
+            request(path, bytes(len(content)))
+        yield
+    finally:
+        for path, content in contents.items():
+            request(path, content)
 
 
 @dataclass

@@ -1,4 +1,7 @@
-"""`hamgr app restore`, its copy and the drill, judged by users. The backups are on S3."""
+"""`hamgr app restore`, its copy, the drill and the loss of the site, judged by users.
+
+The tests of a product share one cluster, whose backups are on S3. The last replaces all its nodes.
+"""
 
 import itertools
 import json
@@ -16,35 +19,46 @@ from typing import Any
 import pytest
 
 from hamgr.options.times import format_time
-from tests.integration.app.backups import Ledger, s3_repository
-from tests.integration.app.harness import KEPT_SITE, App, formed_cluster
+from tests.integration.app import plain_restore
+from tests.integration.app.backups import ACCESS, Ledger, damaged, give_access, s3_repository
+from tests.integration.app.harness import INSTALL_S, KEPT_SITE, TIMING, App, formed_cluster
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import ERRORS, Browser
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
 from tests.soak.background import repeating
+from tests.support import s3
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
-INTERVAL_S, RESTORE_S = 30, 900
+INTERVAL_S, RESTORE_S, OVERHEAD_MAX_S = 60, 900, 15
 FAULTS = int(os.environ.get("FAULTS", "20"))
 FAULT_KINDS = (
     *("power-cut", "isolation", "partition", "one-way-partition", "full-partition", "cold-start"),
     *("frozen-node", "frozen-agent", "killed-server", "killed-worker", "interruption-3s"),
     *("zookeeper-down", "oom-killer"),
 )
-notes_only = pytest.mark.parametrize("installed", ["notes"], indirect=True)
+BROKEN_START = {
+    "creme": (
+        "echo 1 / 0 | install -Dm644 /dev/stdin /etc/creme/creme_settings.py",
+        "rm /etc/creme/creme_settings.py",
+    ),
+    "wordpress": ("chmod -x /usr/sbin/apache2", "chmod +x /usr/sbin/apache2"),
+}
+"""By profile, the commands that make a server fail at its next start, and that undo this."""
+FENCE = '[fence.old]\ncommand = "/bin/true"\nnodes = ["n1"]\nstatus = false\n'
 
 
-@pytest.fixture(scope="module", params=["notes", "creme", "wordpress"])
+@pytest.fixture(scope="module", params=["creme", "wordpress"])
 def installed(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[App]:
     with formed_cluster(PRODUCTS[request.param]) as cluster:
         directory = cluster.site.directory / "s3" if KEPT_SITE else tmp_path_factory.mktemp("s3")
         with s3_repository(cluster, directory) as options:
-            cluster.app.install(f"{options} --set backup.files_interval={INTERVAL_S}s")
+            keys = (f"files_interval={INTERVAL_S}s", f"archive_interval={INTERVAL_S // 2}s")
+            cluster.app.install(" --set backup.".join((options, *keys)))
             wait_for(lambda: last_drill(cluster.app), "the first drill", RESTORE_S)
             yield cluster.app
 
@@ -58,7 +72,7 @@ def app(installed: App) -> App:
 
 def last_drill(app: App) -> dict[str, Any]:
     [job] = (each for each in status(app.cluster.site.nodes[0])["jobs"] if "drill" in each["name"])
-    assert not job["failure"]
+    assert not job["failure"], job
     return dict(job["last_success"] or {})
 
 
@@ -93,23 +107,46 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
     return 0, None
 
 
-def test_restore_returns_rows_and_files_behind_a_maintenance_page(app: App) -> None:
+@pytest.mark.parametrize("installed", ["notes"], indirect=True)
+def test_data_of_another_version_is_refused(app: App) -> None:
+    site, at = app.cluster.site, moment()
+    script = """sed -i 's/"1.0"/"2.0"/' /usr/local/bin/notes; systemctl start hamgr-apps"""
+    with app.judged() as staff:
+        site.each(lambda each: each.run(script))
+        refusal = site.nodes[0].attempt(restore_command(at), RESTORE_S)
+        assert refusal.returncode == 1 and "1.0" in refusal.stderr
+    staff.assert_no_failure()
+
+
+def test_restore_returns_rows_and_files_soon_and_behind_a_maintenance_page(app: App) -> None:
     (ledger, at), browser, node = lose_attachment(app), app.browser(), app.cluster.site.nodes[-1]
-    seen: list[tuple[float, int, str | None]] = []
-    began = time.time()
-    with repeating(lambda: seen.append((time.time(), *front_page(browser))), 0.5):
+    programs_s = plain_restore.seconds(app, at)
+    seen: list[tuple[int, str | None, float]] = []
+    began, began_at = time.monotonic(), time.time()
+    with repeating(lambda: seen.append((*front_page(browser), time.monotonic())), 0.5):
         output = node.run(restore_command(at), RESTORE_S)
+        wait_for(lambda: 0 < seen[-1][0] < 500, "a served user")
     ledger.assert_state(app.log_in(), at)
-    failed = [each for each in seen if not 0 < each[1] < 500]
-    assert failed and all(code == 503 and retry for _, code, retry in failed)
-    closed, opened = failed[0][0] - began, failed[-1][0] - began
-    # The drill has timed the backup programs and the application's start, on this machine.
-    print(output, last_drill(app)["message"], sep="")  # noqa: T201
-    print(f"maintenance page from {closed:.0f} s to {opened:.0f} s")  # noqa: T201
+    failed = [each for each in seen if not 0 < each[0] < 500]
+    assert failed and all(code == 503 and retry for code, retry, _ in failed)
+    served = seen[seen.index(failed[-1]) + 1][2]
+    start_s = served - min(map(server_started, app.cluster.site.nodes))
+    print(  # noqa: T201
+        f"{output}maintenance page after {failed[0][2] - began:.1f} s, served after "
+        f"{served - began:.1f} s; the programs alone {programs_s:.1f} s, the application's start "
+        f"{start_s:.1f} s; load {os.getloadavg()[0]:.0f}"
+    )
     node.run(f"test -d {re.findall(r'/srv/hamgr/[^ ;]+', output.strip())[-1]}")
     app.cluster.wait_healthy()
-    report = json.loads(node.run(f"hamgr report --json --since {format_time(began)}"))["summary"]
+    report = json.loads(node.run(f"hamgr report --json --since {format_time(began_at)}"))["summary"]
     assert report["planned_s"] > report["down_s"] / 2
+    assert served - began <= programs_s + start_s + OVERHEAD_MAX_S
+
+
+def server_started(node: Node) -> float:
+    """Return when systemd last began to start the server. The nodes have this machine's clock."""
+    show = "systemctl show --value -p InactiveExitTimestampMonotonic hamgr-app-crm.web.service"
+    return int(node.run(show)) / 1e6
 
 
 def test_copy_shows_what_was_deleted_and_reaches_nothing(app: App) -> None:
@@ -146,41 +183,42 @@ def assert_confined(node: Node) -> None:
     assert re.search(r"Seccomp:\s+2", node.run(f"cat /proc/{pid}/status"))
 
 
-@notes_only
 def test_drill_fails_if_the_restored_application_does_not_work(app: App) -> None:
-    node, session = app.holder("db"), app.log_in()
-    session.upload(b"content")
-    print(node.run("hamgr drill restore", RESTORE_S))  # noqa: T201
-    node.run("chmod -x /usr/local/bin/notes")
+    node, (damage, repair) = app.holder("db"), BROKEN_START[app.product.profile]
+    app.log_in().upload(b"content")
+    node.run(damage)
     try:
-        assert node.attempt("hamgr drill restore", RESTORE_S).returncode == 2
+        failed = node.attempt("hamgr drill restore", RESTORE_S)
     finally:
-        node.run("chmod +x /usr/local/bin/notes; systemctl start hamgr-apps")
-    node.run("hamgr drill restore", RESTORE_S)
+        node.run(f"{repair}; systemctl start hamgr-apps")
+    assert failed.returncode == 2 and "web" in failed.stderr
+    print(failed.stderr, node.run("hamgr drill restore", RESTORE_S))  # noqa: T201
     assert node.run("ls /var/lib/hamgr-copies") == ""
 
 
-@notes_only
-def test_refused_restores_leave_production_alone(app: App) -> None:
-    site, at = app.cluster.site, moment()
-    node = site.nodes[0]
+def test_impossible_time_wrong_key_and_damaged_backups_leave_production_alone(app: App) -> None:
+    site, node = app.cluster.site, app.cluster.site.nodes[0]
 
-    def install_version(old: str, new: str) -> None:
-        script = f"""sed -i 's/"{old}"/"{new}"/' /usr/local/bin/notes; systemctl start hamgr-apps"""
-        site.each(lambda each: each.run(script))
+    def refusal(command: str) -> str:
+        result = node.attempt(command, RESTORE_S)
+        print(result.stderr)  # noqa: T201
+        assert result.returncode == 1
+        return result.stderr
 
+    app.log_in().upload(os.urandom(200_000).hex().encode())
+    at = moment()
+    node.run("hamgr job run crm-backup/files")
+    node.write("wrong.key", secrets.token_hex(32), 0o600)
     with app.judged() as staff:
-        assert node.attempt(restore_command(at - 86400)).returncode == 1
-        assert node.attempt(restore_command(at + 86400)).returncode == 1
-        refusal = node.attempt("hamgr database restore --to latest --yes")
-        assert refusal.returncode == 1 and "hamgr app restore" in refusal.stderr
-        install_version("1.0", "2.0")
-        try:
-            refusal = node.attempt(restore_command(at), RESTORE_S)
-        finally:
-            install_version("2.0", "1.0")
-            node.run("hamgr job run crm-backup/files")  # It records the version.
-        assert refusal.returncode == 1 and "1.0" in refusal.stderr
+        for impossible in (at - 86400, at + 86400):
+            refusal(restore_command(impossible))
+        assert "hamgr app restore" in refusal("hamgr database restore --to latest --yes")
+        wrong_key = app.install_command("--set backup.encryption_key_file=/root/wrong.key")
+        assert "passphrase" in refusal(wrong_key)
+        with damaged(site, "crm/application/"):
+            assert "crm/application" in refusal(restore_command(at))
+        with damaged(site, "crm/database/(?!archive/)"):
+            assert "damaged" in refusal(restore_command(at))
     staff.assert_no_failure()
 
 
@@ -202,24 +240,31 @@ def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) 
 
 
 def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> None:
-    site, ledger, began = app.cluster.site, Ledger(), math.ceil(time.time()) + INTERVAL_S
     seed = int(os.environ.get("SEED", random.randrange(10**6)))
     print(f"SEED={seed}")  # noqa: T201
-    session, node = app.log_in(), site.nodes[0]
+    ledger, session, node = Ledger(), app.log_in(), app.cluster.site.nodes[0]
+    ledger.write(session)
+    ledger.upload(session)
+    began = moment()
     with repeating(lambda: ledger.work(session), 1):
-        wait_for(lambda: ledger.attachments and time.time() > began, "some work")
         for fault in itertools.islice(faults.sequence(seed, FAULT_KINDS), FAULTS):
             inject(app, fault)
         app.cluster.wait_healthy()
-    end = moment()
-    node.run("hamgr job run crm-backup/files")
-    periods = json.loads(node.run("hamgr app backups --json"))["periods"]
+        recovered = moment()
+        node.run("hamgr job run crm-backup/files")
+        periods = json.loads(node.run("hamgr app backups --json"))["periods"]
+    end = periods[-1]["end"]
     seconds = [at for at in range(began, end) for p in periods if p["start"] <= at <= p["end"]]
-    assert periods[-1]["end"] >= end
+    deleted = sum(each.deletion.acknowledged < end for each in ledger.attachments)
+    print(  # noqa: T201
+        f"{len(ledger.records)} records, {len(ledger.attachments)} uploads, {deleted} deletions; "
+        f"{len(seconds)} of {end - began} s are recoverable"
+    )
+    assert deleted and end >= recovered
     for at in (end, *random.Random(seed).sample(seconds, 3)):
         node.run(restore_command(at), RESTORE_S)
         ledger.assert_state(app.log_in(), at, INTERVAL_S)
-    app.cluster.wait_healthy()
+        print(format_time(int(time.time())), "restored", format_time(at))  # noqa: T201
 
 
 def inject(app: App, fault: faults.Fault) -> None:
@@ -253,3 +298,62 @@ def inject(app: App, fault: faults.Fault) -> None:
 
     app.log_in()
     wait_for(has_recovered, "the recovery", 400)
+
+
+def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: App) -> None:
+    cluster, site, old = app.cluster, app.cluster.site, app.cluster.site.nodes
+    ledger, session, file = Ledger(), app.log_in(), "/etc/hamgr/hamgr.toml"
+    ledger.write(session)
+    ledger.upload(session)
+    worked_since = moment()
+    passphrase, old_key, authority = map(
+        old[0].read, ("/etc/hamgr/crm-backup.key", "/etc/hamgr/cluster.key", "/etc/s3.pem")
+    )
+    certificate = app.browser().certificate()
+    old[0].write(file, old[0].read(file).replace("[cluster]\n", f"{FENCE}[cluster]\n", 1))
+    old[0].run("hamgr config apply --yes")
+    while time.time() < worked_since + INTERVAL_S + 5:
+        ledger.write(session)
+        ledger.upload(session)
+        time.sleep(2)
+    lost_at = time.time()
+    site.power_off()
+
+    new = [site.add(number, {}) for number in (4, 5, 6)]
+    for node in old:
+        site.discard(node)
+    give_access(site, authority)
+    site.each(cluster.prepare)  # Commands 1 to 3, with the application's own software.
+    first, app.vip = new[0], "10.0.0.101"
+    nodes = " ".join(f"--node {node}={node.address}" for node in new)
+    command = (
+        f"hamgr init --from-backup s3://{s3.BUCKET}/crm {nodes} --ssh --vip {app.vip}/24 {ACCESS} "
+        f"--timing {TIMING} --set backup.encryption_key_file=passphrase"
+    )
+    for text, option in (("not the right passphrase", "--old-site-down"), (passphrase, "")):
+        first.write("passphrase", text, 0o600)
+        assert first.attempt(f"{command} {option}").returncode == 1
+        assert not first.read(file)
+    began = time.time()
+    output = first.run(f"{command} --old-site-down", INSTALL_S)  # Command 4
+
+    session = app.log_in()
+    found = session.records()
+    missing = [each.acknowledged for name, each in ledger.records.items() if name not in found]
+    loss_s = lost_at - min(missing, default=lost_at)
+    print(f"{output}{time.time() - began:.0f} s; the records of {loss_s:.0f} s are lost")  # noqa: T201
+    saved = [e for e in ledger.attachments if e.upload.acknowledged < lost_at - INTERVAL_S]
+    assert loss_s <= INTERVAL_S and saved
+    assert [each.name for each in saved if session.download(each.name) != each.content] == []
+    assert app.browser().certificate() == certificate
+    assert first.read("/etc/hamgr/cluster.key") != old_key
+    assert "fence.old" in output and "[fence.old]" not in first.run("hamgr config show")
+
+    session.write("recovered")
+    first.run(f"{command} --old-site-down", INSTALL_S)
+    assert "recovered" in session.records()
+    cluster.wait_healthy()
+    shown = new[1].run("hamgr app backup; hamgr app backups; hamgr status", 600)
+    print(shown)  # noqa: T201
+    shown += output + "".join(node.journal() for node in new)
+    assert [secret for secret in (passphrase.strip(), s3.SECRET) if secret in shown] == []
