@@ -18,7 +18,7 @@ from pathlib import Path
 from hamgr.adapters.net.nftables import PORT_TABLES, delete_table, filter_chain, replace_table
 from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.store import load_configuration
-from hamgr.admin.provision import files, host, zookeeper
+from hamgr.admin.provision import files, host, port_routing, zookeeper
 from hamgr.admin.provision.files import ProvisionError
 from hamgr.config.apps.application import NEXT_REVISION
 from hamgr.config.load import parse
@@ -81,8 +81,8 @@ def script_without_server(documents: Iterable[str], user: int) -> str:
     return replace_table(TABLE, [_output_chain(servers, user)])
 
 
-def private_ports_script(documents: Iterable[str]) -> str:
-    """Return the script that closes the `private_ports` of all services to other machines."""
+def private_ports(documents: Iterable[str]) -> tuple[set[int], set[Address]]:
+    """Return the `private_ports` of all services, and the addresses that may connect to them."""
     configs = _configs(documents)
     groups = (group for config in configs for group in config.group.values())
     ports = {
@@ -91,9 +91,13 @@ def private_ports_script(documents: Iterable[str]) -> str:
         for source in (service, service.driver_class.offer(service.settings))
         for port in source.private_ports
     }
+    return ports, {*_cluster_addresses(configs)}
+
+
+def private_ports_script(ports: Collection[int], admitted: Collection[Address]) -> str:
+    """Return the script that closes TCP ports to other machines than the admitted ones."""
     if not ports:
         return delete_table(SERVICES_TABLE)
-    admitted = {*_cluster_addresses(configs)}
     versions = sorted({each.version for each in admitted})
     rules = [
         "iif lo accept",
@@ -148,10 +152,12 @@ def main(state_dir: Path) -> None:
         else:
             rules = script_without_server(documents, user)
         # A port must be closed before its service starts, and until it has stopped.
-        rules += private_ports_script((*documents, coming, *saved.former))
+        ports, admitted = private_ports((*documents, coming, *saved.former))
+        rules += private_ports_script(ports, admitted)
         if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
             return
         subprocess.run(["nft", "--file", "-"], input=rules, text=True, check=True)
+        port_routing.restrict(ports, admitted)
     except (OSError, ValueError, ProvisionError, subprocess.CalledProcessError) as error:
         sys.exit(
             f"cannot restrict the quorum ports and private ports to the nodes: {error}; check "

@@ -1,13 +1,19 @@
 """hamgr's nftables tables beside an administrator's firewall."""
 
+import socket
 import subprocess
 import sys
+from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
-from hamgr.admin.provision.quorum_filter import private_ports_script
+from hamgr.admin.provision import port_routing
+from hamgr.admin.provision.quorum_filter import private_ports, private_ports_script, script
 from hamgr.databases.runtime.client_hold import hold_script
+from tests.lab import netns
 from tests.support.limitations import expect, known_limitation
+from tests.support.netns import Segment
 
 pytestmark = pytest.mark.affected
 
@@ -22,6 +28,8 @@ addresses = ["10.0.0.11"]
 nodes = ["n1"]
 service = [{ name = "server", driver = "systemd", unit = "a.service", private_ports = [7001] }]
 """
+
+ZOO_CFG = "server.1=10.0.0.11:2888:3888\nsecureClientPortAddress=10.0.0.11\n"
 
 PROGRAM = """
 import asyncio, subprocess
@@ -74,13 +82,53 @@ def tables_after(rules: str, commands: str) -> str:
 def test_saved_ruleset_can_be_loaded(between: str) -> None:
     save = "nft add table inet firewall; saved=$(nft list ruleset); nft delete table inet firewall"
     commands = f'{save}; {between}; echo "$saved" | nft --file -'
-    tables = tables_after(private_ports_script([CONFIGURATION]), commands)
+    tables = tables_after(private_ports_script(*private_ports([CONFIGURATION])), commands)
     assert "firewall" in tables and "hamgr_services" in tables
 
 
+@pytest.mark.parametrize("version", [4, 6])
+def test_private_ports_stay_closed_without_the_filter(version: int) -> None:
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+
+    def connects(source: str, target: str, port: int) -> bool:
+        server, client = (
+            netns.open_socket(lan.namespace(each), family, socket.SOCK_STREAM)
+            for each in (target, source)
+        )
+        with server, client:
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            server.bind(("", port))
+            server.listen()
+            client.settimeout(1.5)
+            return not client.connect_ex((lan.address(target, version), port))
+
+    def restrict(ports: list[int], *machines: str) -> None:
+        admitted = [ip_address(lan.address(each, version)) for each in machines]
+        lan.call("node", port_routing.restrict, ports, admitted)
+
+    with Segment("node", "peer", "other") as lan:
+        lan.call("node", Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text, "1")
+        lan.ip("node", f"-{version} rule add priority 91 fwmark 1 lookup 7")
+        before = lan.ip("node", f"-{version} rule show")
+        for _ in range(2):
+            restrict([7001, 40001], "peer")
+        lan.run("node", "nft", "flush", "ruleset")
+        assert not connects("other", "node", 7001)
+        assert connects("peer", "node", 7001) and connects("node", "node", 7001)
+        assert connects("other", "node", 7002) and connects("node", "other", 7001)
+        reserved = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
+        assert lan.call("node", reserved.read_text).split() == ["40001"]
+
+        restrict([7002], "other")
+        assert connects("peer", "node", 7001) and connects("other", "node", 7002)
+        assert not connects("peer", "node", 7002)
+        restrict([], "other")
+        assert lan.ip("node", f"-{version} rule show") == before
+
+
 @known_limitation("L300")
-def test_firewall_cannot_open_the_private_ports_for_a_moment() -> None:
-    rules = private_ports_script([CONFIGURATION])
+def test_firewall_cannot_open_the_quorum_ports_for_a_moment() -> None:
+    rules = script(ZOO_CFG, [CONFIGURATION], 0)
     expect(tables_after(rules, "nft flush ruleset"), "the table stays")
 
 

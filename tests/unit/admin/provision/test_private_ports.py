@@ -9,7 +9,7 @@ import pytest
 from hamgr.adapters.process.client import CommandResult
 from hamgr.adapters.store import StoredConfiguration
 from hamgr.admin.provision import quorum_filter
-from hamgr.admin.provision.quorum_filter import private_ports_script
+from hamgr.admin.provision.quorum_filter import private_ports, private_ports_script
 from hamgr.agent.startup import apps
 from hamgr.config.load import parse
 
@@ -29,8 +29,8 @@ service = [{{ name = "server", driver = "systemd", unit = "a.service", private_p
 
 
 def test_only_configured_ports_are_closed() -> None:
-    assert "drop" not in private_ports_script([CONFIGURATION.format([])])
-    script = private_ports_script([CONFIGURATION.format([8000]), CONFIGURATION.format([6379])])
+    assert "drop" not in private_ports_script(*private_ports([CONFIGURATION.format([])]))
+    script = private_ports_script(*private_ports(CONFIGURATION.format([p]) for p in (8000, 6379)))
     assert "{ 6379, 8000 } counter drop" in script
     assert "{ 10.0.0.11 } accept" in script
 
@@ -56,5 +56,7 @@ def test_port_is_closed_before_its_service_starts_and_until_it_has_stopped(
     monkeypatch.setattr(quorum_filter, "host", MagicMock(is_in_use=lambda _: False))
     monkeypatch.setattr(quorum_filter.files, "read_text", lambda _: "")
     monkeypatch.setattr(quorum_filter.subprocess, "run", nft)
+    monkeypatch.setattr(quorum_filter.port_routing, "restrict", routing := MagicMock())
     asyncio.run(apps.AppSetup("n1", ()).prepare(coming))
     assert "{ 8001, 8002, 8003 } counter drop" in nft.call_args.kwargs["input"]
+    assert routing.call_args.args[0] == {8001, 8002, 8003}

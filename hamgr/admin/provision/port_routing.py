@@ -1,0 +1,72 @@
+"""Routing rules that keep the private ports closed while a firewall has deleted the packet filter.
+
+The kernel accepts no connection whose answer it cannot route, and `nft flush ruleset` does not
+affect routing. The rules do not replace the filter, because an earlier rule of the administrator
+can route the answer. Source: ip-rule(8).
+"""
+
+import json
+import subprocess
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.options.values import Address
+
+_ADMIT, _PROHIBIT, _END = 90, 91, 92
+"""The priorities. An admitted address skips to `_END`, so that all other rules still apply."""
+_SETTINGS = Path("/proc/sys/net")
+
+
+def restrict(ports: Collection[int], admitted: Collection[Address]) -> None:
+    """Let these TCP ports answer only the admitted addresses, and this machine's own.
+
+    Replaces the rules of an earlier call. Raises OSError, ValueError or CalledProcessError.
+    """
+    _reserve(ports)
+    for version in (4, 6) if (_SETTINGS / "ipv6").exists() else (4,):
+        addresses = [str(each) for each in admitted if each.version == version]
+        addresses.append("127.0.0.1" if version == 4 else "::1")
+        # In this order, a failure or an interruption never leaves a node without its admission.
+        wanted = [
+            *([_rule(_END)] if ports else ()),
+            *(_rule(_ADMIT, address) for address in addresses if ports),
+            *(_rule(_PROHIBIT, port) for port in ports),
+        ]
+        present = _present(version)
+        commands = [f"rule add {rule}\n" for rule in wanted if rule not in present]
+        commands += (f"rule delete {rule}\n" for rule in present if rule not in wanted)
+        if commands:
+            batch = ["ip", f"-{version}", "-batch", "-"]
+            subprocess.run(batch, input="".join(commands), text=True, check=True)
+
+
+def _rule(priority: int, value: object = None) -> str:
+    selection = {
+        _ADMIT: f"to {value} goto {_END}",
+        _PROHIBIT: f"ipproto 6 sport {value} prohibit",
+        _END: "nop",
+    }
+    # systemd-networkd deletes the rules of every other protocol when it configures a link.
+    return f"priority {priority} protocol kernel iif lo {selection[priority]}"
+
+
+def _present(version: int) -> list[str]:
+    """Return hamgr's rules in the order in which they can be deleted."""
+    command = ["ip", f"-{version}", "-json", "-details", "rule", "show"]
+    rules = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "[]")
+    return [
+        _rule(priority, rule.get("dst") or rule.get("sport"))
+        for priority in (_PROHIBIT, _ADMIT, _END)
+        for rule in rules
+        if (rule["priority"], rule.get("protocol"), rule.get("iif")) == (priority, "kernel", "lo")
+    ]
+
+
+def _reserve(ports: Collection[int]) -> None:
+    """Keep the kernel from using the ports for outgoing connections, which the rules would fail."""
+    with suppress(OSError):  # Some containers cannot change the setting.
+        first, last = map(int, (_SETTINGS / "ipv4/ip_local_port_range").read_text().split())
+        if ephemeral := [str(port) for port in ports if first <= port <= last]:
+            reserved = _SETTINGS / "ipv4/ip_local_reserved_ports"
+            reserved.write_text(",".join((*reserved.read_text().split(), *ephemeral)))
