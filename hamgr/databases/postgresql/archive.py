@@ -348,6 +348,12 @@ class Archiver:
         with suppress(OSError):  # The other members also have the state.
             self.state.save()
 
+    def note_shared_timeline(self) -> None:
+        """Record that the files of two promotions may have replaced each other. Blocks."""
+        # A repository refuses the second file, and its monitor then finds the conflict.
+        if self.state.by_timeline(keys.ARCHIVED) and not self._has_repository:
+            self._note_gap("two promotions have written files with the same names")
+
     def _note_gap(self, cause: str) -> None:
         log.error("the WAL archive has a gap, because %s; a new base backup is needed", cause)
         self.state.note_gap()

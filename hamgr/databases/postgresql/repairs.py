@@ -62,6 +62,8 @@ class Repairs:
             case Create():
                 await rebuild.create(layout, files.settings.user)
             case Fetch():
+                if action.is_ambiguous:
+                    await run_blocking(self._archiver.note_shared_timeline)
                 show("0%")
                 conninfo = files.conninfo(action.source, "hamgr copy")
                 await rebuild.fetch(layout, conninfo, action.keep, show)

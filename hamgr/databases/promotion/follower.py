@@ -161,7 +161,8 @@ class Follower:
         if local.seen.running and not local.detached:
             return local.detach()
         self._rebuild_from = primary
-        return Fetch(primary.node, reason, self._may_be_only_copy(primary.system, primary.history))
+        keep = self._may_be_only_copy(primary.system, primary.history)
+        return Fetch(primary.node, reason, keep, is_ambiguous=self._copy_reason == _AMBIGUOUS)
 
     def _find_copy_reason(self, primary: PromotionReport, now: Instant) -> str | None:
         local = self._local

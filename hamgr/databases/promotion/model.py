@@ -297,6 +297,8 @@ class Fetch(Struct, frozen=True):
     reason: str = ""
     keep: bool = False
     """The installation is expected to keep the old data, which may need further space."""
+    is_ambiguous: bool = False
+    """A timeline number of the local data has another meaning for the source."""
 
 
 class Convert(Struct, frozen=True):

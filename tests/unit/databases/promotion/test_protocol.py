@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.databases.promotion import actions, scoring
+from hamgr.databases.promotion.follower import Follower
 from hamgr.databases.promotion.member import SAVE_INTERVAL, Member
 from hamgr.databases.promotion.model import (
     CommitLoss,
@@ -1216,6 +1217,21 @@ def test_adversary_detects_mutant(name: str) -> None:
     with ExitStack() as stack:
         MUTANTS[name](stack)
         assert any(Adversary(seed).run()[0] in UNSAFE for seed in range(first, first + 100))
+
+
+def test_driver_learns_of_a_shared_timeline_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rebuild(self: Follower, now: int) -> object:
+        actions.append(action := original(self, now))
+        return action
+
+    actions, original = [], Follower.rebuild
+    monkeypatch.setattr(Follower, "rebuild", rebuild)
+    first = FIRST_SEEDS["ambiguous-timeline-rewound"]
+    for seed in range(first, first + 100):
+        Adversary(seed).run()
+        if any(getattr(each, "is_ambiguous", False) for each in actions):
+            return
+    pytest.fail("no copy has named the shared timeline")
 
 
 @pytest.mark.parametrize("seed", [*range(10), 65, 174])
