@@ -59,7 +59,7 @@ def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
                 f"{name} on {node} runs a program outside its control group ({process.program}, "
                 f"process {process.pid}), which hamgr cannot kill, so it could run on two nodes"
             )
-            remedy = 'start it without su, systemd-run or Docker, or set fencing = "required"'
+            remedy = 'start it without sudo, systemd-run or Docker, or set fencing = "required"'
             yield degraded(ProblemCode.KILL_UNAVAILABLE, f"{name}/{node}", text, remedy)
     alike: dict[tuple[str, str], list[Pending]] = {}
     for each in pending_restarts(inputs):

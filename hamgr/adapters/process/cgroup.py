@@ -4,6 +4,7 @@ Source: the kernel documentation, "Control Group v2".
 """
 
 import os
+import re
 import socket
 import struct
 from pathlib import Path, PurePosixPath
@@ -11,6 +12,16 @@ from pathlib import Path, PurePosixPath
 BOOTED = Path("/run/systemd/system")
 """Exists if and only if systemd is the service manager (sd_booted(3))."""
 AGENT_UNIT = "hamgr.service"
+NO_SESSION = "XDG_SESSION_CLASS=none"
+"""With this variable, logind does not move su(1) and its children to a control group of their own.
+
+systemd 258 documents the value (pam_systemd(8)). Earlier versions refuse the session as invalid,
+which does not fail the command.
+"""
+WAITING_CLIENT = re.compile(
+    r"(\S*/)?(systemd-run|(docker|docker-compose|nerdctl)( .*)? (run|start|up|exec|attach|wait)) "
+)
+"""The command line of a process that waits for a program which another manager runs."""
 _CREDENTIALS = struct.Struct("3i")
 """The pid, uid and gid that SO_PEERCRED returns (unix(7))."""
 
@@ -75,6 +86,17 @@ def systemd_root(systemd: Path) -> str:
     if manager.name != "init.scope":
         raise OSError(f"systemd runs in the control group /{manager}, not in an init.scope")
     return "/".join(manager.parent.parts)
+
+
+def has_escaped(pid: int) -> bool:
+    """Return whether a process has left this one's control group, or waits for another manager.
+
+    This can wait for a disk on which that process is blocked. Raises OSError if it has ended.
+    """
+    is_outside = not f"{_cgroup_of(str(pid))}/".startswith(f"{_cgroup_of('self')}/")
+    line = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
+    # A process that is exiting has no command line, and may show another control group.
+    return bool(line and (is_outside or WAITING_CLIENT.match(line)))
 
 
 def _listener(path: Path) -> int:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from msgspec import Struct, json
 
+from hamgr.adapters.process.cgroup import WAITING_CLIENT
 from hamgr.model.restarts import Change, Escaped, Outdated
 
 PACKAGE_STATUS = Path("/var/lib/dpkg/status")
@@ -27,10 +28,6 @@ _SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
 _TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|anon_hugepage|\[)")
 """Shared memory, and the code that runtimes generate, are in deleted files too."""
 _REFERENCE = re.compile(r"^!include(dir)?\s+(\S+)|^[^#\n]*?(/[^\s\"']+\.(?:pem|crt))\b", re.M)
-_CLIENT = re.compile(
-    r"(\S*/)?(systemd-run|(docker|docker-compose|nerdctl)( .*)? (run|start|up|exec|attach|wait)) "
-)
-"""The command line of a process that waits for a program which another manager runs."""
 _NOBODY = 65534
 _TICK_S = 0.05
 """Covers the resolution of a process's start time."""
@@ -101,7 +98,7 @@ def _escaped(watched: Watched) -> Escaped | None:
             found = Escaped(int(process.name), name.partition("(")[2])
             group = _read(process / "cgroup").rpartition("0::")[2]  # The line of cgroup v2.
             if found.pid in members:
-                if _CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
+                if WAITING_CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
                     return found
             # A process that is exiting has no command line, and may show another control group.
             elif watched.unit not in group and _read(process / "cmdline"):

@@ -58,7 +58,9 @@ class Launcher:
             cgroup=f"{self._mount}/{path}" if self._mount and path else "",
             run_dir=str(self._directory / f"{job.group}:{job.name}:{run.id}"),
         )
+        name, _, value = cgroup.NO_SESSION.partition("=")
         variables = {
+            name: value,
             "HAMGR_CLUSTER": self._cluster,
             "HAMGR_NODE": run.node,
             "HAMGR_GROUP": job.group,
@@ -169,6 +171,8 @@ class JobExecution:
                 "command": job.command,
                 "user": job.user,
                 "stdin": job.stdin,
+                # hamgr's restore drill starts its copy as units, which may run on several nodes.
+                "is_confined": not job.is_from_driver,
                 "environment": {**job.environment, **variables},
                 "secrets": list(secrets.values()),
             }

@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from hamgr.adapters.process.cgroup import has_escaped
 from hamgr.adapters.process.masking import masked
 from hamgr.deadman import lock_memory
 from hamgr.options.permissions import unsafe_arguments
@@ -31,6 +32,11 @@ MESSAGE_BYTES_MAX, VALUE_BYTES_MAX = 200, 400
 LINE_BYTES_MAX = 1 << 16
 _POLL_S = 0.05
 _EXIT_S = 1.0
+_SEARCH_S = 1.0
+_ESCAPED = (
+    "the command has ended, but ran a program outside its control group, which could run on two "
+    "nodes; do not use sudo su, systemd-run or Docker"
+)
 _VALUE = re.compile(r"hamgr-value (\w+)=(.*)")
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -64,7 +70,7 @@ class Supervisor:
         (directory / SPEC).unlink()
         self._secrets = tuple(line for each in self._spec["secrets"] for line in each.splitlines())
         self._deadline = 0.0
-        self._is_terminated = False
+        self._is_terminated = self._has_escaped = False
         self._last_line, self._values = "", dict[str, str]()
         self._error: str | None = None
         """None while the command runs, and empty if it has succeeded."""
@@ -117,13 +123,26 @@ class Supervisor:
             self._output_ended.set()
             return
         threading.Thread(target=self._forward, args=(process.stdout,), daemon=True).start()
+        if self._spec["is_confined"]:
+            threading.Thread(target=self._search_escapes, daemon=True).start()
         with suppress(ChildProcessError):
             while True:  # Orphans must be reaped too: pg_ctl, for example, waits for that.
                 pid, status = os.wait()
                 if pid == process.pid:
                     code = process.returncode = os.waitstatus_to_exitcode(status)
                     failure = f"exit status {code}" if code > 0 else f"killed by signal {-code}"
-                    self._error = failure if code else ""
+                    self._error = failure if code else _ESCAPED if self._has_escaped else ""
+
+    def _search_escapes(self) -> None:
+        """Look for a process that shows twice in a row that a kill would miss work (rule 14.7)."""
+        found: set[int] = set()
+        while not self._has_escaped:
+            time.sleep(_SEARCH_S)
+            former, found = found, set()
+            for pid in _descendants():
+                with suppress(OSError):
+                    found |= {pid} if has_escaped(pid) else set()
+            self._has_escaped = bool(former & found)
 
     def _spawn(self) -> "subprocess.Popen[bytes] | None":
         spec = self._spec

@@ -19,7 +19,7 @@ from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceKey
 TIMEOUT_S = 5.0
 ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its connections"
 ACCEPT_REMEDY = "use a socket with Accept=no, or move it to a clone group"
-COMMAND_PROPERTIES = ("ExecStartPre", "ExecStart", "ExecStartPost", "PAMName")
+COMMAND_PROPERTIES = ("ExecStartPre", "ExecStart", "ExecStartPost")
 ESCAPE_REMEDY = f"{escapes.REMEDY}, or use a clone group"
 _SCRIPT_BYTES_MAX = 1 << 16
 _REVERSE_DEPENDENCIES = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
@@ -73,8 +73,7 @@ def escape_error(unit: str, commands: Mapping[str, str]) -> str:
 
     `commands` has the text of COMMAND_PROPERTIES, and may have that of scripts by their paths.
     """
-    words = "PAMName=" if commands.get("PAMName") else ""
-    words = words or escapes.container_escape("\n".join(commands.values()))
+    words = escapes.container_escape("\n".join(commands.values()))
     words = words or escapes.other_manager(commands.get("ExecStart", ""))
     scripts = (text for name, text in commands.items() if name not in COMMAND_PROPERTIES)
     words = words or escapes.other_manager_in_script("\n".join(scripts))

@@ -28,7 +28,7 @@ from hamgr.drivers.systemd.diagnostics import (
     query_unit,
     rehearse_unit,
 )
-from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, DropIns
+from hamgr.drivers.systemd.dropin import DIRECTORY, FILE, TRIGGERED_FILE, DropIns
 from hamgr.drivers.systemd.errors import CallFailedError, ConnectionLostError
 from hamgr.drivers.systemd.unit_tracker import WatchedUnit
 from hamgr.model.effects import RunService
@@ -148,6 +148,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         self._address = address
         self._units: dict[str, WatchedUnit] = {}
         self._dropins = DropIns(directory)
+        self._triggered_dropins = DropIns(directory, TRIGGERED_FILE)
         self._dropins_removed = False
         self._installation = InstallationWatch(self._installation_error, self.report_score)
         self._client: SystemdClient | None = None
@@ -244,7 +245,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         await asyncio.gather(*self._releases, return_exceptions=True)
         for unit in self._units.values():
             if unit.known and unit.state is ObservedState.STOPPED:
-                self._dropins.remove(unit.name)
+                self._remove_own_dropins(unit)
         if self._client is not None:
             await self._client.bus.close()
 
@@ -291,6 +292,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         if status.load != "loaded":
             return ActionResult(False, ObservedState.ABSENT, f"{unit.name} is {status.load}")
         await self._running_triggered(unit)
+        triggered = [each.name for each in unit.triggered if each.name.endswith(".service")]
+        await self._install_dropins(triggered, self._triggered_dropins)
         previous_invocation = unit.invocation
         result = await self._systemd.run_job("StartUnit", unit.name, unit.record_own_job, JOB_MODE)
         status = await self._refresh(unit)
@@ -476,27 +479,27 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         async with self._watch_lock:
             new = [unit for unit in self._units.values() if not unit.path]
             if new and not (await self._systemd.status(AGENT_UNIT)).is_stopping:
-                await self._install_dropins([unit.name for unit in new])
+                self._dropins_removed = False
+                await self._install_dropins([unit.name for unit in new], self._dropins)
             for unit in new:
                 try:
                     await self._watch(unit)
                 except CallFailedError as error:
                     log.warning("cannot watch unit %s: %s", unit.name, error)
 
-    async def _install_dropins(self, units: list[str]) -> None:
+    async def _install_dropins(self, units: list[str], dropins: DropIns) -> None:
         """Write drop-ins, and reload systemd if it has loaded a unit without its drop-in.
 
         NeedDaemonReload cannot be used, because systemd 252 overlooks a new drop-in directory.
         """
-        self._dropins_removed = False
-        installed = [unit for unit in units if self._dropins.install(unit)]
-        if any([await self._dropin_loaded(unit) is False for unit in installed]):
+        installed = [unit for unit in units if dropins.install(unit)]
+        if any([await self._dropin_loaded(unit, dropins.file) is False for unit in installed]):
             try:
                 await self._systemd.reload()
             except CallFailedError as error:
                 log.warning("systemd refused to reload, so hamgr's drop-ins are unused: %s", error)
 
-    async def _dropin_loaded(self, unit: str) -> bool | None:
+    async def _dropin_loaded(self, unit: str, file: str = FILE) -> bool | None:
         """Return whether systemd has loaded a unit's drop-in, or None if there is no such unit."""
         try:
             status = await self._systemd.status(unit)
@@ -505,7 +508,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         if status.load != "loaded":
             return None
         paths = await self._systemd.get(status.path, UNIT_INTERFACE, "DropInPaths")
-        return any(path.endswith(f"/{unit}.d/{FILE}") for path in paths)
+        return any(path.endswith(f"/{unit}.d/{file}") for path in paths)
 
     async def _prepare_stop(self) -> str:
         """Ensure that a stop job will not wait for the agent's unit, and return its job mode.
@@ -528,9 +531,15 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
                     await self._systemd.reload()
                 self._dropins_removed = True
 
+    def _remove_own_dropins(self, unit: WatchedUnit) -> bool:
+        """Remove the files of a unit and of those that it triggers. Return whether it had one."""
+        for each in unit.triggered:
+            self._triggered_dropins.remove(each.name)
+        return self._dropins.remove(unit.name)
+
     async def _release(self, units: list[WatchedUnit]) -> None:
         """Remove the drop-ins and subscriptions of units that are no longer configured."""
-        removed = [unit.name for unit in units if self._dropins.remove(unit.name)]
+        removed = [unit.name for unit in units if self._remove_own_dropins(unit)]
         if self._client is None:
             return
         try:

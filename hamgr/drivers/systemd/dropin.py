@@ -2,7 +2,8 @@
 
 Like Pacemaker's 50-pacemaker.conf, each drop-in has two settings. `Restart=no` leaves recovery to
 hamgr. `Before=hamgr.service` makes systemd keep the unit running at shutdown until the agent has
-handed it over and stopped it.
+handed it over and stopped it. A variable also keeps `su` in the unit's control group (rule 14.7).
+A service that a managed unit triggers gets only that variable.
 
 The ordering can deadlock: while systemd stops the agent, it delays the unit's stop job until the
 agent has exited, but the agent waits for that job (observed with systemd 252). If only the agent is
@@ -18,28 +19,28 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.adapters.process.cgroup import AGENT_UNIT
+from hamgr.adapters.process.cgroup import AGENT_UNIT, NO_SESSION
 
 log = logging.getLogger(__name__)
 
 DIRECTORY = Path("/run/systemd/system")
-FILE = "50-hamgr.conf"
+FILE, TRIGGERED_FILE = "50-hamgr.conf", "50-hamgr-triggered.conf"
 
 
 class DropIns:
     """Writes and removes the drop-ins of managed units."""
 
-    def __init__(self, directory: Path) -> None:
-        """`directory` is systemd's runtime unit directory."""
-        self._directory = directory
+    def __init__(self, directory: Path, file: str = FILE) -> None:
+        """`directory` is systemd's runtime unit directory, and `file` FILE or TRIGGERED_FILE."""
+        self._directory, self.file = directory, file
 
     def path(self, unit: str) -> Path:
         """Return the path of a unit's drop-in."""
-        return self._directory / f"{unit}.d" / FILE
+        return self._directory / f"{unit}.d" / self.file
 
     def install(self, unit: str) -> bool:
         """Write a unit's drop-in unless it is up to date. Return False if writing failed."""
-        path, text = self.path(unit), _text(unit)
+        path, text = self.path(unit), _text(unit, self.file)
         try:
             if not path.exists() or path.read_text() != text:
                 path.parent.mkdir(mode=0o755, exist_ok=True)
@@ -72,6 +73,9 @@ class DropIns:
         return True
 
 
-def _text(unit: str) -> str:
+def _text(unit: str, file: str) -> str:
+    service = f"[Service]\nEnvironment={NO_SESSION}\n"
+    if file == TRIGGERED_FILE:
+        return f"# hamgr stops this unit\n{service}"
     text = f"# hamgr starts and stops this unit\n[Unit]\nBefore={AGENT_UNIT}\n"
-    return f"{text}\n[Service]\nRestart=no\n" if unit.endswith(".service") else text
+    return f"{text}\n{service}Restart=no\n" if unit.endswith(".service") else text

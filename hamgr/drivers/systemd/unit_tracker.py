@@ -102,9 +102,7 @@ class WatchedUnit:
         self.condition_met = properties.get("ConditionResult", self.condition_met)
         self.slice = properties.get("Slice", self.slice)
         for name in properties.keys() & COMMAND_PROPERTIES:
-            value = properties[name]
-            lines = [value] if isinstance(value, str) else [" ".join(each[1]) for each in value]
-            self.commands[name] = "\n".join(lines)
+            self.commands[name] = "\n".join(" ".join(each[1]) for each in properties[name])
         self._restarts = properties.get("NRestarts", self._restarts)
         self._exit = ExitInfo(
             properties.get("Result", self._exit.result),

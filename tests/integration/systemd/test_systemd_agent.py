@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from hamgr.adapters.process.cgroup import NO_SESSION
 from tests.integration.agent.machine import zookeeper
 from tests.integration.systemd.systemd_node import SystemdNode
 from tests.support.netns import eventually
@@ -113,6 +114,7 @@ def test_agent_restarts_until_node_address_appears(booted):
 def test_hook_has_no_notify_socket_and_no_extra_capabilities(node):
     promoted = node.do("cat", "/run/promoted")
     assert "HAMGR_GROUP=crm" in promoted
+    assert NO_SESSION in promoted.splitlines()
     assert "NOTIFY_SOCKET" not in promoted
     # KILL, SETGID, SETUID, NET_BIND_SERVICE, NET_ADMIN and NET_RAW, as in hamgr.service.
     allowed = sum(1 << number for number in (5, 6, 7, 10, 12, 13))

@@ -1,5 +1,6 @@
 """The systemd driver against a real systemd: starting, stopping and their results."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ from hamgr.adapters.process import cgroup
 from hamgr.model.types import MILLISECOND, ObservedState
 from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
 from tests.support.drivers import systemd_services
+from tests.support.netns import eventually
 
 pytestmark = pytest.mark.affected
 
@@ -175,6 +177,34 @@ def test_other_unit_types_are_supported(node, unit, text):
 
     (node.root / "etc/systemd/system" / unit).write_text(text)
     driven(node, scenario, "simple")
+
+
+@pytest.mark.parametrize("unit", ["session.service", "session.timer"])
+def test_daemon_of_su_stays_in_its_unit(node, unit):
+    def groups() -> str:
+        command = "for pid in $(pgrep -f '^sleep 1002'); do grep ^0:: /proc/$pid/cgroup; done"
+        return node.do("sh", "-c", command)
+
+    async def scenario(harness: Driver) -> None:
+        harness.units.configure(systemd_services({("g", unit): unit}))
+        await harness.units.start()
+        assert (await harness.run("start", unit)).ok
+        await asyncio.to_thread(eventually, groups)
+        assert groups().endswith("/session.service")
+        assert (await harness.run("stop", unit)).ok
+        assert not groups()
+
+    daemon = "ExecStart=/bin/su - nobody -s /bin/sh -c 'setsid --fork sleep 1002'"
+    install(node, {"session": f"Type=oneshot\nRemainAfterExit=yes\n{daemon}"})
+    timer = "[Timer]\nOnActiveSec=1ms\nAccuracySec=1ms\n"
+    (node.root / "etc/systemd/system/session.timer").write_text(timer)
+    node.do("sh", "-ec", "systemctl daemon-reload; systemctl start session.service")
+    eventually(groups)
+    assert groups().endswith(".scope"), "without hamgr, logind moves the daemon"
+    node.do("systemctl", "stop", "session.service", "session-*.scope")
+    eventually(lambda: not groups())
+    driven(node, scenario, "simple")
+    assert not [*node.inside.glob("run/systemd/system/session.*")]
 
 
 @pytest.mark.parametrize("action", ["promote", "demote"])

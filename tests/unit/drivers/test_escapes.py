@@ -22,10 +22,13 @@ ESCAPING = [
     "/bin/sh -c exec docker run app",
     "/usr/bin/systemd-run --wait /bin/app",
     "/bin/systemctl --wait start app",
-    "/bin/su - app -c /bin/app",
-    "/sbin/runuser -l app -c /bin/app",
+    "/usr/bin/sudo su - app -c /bin/app",
+    "/usr/bin/env -i /bin/su app -c /bin/app",
 ]
 STAYING = [
+    "/bin/su - app -c /bin/app",
+    "/sbin/runuser -l app -c /bin/app",
+    "/usr/bin/sudo -u app /bin/app",
     "/usr/bin/podman run --rm -d --cgroups=disabled app",
     "/usr/bin/podman --log-level warn run --cgroups split app",
     "/usr/bin/dockerd --data-root /srv/docker",
@@ -59,7 +62,6 @@ def test_command_of_a_unit(command, monkeypatch, tmp_path):
 
 
 def test_other_ways_out_of_a_unit(monkeypatch, tmp_path):
-    assert errors(monkeypatch, PAMName="login")
     assert errors(monkeypatch, "a.timer", Triggers="a.service", ExecStart=ESCAPING[0])
     created = "/usr/bin/podman create --cgroups=split app"
     assert not errors(monkeypatch, ExecStartPre=created, ExecStart="/usr/bin/podman start -a app")
@@ -73,11 +75,12 @@ def test_other_ways_out_of_a_unit(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("line", "escapes"),
     [
-        ('su - odoo -c "/opt/odoo/odoo-bin"', True),
-        ("  start) cd /opt && exec /bin/su app -c app;;", True),
+        ('sudo su - odoo -c "/opt/odoo/odoo-bin"', True),
+        ('su - odoo -c "/opt/odoo/odoo-bin"', False),
+        ("  start) cd /opt && exec /bin/sudo su app -c app;;", True),
         ("systemd-run \\\n app", True),
         ("exec runuser -u app app", False),
-        ("# su app", False),
+        ("# sudo su app", False),
         ('echo "run su or systemctl start app"', False),
     ],
 )

@@ -20,12 +20,13 @@ def start(directory, script, permit_s=600, **changes):
         "command": ["/bin/sh", "-c", script],
         "user": pwd.getpwuid(os.geteuid()).pw_name,
         "stdin": "input",
+        "is_confined": True,
         "environment": {"KEY": "hunter2"},
         "secrets": ["hunter2"],
     }
     write(directory / SPEC, spec | changes)
     write(directory / PERMIT, time.monotonic() + permit_s)
-    code = f"import {supervisor.__name__} as s; s.STOP_S = 0.2; s.main()"
+    code = f"import {supervisor.__name__} as s; s.STOP_S = 0.2; s._SEARCH_S = 0.02; s.main()"
     return subprocess.Popen([sys.executable, "-c", code, directory], stdout=subprocess.PIPE)
 
 
@@ -46,6 +47,22 @@ def test_an_expired_permit_kills_a_daemon_while_the_output_is_blocked(tmp_path):
         write(tmp_path / PERMIT, time.monotonic())
         process.wait()
     assert not daemon.exists() and read(tmp_path / REPORT)["state"] == "interrupted"
+
+
+@pytest.mark.parametrize(
+    ("program", "is_confined", "state"),
+    [
+        ("docker run app", True, "failed"),
+        ("docker run app", False, "succeeded"),
+        ("podman run app", True, "succeeded"),
+    ],
+)
+def test_a_run_that_waits_for_another_manager_fails(tmp_path, program, is_confined, state):
+    # The program counts its own steps, so that a busy machine delays it with the supervisor.
+    steps = "for step in {1..40}; do sleep 0.01; done"
+    script = f"exec -a '{program}' bash -c '{steps}'"
+    start(tmp_path, "", command=["bash", "-c", script], is_confined=is_confined).communicate()
+    assert read(tmp_path / REPORT)["state"] == state
 
 
 def test_a_late_start_runs_nothing(tmp_path):
