@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 from statistics import fmean, median
 
-from tests.bench.crm import usage
+from tests.bench.crm import patroni, usage
 from tests.bench.crm.system import System
 from tests.integration.app.harness import formed_cluster
 from tests.integration.app.products import PRODUCTS
@@ -16,11 +16,15 @@ _SAMPLES = 5
 
 
 def cpu_percent(system: System) -> float:
-    """Return the mean load of a node in percent of one core, with the programs that it runs."""
+    """Return the mean load of a node in percent of one core, with the programs that it runs.
+
+    Like the other measurements, this raises AssertionError if it does not find the processes.
+    """
     pids, began = _processes(system), time.monotonic()
     before = sum(map(_cpu_s, pids))
     time.sleep(WINDOW_S)
     used_s = sum(map(_cpu_s, pids)) - before
+    assert used_s > 0, f"the processes of {system.name} have ended during the measurement"
     return 100 * used_s / (time.monotonic() - began) / len(system.cluster.nodes)
 
 
@@ -40,19 +44,32 @@ def application_memory_mib() -> float:
         with cluster.app.judged():
             for _ in range(_SAMPLES):
                 time.sleep(WINDOW_S / _SAMPLES)
-                nodes = (_resident(node.processes("hamgr")) for node in cluster.site.nodes)
+                nodes = (
+                    _resident(node.name, node.processes("hamgr"), AGENT, usage.WEB)
+                    for node in cluster.site.nodes
+                )
                 sizes.append(fmean(sum(map(_pss_mib, pids)) for pids in nodes))
         return median(sizes)
 
 
 def _processes(system: System) -> list[int]:
+    # Patroni runs in the control group of the node's commands, and not in that of the agent.
     nodes = (system.lab.nodes[name] for name in system.cluster.nodes)
-    return [pid for node in nodes for pid in _resident(node.cgroup.below(AGENT).pids())]
+    main = system.name if isinstance(system, patroni.Patroni) else AGENT
+    return [pid for node in nodes for pid in _resident(node.name, node.cgroup.pids(), main)]
 
 
-def _resident(pids: list[int]) -> list[int]:
-    lines = {pid: _read(pid, "cmdline") for pid in pids}
-    return [pid for pid, line in lines.items() if usage.name_of(line) or "/bin/patroni\0" in line]
+def _resident(node: str, pids: list[int], *required: str) -> list[int]:
+    names = {pid: _name(_read(pid, "cmdline")) for pid in pids}
+    missing = set(required) - set(names.values())
+    assert not missing, f"cannot measure {node}: found no process for {', '.join(sorted(missing))}"
+    return [pid for pid, name in names.items() if name]
+
+
+def _name(command_line: str) -> str:
+    """Patroni's processes include the helper of Python's `multiprocessing`."""
+    is_patroni = command_line.startswith(f"{patroni.ENVIRONMENT}/bin/python")
+    return patroni.Patroni.name if is_patroni else usage.name_of(command_line)
 
 
 def _cpu_s(pid: int) -> float:
