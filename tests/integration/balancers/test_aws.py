@@ -8,8 +8,10 @@ import pytest
 from moto.moto_server.werkzeug_app import DomainDispatcherApplication, create_backend_app
 from werkzeug.serving import make_server
 
+from tests.integration.balancers import support
 from tests.integration.balancers.support import NODES, running_balancer
 from tests.integration.field.support import wait_until
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
@@ -89,6 +91,20 @@ def test_targets_follow_the_group_and_foreign_ones_stay(endpoint, connect):
         balancer.wait_states(n1="up", n2="up", n3="up")
         balancer.up = None
     assert targets(elb, arn) == {"10.0.9.9", *NODES.values()}
+
+
+@known_limitation("L82")
+def test_node_is_removed_while_the_balancer_is_stopped(endpoint, connect, monkeypatch):
+    elb, arn = connect("elbv2"), create_group(connect, "stopped", "HTTP", "ip")
+    with running_balancer("aws-elb") as balancer:
+        balancer.start(keys(endpoint, arn, ""))
+        balancer.wait_states(n1="up", n2="up", n3="up")
+        assert balancer.act("stop").ok
+        monkeypatch.setattr(support, "CONFIG", support.CONFIG.replace(', "n3"]', "]"))
+        balancer.up = {"n1": True, "n2": False}
+        balancer.start(keys(endpoint, arn, ""))
+        balancer.wait_states(n1="up", n2="out")
+        expect(targets(elb, arn) == {NODES["n1"]}, "the removed node is deregistered")
 
 
 def test_target_of_a_removed_node_can_be_deregistered_by_hand(endpoint, connect):

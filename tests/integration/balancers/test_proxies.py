@@ -29,6 +29,7 @@ from tests.integration.balancers.support import (
 )
 from tests.integration.field.support import wait_until
 from tests.support import certificates
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
@@ -182,6 +183,19 @@ def test_backend_that_fails_its_health_check_gets_no_requests(balancer, listen):
         balancer.wait_states(n1="up", n2="up", n3="down")
         assert set(spread(listen)) == {"n1", "n2"}
         assert "n3" in balancer.details.problem
+
+
+@known_limitation("L81")
+def test_listener_changes_from_one_address_to_all(balancer, listen, port):
+    def is_listening():
+        return request(listen.replace("127.0.0.1", "127.0.0.2")).backend
+
+    balancer.start(keys(listen, port))
+    balancer.wait_states(**ALL_UP)
+    balancer.configure(keys(listen.replace("127.0.0.1", "0.0.0.0"), port))
+    wait_until(lambda: is_listening() or "former" in balancer.details.problem, "the reload ends")
+    assert request(listen).backend
+    expect(is_listening(), f"the proxy listens on all addresses ({balancer.details.problem})")
 
 
 def test_failed_backend_gets_no_requests_after_a_reload(balancer, listen):

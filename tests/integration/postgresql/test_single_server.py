@@ -8,8 +8,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import psycopg
@@ -17,10 +18,11 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.databases.postgresql.programs import parse_lsn
+from hamgr.databases.postgresql.settings import replica_name
 from hamgr.databases.promotion.model import Branch
 from hamgr.databases.runtime.messages import Operate
 from hamgr.databases.runtime.store import StateFile
-from hamgr.drivers.units.processes import main_process, members, send_signal
+from hamgr.drivers.units.processes import find_member, main_process, members, send_signal
 from hamgr.files import sync_directory
 from hamgr.model.database.requests import MemberOperation
 from hamgr.model.database.state import Ballot, State
@@ -36,6 +38,7 @@ from hamgr.model.database.summary import (
 from hamgr.model.types import ObservedState
 from tests.integration.postgresql.cluster import AS_POSTGRES, DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.machine import Machine
+from tests.support.limitations import expect, known_limitation
 from tests.support.netns import eventually
 from tests.support.server_units import ServerHost
 
@@ -214,6 +217,57 @@ def test_server_that_cannot_open_after_a_crash_is_promoted(machine: Machine, las
         assert parse_lsn(history.splitlines()[-1].split()[1]) == branch.start
 
     asyncio.run(scenario())
+
+
+@known_limitation("L166")
+def test_member_starts_although_the_database_postgres_is_closed(machine: Machine) -> None:
+    close = ("-d", "template1", "-c", "ALTER DATABASE postgres ALLOW_CONNECTIONS false")
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.program("psql", "-Xq", "-h", machine.base, "-p", machine.port, *close)
+            assert (await machine.act("stop", 1)).ok
+            await machine.act("start")
+            await machine.wait(lambda own: own.state == "waiting" or '"postgres"' in str(own))
+
+    asyncio.run(scenario())
+    expect(machine.own.state == "waiting", f"the member can follow a primary ({machine.own})")
+
+
+@known_limitation("L66")
+def test_wal_sender_that_ignores_sigterm_does_not_keep_its_slot(machine: Machine) -> None:
+    name = replica_name("n2")
+    machine.parameters["wal_sender_timeout"] = "2s"
+    sender = f"SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{name}'"
+    streaming = "SELECT pid FROM pg_stat_replication WHERE state = 'streaming'"
+
+    def freeze(pid: str) -> None:
+        """Like a process that is blocked in the kernel, a frozen one handles no signal."""
+        (frozen := Path(machine.unit.cgroup, "frozen")).mkdir()
+        (frozen / "cgroup.freeze").write_text("1")
+        stack.callback((frozen / "cgroup.kill").write_text, "1")
+        (frozen / "cgroup.procs").write_text(str(find_member(machine.unit.cgroup, int(pid))))
+
+    async def scenario() -> bool:
+        async with machine.running():
+            await machine.promote(1)
+            machine.addresses["n2"] = ("127.0.0.2",)
+            assert (await machine.act("monitor", 1)).ok
+            await machine.wait(lambda own: name in machine.sql("TABLE pg_replication_slots"))
+            options = f"host={machine.base} port={machine.port} application_name={name}"
+            receiver = [machine.programs / "pg_receivewal", "-d", options, "-S", name, "-D", wal]
+            stack.callback(subprocess.Popen([*AS_POSTGRES, *receiver], cwd="/").kill)  # noqa: ASYNC220
+            await machine.wait(lambda own: machine.sql(streaming))
+            freeze(hung := machine.sql(sender))
+            deadline = time.monotonic() + 20
+            await machine.wait(lambda _: machine.sql(sender) != hung or time.monotonic() > deadline)
+            return machine.sql(sender) != hung
+
+    (wal := machine.base / "received").mkdir()
+    shutil.chown(wal, "postgres")
+    with ExitStack() as stack:
+        expect(asyncio.run(scenario()), "the replica can reconnect")
 
 
 def test_new_worker_promotes_although_superusers_have_all_connections(machine: Machine) -> None:

@@ -140,7 +140,8 @@ def test_abandoned_requests_stop_neither_roles_nor_metrics_nor_alerts(cluster):
 
     def alerts():
         text = "".join(node.read("/var/lib/private/hamgr-web/notices") for node in site.nodes)
-        return text.count('"zookeeper_unavailable')
+        # The alert is named after the cause, if its sender knows that in time.
+        return text.count('"zookeeper_server_stopped') + text.count('"zookeeper_unavailable')
 
     def is_reported():
         assert probe(holder, "/groups/crm/primary")[0] == 200

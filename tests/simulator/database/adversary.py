@@ -208,6 +208,11 @@ class Adversary:
         self._until["off", name] = NEVER
         self.site.power_off(name)
 
+    def remove_worker(self, name: NodeName) -> None:
+        """Kill a worker, and start no other until `heal`."""
+        self._until["no worker", name] = NEVER
+        self.site.kill_worker(name)
+
     def hang_disk(self, name: NodeName, until: int = NEVER) -> None:
         self._until["hung disk", name] = until
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.model.spec import GroupSpec, ServiceSpec
-from hamgr.model.types import MILLISECOND, SECOND
+from hamgr.model.types import MILLISECOND, SECOND, Role
 from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 from tests.unit.engine.script_runner import ScriptRunner
@@ -52,6 +52,17 @@ def test_monitor_that_fails_on_all_nodes_at_once_leaves_an_instance_running() ->
     cluster.advance(5 * SECOND)
     stopped = {line.split()[1] for line in cluster.lines if "RUN stop" in line}
     expect(stopped != {*NODES}, "the outage of a shared dependency does not restart everything")
+
+
+@pytest.mark.parametrize("latency", ["5ms", pytest.param("25s", marks=known_limitation("L49"))])
+def test_stop_of_a_removed_service_delays_no_recovery(latency: str) -> None:
+    cluster = after(
+        f"cluster services=a:unit,b:unit; advance 3s; action_latency {latency} stop;"
+        "configure services=a:unit; advance 1s; action_latency 5ms stop; kill n1 crm a; advance 5s"
+    )
+    assert any("n1  RUN stop b" in line for line in cluster.lines)
+    roles = [cluster.roles.get((node, "crm", "a")) for node in NODES]
+    expect(Role.STARTED in roles, "the failed service runs again")
 
 
 @known_limitation("L92")

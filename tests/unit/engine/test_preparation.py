@@ -11,6 +11,7 @@ from hamgr.engine.preparation import RETRY_PAUSE
 from hamgr.model.records import REQUESTS, Request
 from hamgr.model.spec import ConstraintSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
+from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.cluster import NODES, SPEC, Cluster, settled
 
 pytestmark = pytest.mark.quick
@@ -221,3 +222,19 @@ def test_move_that_cannot_begin_does_not_keep_holding_clients(
         cluster.connect(node)
     cluster.advance(6 * SECOND)
     assert (count(cluster, HOLD), serving(cluster)) == (1, ["n2"])
+
+
+@known_limitation("L117")
+def test_clients_are_held_back_again_after_a_zookeeper_outage() -> None:
+    cluster = start(replace(DATABASE, services=(), quiesce_timeout=3 * SECOND))
+    standby(cluster)
+    cluster.advance(SECOND)
+    for node in NODES:
+        cluster.disconnect(node)
+    cluster.advance(RETRY_PAUSE + 8 * SECOND)
+    assert (count(cluster, HOLD), count(cluster, RELEASE), serving(cluster)) == (1, 1, ["n1"])
+    for node in NODES:
+        cluster.connect(node)
+    cluster.advance(8 * SECOND)
+    assert serving(cluster) == ["n2"]
+    expect(count(cluster, HOLD) == 2, "the clients wait while the group moves")

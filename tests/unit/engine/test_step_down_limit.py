@@ -3,6 +3,7 @@
 import pytest
 
 from hamgr.engine.eligibility import MAX_STEP_DOWNS
+from tests.support.limitations import expect, known_limitation
 from tests.unit.engine.script_runner import ScriptRunner
 
 pytestmark = pytest.mark.quick
@@ -50,3 +51,24 @@ def test_standby_ends_the_moves_between_nodes_with_unstable_links() -> None:
     flap = ("condition n2 crm no carrier", "condition n2 crm")
     assert active_after(runner, *flap) == ["n1"]
     assert active_after(runner, "request standby node=n1", *flap) == ["n2"]
+
+
+@known_limitation("L46")
+def test_failed_holder_that_has_reached_the_limit_is_replaced() -> None:
+    runner = ScriptRunner()
+    flaps = [f"score {node} crm s {score}" for node in ("n1", "n2") for score in (-1, 0)]
+    commands = ("cluster nodes=2 services=s:unit", "advance 3s", *flaps * MAX_STEP_DOWNS)
+    assert active_after(runner, *commands) == ["n1"]
+    holders = active_after(runner, "score n1 crm s -1", "advance 15s")
+    expect(holders == ["n2"], "the group moves to the node that has worked for 15 seconds")
+
+
+@known_limitation("L47")
+def test_brief_failures_of_links_do_not_keep_moving_the_group() -> None:
+    runner, holders = ScriptRunner(), []
+    assert active_after(runner, "cluster nodes=2", "advance 3s") == ["n1"]
+    for node in ("n1", "n2") * 4:
+        flap = (f"condition {node} crm no carrier", f"condition {node} crm")
+        holders += active_after(runner, *flap, "advance 3s")
+    assert len(holders) == 8
+    expect(len(set(holders[-2:])) == 1, "the group stops moving")

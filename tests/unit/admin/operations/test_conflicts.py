@@ -28,10 +28,11 @@ from hamgr.model.database.summary import RESTART_ORDERED, MemberSummary, Summary
 from hamgr.model.probes import Expectations, ProbeKind, ProbeStatus, Target
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import SECOND, Outcome, RequestKind
-from hamgr.ports import ServiceDetails
+from hamgr.ports import BackendStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.model import ProblemCode, failed
 from hamgr.status.what_if import stopping_risks
+from tests.support.limitations import expect, known_limitation
 from tests.unit.admin.changes.trial_configuration import TEXT
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.status.cluster import on_holder
@@ -133,6 +134,21 @@ def test_trial_excludes_a_restart_but_not_a_shutdown(start):
     cluster.amend_status = lambda s: replace(s, process=replace(s.process, config_change=change))
     assert cluster.operate(RestartGroup("crm")).state == "refused"
     done(cluster, StopCluster())
+
+
+@known_limitation("L79")
+def test_trial_that_begins_with_a_restart_excludes_it(start):
+    """Another agent has stored the revision before it has learned of the operation."""
+    cluster = start(services="s:unit")
+
+    def amend(status):
+        change = ChangeStatus(is_on_trial=bool(cluster.saved))
+        return replace(status, process=replace(status.process, config_change=change))
+
+    cluster.amend_status = amend
+    cluster.operate(RestartGroup("crm"))
+    assert cluster.saved
+    expect(not cluster.nodes_logging("RUN stop"), "no service stops during the trial")
 
 
 @pytest.mark.parametrize(
@@ -257,6 +273,26 @@ def test_each_member_restarts_once_although_every_step_is_repeated(start, monkey
     cluster.amend_status, cluster.on_save = amend, lambda: cluster.saved % 2
     done(cluster, RestartDatabase("crm"))
     assert orders[1:] == ["n2", "n3", "n1"]
+
+
+@known_limitation("L56")
+def test_replica_restarts_only_when_its_balancer_has_drained_it(start, monkeypatch):
+    cluster, orders = start(groups="crm,lb", services="sql:replica", omit="lb:sql"), []
+    states = {"n1": State.PRIMARY, "n2": State.STREAMING, "n3": State.STREAMING}
+    members = tuple(MemberSummary(node=node, state=state) for node, state in states.items())
+    busy = BackendStatus(name="n2", address="192.0.2.2:5432", state="up", connections=1)
+    reads = ServiceDetails(values={"backends": "crm"}, backends=(busy,))
+    cluster.amend_status = lambda status: replace(
+        status,
+        expected=Expectations(databases=(("crm", "sql"),)),
+        databases={"crm": {"sql": Summary(members=members)}},
+        service_details={"lb": {"reads": reads}},
+    )
+    monkeypatch.setattr(DatabaseClient, "operate", lambda *arguments: orders.append(cluster.now))
+    monkeypatch.setattr("hamgr.admin.operations.database.SETTLE_S", 0)
+    began = cluster.now
+    done(cluster, RestartDatabase("crm", node="n2"))
+    expect(orders[0] - began > SECOND, "the replica's client gets time to finish")
 
 
 @pytest.mark.parametrize("is_undoing", [False, True])

@@ -31,6 +31,7 @@ from hamgr.web import admission, connections
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.source import AgentSource
 from hamgr.web.server import WebServer
+from tests.support.limitations import expect, known_limitation
 from tests.unit.agent.fake_handlers import handlers
 
 pytestmark = pytest.mark.quick
@@ -93,6 +94,24 @@ def test_new_configuration_takes_effect_without_closing_a_connection(
                 writer.close()
 
     asyncio.run(run())
+
+
+@known_limitation("L53")
+def test_client_is_served_while_its_listener_changes(config: Config, tmp_path: Path) -> None:
+    wider = replace(
+        config.web, probe_listen=config.web.probe_listen.replace("127.0.0.1", "0.0.0.0")
+    )
+
+    async def is_served() -> bool:
+        async with running(config, tmp_path) as (server, _):
+            probe = await connect(config.web.probe_listen)
+            assert await get(probe) == 200
+            await server.configure(replace(config, web=wider))
+            with contextlib.closing(probe[1]), contextlib.suppress(ConnectionError, EOFError):
+                return await get(probe) == 200
+        return False
+
+    expect(asyncio.run(is_served()), "a load balancer's check continues to succeed")
 
 
 def test_missing_certificate_leaves_the_probe_listener_open(config: Config, tmp_path: Path) -> None:
