@@ -1,10 +1,12 @@
 """`make test-nightly`: run every suite, and record the last result and commit of each.
 
 A run omits the suites that have passed on the present commit, so it continues an interrupted
-one. If each has a result for that commit, all run again.
+one. If each has a result for that commit, all run again. Several runs of different suites can
+share the record.
 """
 
 import argparse
+import fcntl
 import json
 import random
 import threading
@@ -20,7 +22,8 @@ from tests.ci.suites import ROOT, git
 
 RECORD = ROOT / "build/nightly.json"
 _UNCOMMITTED = "+changes"
-_SOAK_FAULTS = {"crm": 40, "postgresql": 40, "mariadb": 20, "mysql": 20, "mongodb": 20}
+_SOAK_FAULTS = {"crm": 40, "mariadb": 20, "mysql": 20, "mongodb": 20}
+"""The CRM's run gives its PostgreSQL every kind of fault."""
 _DEBIAN_13_SUITES = ("install", "mariadb")
 
 
@@ -88,8 +91,7 @@ def run(suites: Sequence[Stage], file: Path, commit: str, interrupted: threading
 
     An interrupted suite keeps its previous entry. Raises ValueError if the file is damaged.
     """
-    record: dict[str, Entry] = json.loads(file.read_text()) if file.exists() else {}
-    logs, is_ok = file.with_suffix(""), True
+    record, logs, is_ok = _read(file), file.with_suffix(""), True
     for suite in due(suites, record, commit):
         seed = next_seed(record.get(suite.name))
         stage = suite._replace(command=suite.command.format(seed=int(seed)))
@@ -100,18 +102,30 @@ def run(suites: Sequence[Stage], file: Path, commit: str, interrupted: threading
             return False
         say(f"nightly: {result}" + ("" if result.has_passed else f"; see {result.log}"))
         is_ok &= result.has_passed
-        record[suite.name] = Entry(
+        entry = Entry(
             result="passed" if result.has_passed else "failed",
             commit=commit,
             ended=datetime.now(UTC).isoformat(),
             seconds=round(result.seconds),
             seed=seed,
         )
-        unfinished = file.with_suffix(".unfinished")
-        unfinished.write_text(json.dumps(record, indent=2) + "\n")
-        unfinished.replace(file)
+        record = _store(file, suite.name, entry)
     say("\n".join(_row(each.name, record[each.name]) for each in suites))
     return is_ok
+
+
+def _read(file: Path) -> dict[str, Entry]:
+    return dict(json.loads(file.read_text())) if file.exists() else {}
+
+
+def _store(file: Path, name: str, entry: Entry) -> dict[str, Entry]:
+    """Add an entry to what any run has recorded meanwhile, and return the record."""
+    with file.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        record, unfinished = {**_read(file), name: entry}, file.with_suffix(".unfinished")
+        unfinished.write_text(json.dumps(record, indent=2) + "\n")
+        unfinished.replace(file)
+    return record
 
 
 def _row(name: str, entry: Entry) -> str:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from tests.integration.lab.harness import Harness
     from tests.support.server_units import ServerHost
 
-pytest.register_assert_rewrite("tests.integration.lab.harness", "tests.integration.crm.scenarios")
+pytest.register_assert_rewrite("tests.integration.lab.harness")
 
 SUITE_TIMEOUTS_S = {
     "field": 280,

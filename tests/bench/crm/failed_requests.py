@@ -17,10 +17,10 @@ from hamgr.model.types import SECOND
 from tests.bench.batches import benchmark_lock
 from tests.bench.crm.patroni import running_patroni
 from tests.bench.crm.patroni_tryton import start_tryton
-from tests.integration.crm.sites import TrytonSite
+from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.users import Request, Users, failures, longest_s, working_users
 from tests.lab.spec import CLIENT, namespace
-from tests.soak.crm import WEB_VIP
+from tests.soak.crm import WEB_VIP, Crm
 from tests.soak.database import Options, running
 
 DELAY_MAX_S = 3.0
@@ -30,6 +30,10 @@ AFTERMATH_S = 5.0
 """How long a node stays off after the SQL outage. The requests during its return count too."""
 RUNS = {"switchover": 20, "vip": 10, "reboot": 1, "power-cut": 10, "patroni": 3}
 _OTHERS_END_WITHIN_S = 3600.0
+
+
+class TrytonSite(OperatedCluster, Crm):
+    """The hand-written CRM, with the waits of the suite `operations`."""
 
 
 class Run(NamedTuple):

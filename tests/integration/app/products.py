@@ -187,7 +187,7 @@ class Creme(Product):
     profile = "creme"
 
     def shared(self) -> list[Path]:
-        programs = creme_cache.installation(database=False).environment
+        programs = creme_cache.installation().environment
         return [Path(f"{programs}:{creme_cache.PREFIX}")]
 
     def assert_closed(self, node: Node, browser: Browser) -> None:

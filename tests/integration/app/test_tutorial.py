@@ -33,7 +33,7 @@ class Reader:
             assert nodes[0].has_address(VIP)
             nodes[0].power_off()
             return
-        elif "npm" in text:  # The nodes reach no registry. The suite crm has the web client.
+        elif "npm" in text:  # The nodes reach no registry.
             text = "mkdir -p /opt/tryton/web/node_modules/tryton-sao; sync -f /opt"
         elif text.startswith("hamgr init"):
             text += f" --timing {TIMING}"

@@ -36,6 +36,14 @@ start_timeout = "3m"
 """
 SECOND_GROUP = GROUP.replace("group.app", "group.more").replace(PATH, "/srv/more-files")
 SECOND_GROUP += f"port = {PORT + 1}\n"
+SERVER = """
+[[group.app.service]]
+name = "server"
+driver = "systemd"
+unit = "server.service"
+"""
+SERVER_UNIT = "[Service]\nUser=crm\nExecStart=/bin/sleep 100000\n"
+SERVER_PROCESS, MOUNT_PROCESS = "^/bin/sleep 100000", f"glusterfs .* {PATH}"
 SUDO_USER = """
 useradd --create-home admin
 cp -r ~/.ssh ~admin/; chown -R admin ~admin
@@ -96,6 +104,7 @@ def wait_reported(node: Node, pattern: str) -> None:
 def prepare(node: Node, user_id: int = 880) -> None:
     install_package(node)
     node.run(f"useradd --system --uid {user_id} crm\n{SUDO_USER}")
+    node.write("/etc/systemd/system/server.service", SERVER_UNIT)
     node.flush()
 
 
@@ -132,6 +141,15 @@ def cluster(installed: Cluster) -> Iterator[Cluster]:
     print(installed.journals())  # noqa: T201 - pytest shows this only for a failed test
 
 
+@pytest.fixture
+def with_server(cluster: Cluster) -> None:
+    """Add a service that needs the files."""
+    node = cluster.site.nodes[0]
+    if "server.service" not in (text := node.run("hamgr config show --applied")):
+        apply(node, text + SERVER)
+        cluster.wait_healthy()
+
+
 def test_strangers_and_other_users_have_no_access(cluster: Cluster) -> None:
     node = cluster.site.nodes[0]
     with netns.open_socket(cluster.site.switch, socket.AF_INET, socket.SOCK_STREAM) as client:
@@ -159,6 +177,35 @@ def test_dead_brick_and_dead_mount_are_replaced(cluster: Cluster) -> None:
         node.attempt(f"touch {PATH}/by-root")
         assert not any(node.file(PATH).iterdir())
         wait_reported(node, "app/files")
+    assert_complete(cluster, uploads)
+
+
+@pytest.mark.usefixtures("with_server")
+def test_hung_mount_is_reported_and_restarts_no_server(cluster: Cluster) -> None:
+    node = cluster.site.nodes[1]
+    mount, server = node.processes(MOUNT_PROCESS), node.processes(SERVER_PROCESS)
+    assert mount and server
+    node.signal(mount, signal.SIGSTOP)
+    try:
+        wait_reported(cluster.others(node)[0], f"app/files/{node}")
+    finally:
+        node.signal(mount, signal.SIGCONT)
+    assert node.processes(SERVER_PROCESS) == server
+
+
+@pytest.mark.usefixtures("with_server")
+def test_server_waits_until_a_dead_mount_is_replaced(cluster: Cluster) -> None:
+    node = cluster.site.nodes[1]
+    node.run("chmod -x /usr/sbin/glusterfs")
+    try:
+        node.signal(node.processes(MOUNT_PROCESS), signal.SIGKILL)
+        wait_for(lambda: not node.processes(SERVER_PROCESS), "the server to stop")
+        with uploading(cluster.others(node)) as uploads:
+            wait_reported(cluster.others(node)[0], f"app/files/{node}")
+        assert not node.processes(SERVER_PROCESS)
+    finally:
+        node.run("chmod +x /usr/sbin/glusterfs")
+    wait_for(lambda: node.processes(SERVER_PROCESS), "the server to start")
     assert_complete(cluster, uploads)
 
 
@@ -198,6 +245,7 @@ def test_second_directory_keeps_its_files_when_it_is_removed(cluster: Cluster) -
     apply(first, text)
 
 
+@pytest.mark.usefixtures("with_server")
 def test_empty_machine_gets_all_files_and_its_hung_disk_stops_none(cluster: Cluster) -> None:
     site, (first, second, old) = cluster.site, cluster.site.nodes
     with uploading([first, second]) as uploads:
@@ -207,6 +255,7 @@ def test_empty_machine_gets_all_files_and_its_hung_disk_stops_none(cluster: Clus
         prepare(new)
         first.run(f"rm -f ~/.ssh/known_hosts; hamgr node replace {new} --yes --ssh")
     assert_complete(cluster, uploads)
+    servers = [node.processes(SERVER_PROCESS) for node in site.nodes]
     with uploading(site.nodes) as uploads:
         new.disks[DATA].hang()
         try:
@@ -215,6 +264,7 @@ def test_empty_machine_gets_all_files_and_its_hung_disk_stops_none(cluster: Clus
         finally:
             new.repair_disks()
     assert_complete(cluster, uploads)
+    assert [node.processes(SERVER_PROCESS) for node in site.nodes] == servers
 
 
 def test_added_node_takes_over_the_copy_of_a_removed_one(cluster: Cluster) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from hamgr.config.revisions import split_header
+from tests.integration.app.products import Product
 from tests.integration.install import guide
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
@@ -68,8 +69,7 @@ SERVICE = '[[group.web.service]]\nname = "new"\n{}\n[check.login]'
 
 
 class WithProxy(OperatedCluster):
-    # The image of the tutorial.
-    packages = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")
+    packages = Product.packages  # That image exists, and has curl and python3-venv.
 
     def prepare(self, node: Node) -> None:
         super().prepare(node)

@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from hamgr import __version__
+from tests.integration.app.products import Product
 from tests.integration.install import guide, images
 from tests.integration.install.cluster import VIP, status
 from tests.integration.install.nodes import Node, wait_for
@@ -43,8 +44,7 @@ parameters.archive_command = "cp %p {ARCHIVE}/%f"
 class Varied(OperatedCluster):
     """n3 is installed with pip. Only n2 has its own certificate."""
 
-    # The image of the tutorial.
-    packages = ("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl")
+    packages = Product.packages  # That image exists, and has curl and python3-venv.
 
     def prepare(self, node: Node) -> None:
         super().prepare(node)

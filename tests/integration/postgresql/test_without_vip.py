@@ -1,4 +1,7 @@
-"""PgBouncer follows a PostgreSQL primary that has no VIP."""
+"""PgBouncer follows a PostgreSQL primary that has no VIP.
+
+The suite `app` has switchovers, reboots and a superseded primary.
+"""
 
 import select
 from collections.abc import Iterator
@@ -45,25 +48,12 @@ def test_two_applications_share_a_port(site):
     cases.check_addresses(site)
 
 
-def test_switchovers_fail_no_request(site):
-    cases.check_switchovers(site)
-
-
-@pytest.mark.parametrize("fault", ["frozen", "partitioned"])
-def test_superseded_primary_acknowledges_no_write(site, fault):
-    cases.check_superseded_primary(site, fault)
-
-
 def test_idle_scheduler_is_restarted(site):
     cases.check_idle_scheduler(site)
 
 
 def test_power_cut_ends_running_transactions(site):
     cases.check_power_cut(site)
-
-
-def test_rolling_reboot_fails_no_request(site):
-    cases.check_rolling_reboot(site)
 
 
 def test_listening_session_gets_notifications_and_delays_no_move(site):

@@ -44,6 +44,13 @@ def test_failed_suite_keeps_its_seed_until_it_passes(tmp_path):
     assert failed == repeated != new
 
 
+def test_result_of_a_simultaneous_run_is_kept(tmp_path):
+    night = Night(tmp_path)
+    night.second = f"sed -i s/passed/failed/ {night.file}"
+    assert night.run("1") == (True, "abc")
+    assert night.results() == {"a": ("failed", "1"), "b": ("passed", "1"), "c": ("passed", "1")}
+
+
 def test_suite_inherits_no_selection_of_tests(tmp_path, monkeypatch):
     monkeypatch.setenv("PLACE", "affected")
     night = Night(tmp_path)
