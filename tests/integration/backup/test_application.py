@@ -213,7 +213,7 @@ def test_impossible_time_wrong_key_and_damaged_backups_leave_production_alone(ap
         for impossible in (at - 86400, at + 86400):
             refusal(restore_command(impossible))
         assert "hamgr app restore" in refusal("hamgr database restore --to latest --yes")
-        wrong_key = app.install_command("--set backup.encryption_key_file=/root/wrong.key")
+        wrong_key = app.install_command("--set backup.encryption_key_file=$PWD/wrong.key")
         assert "passphrase" in refusal(wrong_key)
         with damaged(site, "crm/application/"):
             assert "crm/application" in refusal(restore_command(at))
