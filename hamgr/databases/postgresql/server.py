@@ -764,6 +764,8 @@ class PostgresServer:
         # The promotion has removed the mark. Without it, a start by hand would be writable.
         with suppress(OSError):  # The periodic work tries again, and reports the error.
             self._mark_as_replica()
+        # The clients come when this returns. Another system may have sorted the indexes.
+        await self._periodic.rebuild_indexes().wait_locked()
         await self._restart_periodic()
 
     async def _set_sync_replicas(self, sync_replicas: SyncReplicas) -> None:

@@ -68,6 +68,18 @@ def begin_conversion(cluster: TwoVersions) -> Node:
     return primary
 
 
+def test_failover_to_another_collation_misses_no_row(cluster, writer):
+    primary = cluster.holder()
+    # Numbers now sort by their value, as if the other nodes had another version of ICU.
+    change = "SET colliculocale = 'de-u-kn', collversion = '1' WHERE collname = 'german'"
+    cluster.sql(primary, f"UPDATE pg_collation {change}", database=DATABASE)
+    primary.power_off()
+    with cluster.searched():
+        cluster.holder(other_than=primary)
+    cluster.site.heal()
+    cluster.wait_replicated(writer.commits(), OLD)
+
+
 def test_obstacles_are_refused_while_the_database_serves(cluster, writer):
     primary = cluster.holder()
     servers = primary.processes(cluster.server_pattern)
