@@ -66,8 +66,11 @@ def _settings(app: Application, texts: tuple[str, ...]) -> dict[str, Any]:
 
 @click.command(epilog=EXIT_HELP, short_help="Return to the version before the last upgrade.")
 @name_argument
+@click.option(
+    "--revision", type=int, metavar="NUMBER", help="The upgrade's revision. Required with --yes."
+)
 @operation_options
-def downgrade(name: str, **options: Any) -> None:
+def downgrade(name: str, revision: int | None, **options: Any) -> None:
     """Undo the last upgrade. If that had a migration, all work since then is discarded."""
     with app_changes(options["run_dir"]) as cluster:
         app = installed(cluster.applied()[1], name)
@@ -82,6 +85,9 @@ def downgrade(name: str, **options: Any) -> None:
                 f" The data will return to {format_time(point)}. All work of the last "
                 f"{format_duration(time.time() - point)} will be discarded."
             )
+        # After a repeated command, or an upgrade that has undone itself, the last is an older one.
+        if str(revision) != number and (options["yes"] or revision is not None):
+            raise AppError(f"{warning} If you mean this upgrade, give --revision {number}.")
         if not options["yes"]:
             screen.confirm(warning, as_json=options["as_json"], retype=app.name if point else "")
     options["yes"] = True
