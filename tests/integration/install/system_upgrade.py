@@ -1,5 +1,7 @@
 """Offers the packages of Debian 13 to an installed node with Debian 12."""
 
+import hashlib
+import re
 import shutil
 import tempfile
 from pathlib import Path
@@ -11,20 +13,41 @@ from tests.lab.netns import run
 
 def offer_debian_13(node: Node) -> None:
     """Give a node a source with the packages that its upgrade needs. Raises LabError."""
-    directory = node.site.repository / "trixie"
-    if not directory.exists():  # The nodes of a site have the same packages.
+    if not (directory := node.site.repository / "trixie").exists():
+        shutil.copytree(_downloaded(node), directory)  # The nodes of a site have the same packages.
+    source = f"deb [trusted=yes] file:{REPOSITORY}/trixie ./\n"
+    node.write("/etc/apt/sources.list.d/trixie.list", source)
+
+
+def _downloaded(node: Node) -> Path:
+    """Return a cached repository with the packages that the upgrade of a node needs."""
+    names = re.findall(r"(?m)^Package: (.*)", node.read("/var/lib/dpkg/status"))
+    key = hashlib.sha256(" ".join(sorted(names)).encode()).hexdigest()[:16]
+    if not (directory := images.CACHE / f"upgrade-to-trixie-{key}").exists():
         options = {
             "Dir::State::status": node.file("/var/lib/dpkg/status"),
             "Dir::State::extended_states": node.file("/var/lib/apt/extended_states"),
             "APT::Install-Recommends": "false",
         }
-        with tempfile.TemporaryDirectory() as scratch:
+        with tempfile.TemporaryDirectory(dir=images.CACHE) as scratch:
             images.private_apt(Path(scratch), "trixie", "full-upgrade", "-dy", options=options)
-            shutil.move(f"{scratch}/archives", directory)
-        index = run("env", "-C", str(directory), "dpkg-scanpackages", "--hash=sha256", ".")
-        (directory / "Packages").write_text(index)
-    source = f"deb [trusted=yes] file:{REPOSITORY}/trixie ./\n"
-    node.write("/etc/apt/sources.list.d/trixie.list", source)
+            archives = Path(scratch, "archives")
+            for package in archives.glob("*.deb"):
+                _decompress(package)
+            index = run("env", "-C", str(archives), "dpkg-scanpackages", "--hash=sha256", ".")
+            (archives / "Packages").write_text(index)
+            archives.rename(directory)
+    return directory
+
+
+def _decompress(package: Path) -> None:
+    """Otherwise xz would take much of each node's upgrade."""
+    with tempfile.TemporaryDirectory() as scratch:
+        script = (
+            'ar x "$0"; find -name "*.xz" -exec xz -d {} +; '
+            'rm "$0"; ar rc "$0" debian-binary control.tar* data.tar*'
+        )
+        run("env", "-C", scratch, "sh", "-ec", script, str(package))
 
 
 def unpacked(*packages: str) -> Path:

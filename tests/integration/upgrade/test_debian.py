@@ -1,17 +1,22 @@
-"""hamgr 0.3, Debian 12 and PostgreSQL 15 are upgraded by docs/how-to/upgrade.md, under writes."""
+"""hamgr 0.3, Debian 12 and PostgreSQL 15 are upgraded by docs/how-to/upgrade.md, under writes.
+
+The tests share a cluster, and run in this order. HAMGR_SITE names a cluster that is kept.
+"""
 
 import json
 import os
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.integration.install import images
+from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.install.system_upgrade import offer_debian_13
-from tests.integration.postgresql.writer import DATABASE
+from tests.integration.postgresql.writer import DATABASE, Writer
 from tests.integration.security.database_members import VERSION_0_3, install, use_release
 from tests.integration.upgrade.cluster import OPERATION_S, OPTIONS, UPGRADE, Upgradable
 from tests.integration.upgrade.newer_postgresql import NEW, OLD, conversion_s
@@ -19,11 +24,15 @@ from tests.soak.database import running
 
 pytestmark = [
     pytest.mark.nightly,
-    pytest.mark.timeout(7200),
+    pytest.mark.timeout(3600),
     pytest.mark.skipif(images.RELEASE != "bookworm", reason="it begins with Debian 12"),
 ]
-_NAMES = "CREATE TABLE names (name text COLLATE english PRIMARY KEY)"
+_GLIBC_INDEX = (
+    "CREATE COLLATION english (locale = 'en_US.UTF-8')",
+    "CREATE INDEX ON words (word COLLATE english)",
+)
 _COLLATION = "SELECT collversion FROM pg_collation WHERE collname = 'english'"
+_DPKG_OPTIONS = "force-unsafe-io\npath-exclude=/usr/share/doc/*\npath-exclude=/usr/share/man/*/*\n"
 
 
 class WithLocale(Upgradable):
@@ -35,12 +44,66 @@ class WithLocale(Upgradable):
 
     def create_schema(self, primary: Node) -> None:
         super().create_schema(primary)
-        collation = "CREATE COLLATION english (locale = 'en_US.UTF-8')"
-        self.sql(primary, collation, _NAMES, database=DATABASE)
+        self.sql(primary, *_GLIBC_INDEX, database=DATABASE)
 
 
-def upgrade_hamgr(cluster: Upgradable, package: Path) -> None:
-    primary = cluster.holder()
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[WithLocale]:
+    with pytest.MonkeyPatch.context() as patches:
+        use_release(patches, VERSION_0_3)
+        with running(WithLocale, OPTIONS, os.environ.get("HAMGR_SITE", "")) as installed:
+            patches.undo()
+            with installed.single_holder():
+                yield installed
+
+
+@pytest.fixture(scope="module")
+def client(cluster: WithLocale) -> Writer:
+    return cluster.write(per_second=2)
+
+
+@pytest.fixture
+def writer(cluster: WithLocale, client: Writer) -> Iterator[Writer]:
+    """The client of all tests, none of whose commits may be missing after any of them."""
+    cluster.wait_written(client)
+    began = time.monotonic_ns()
+    yield client
+    cluster.assert_nothing_lost(client)
+    print(f"writes paused for at most {client.longest_gap_s(began):.1f} s")  # noqa: T201
+
+
+def has_debian_13(node: Node) -> bool:
+    return "trixie" in node.read("/usr/lib/os-release")
+
+
+def upgrade_debian(nodes: list[Node], directory: Path) -> None:
+    for node in nodes:
+        offer_debian_13(node)
+        node.run("sed -i s/trixie/bookworm/ /etc/apt/sources.list.d/*")  # The playbook changes it.
+        node.write("/etc/apt/apt.conf.d/minimal", "APT::Install-Recommends false;\n")
+        node.write("/etc/dpkg/dpkg.cfg.d/quick", _DPKG_OPTIONS)
+    variables = {
+        "hamgr_release": "trixie",
+        "hamgr_group": "all",
+        "hamgr_wait": 600,
+        "ansible_ssh_private_key_file": str(nodes[0].file(".ssh/id_ed25519")),
+        "ansible_ssh_common_args": "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no",
+        "ansible_pipelining": True,
+        "ansible_user": "root",
+    }
+    inventory = "".join(f"{node.address}," for node in nodes)
+    playbook = str(images.ROOT / "packaging/ansible/patch.yml")
+    command = ("ansible-playbook", "-i", inventory, "-e", json.dumps(variables), playbook)
+    environment = {"PATH": f"{os.defpath}:/usr/sbin", "LC_ALL": "C.UTF-8", "HOME": str(directory)}
+    subprocess.run(nodes[0].site.client_command(*command), env=environment, input="", check=True)
+    assert all(map(has_debian_13, nodes))
+    for node in nodes:
+        node.flush()  # dpkg would have done that without force-unsafe-io.
+
+
+def test_hamgr_is_upgraded(cluster, writer):
+    cluster.wait_healthy()
+    primary, package = cluster.holder(), images.build_package()
     primary.run("hamgr maintenance on --yes")
     cluster.site.each(lambda node: install(node, package))
     for node in (*cluster.others(primary), primary):
@@ -51,52 +114,55 @@ def upgrade_hamgr(cluster: Upgradable, package: Path) -> None:
     cluster.wait_healthy("pending_restart")
 
 
-def upgrade_debian(cluster: Upgradable, directory: Path) -> None:
-    for node in cluster.nodes:
-        offer_debian_13(node)
-        node.run("sed -i s/trixie/bookworm/ /etc/apt/sources.list.d/*")  # The playbook changes it.
-        node.write("/etc/apt/apt.conf.d/minimal", "APT::Install-Recommends false;\n")
-        node.write("/etc/dpkg/dpkg.cfg.d/quick", "force-unsafe-io\npath-exclude=/usr/share/doc/*\n")
-    variables = {
-        "hamgr_release": "trixie",
-        "hamgr_group": "all",
-        "hamgr_wait": 600,
-        "ansible_ssh_private_key_file": str(cluster.nodes[0].file(".ssh/id_ed25519")),
-        "ansible_ssh_common_args": "-o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no",
-        "ansible_pipelining": True,
-        "ansible_user": "root",
-    }
-    inventory = "".join(f"{node.address}," for node in cluster.nodes)
-    playbook = str(images.ROOT / "packaging/ansible/patch.yml")
-    command = ("ansible-playbook", "-i", inventory, "-e", json.dumps(variables), playbook)
-    environment = {"PATH": f"{os.defpath}:/usr/sbin", "LC_ALL": "C.UTF-8", "HOME": str(directory)}
-    subprocess.run(cluster.site.client_command(*command), env=environment, input="", check=True)
+def test_two_nodes_get_debian_13(cluster, writer, tmp_path):
+    primary = cluster.holder()
+    upgrade_debian([primary, cluster.others(primary)[0]], tmp_path)
 
 
-def test_whole_path_loses_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    package = use_release(monkeypatch, VERSION_0_3)
-    with running(WithLocale, OPTIONS, os.environ.get("HAMGR_SITE", "")) as cluster:
-        cluster.wait_healthy()
-        writer = cluster.write(per_second=2)
-        with cluster.single_holder():
-            upgrade_hamgr(cluster, package)
-            upgrade_debian(cluster, tmp_path)
-            assert all("trixie" in node.read("/usr/lib/os-release") for node in cluster.nodes)
-            cluster.wait_replicated(writer.commits(), OLD)
-            primary, began = cluster.holder(), time.monotonic_ns()
-            assert cluster.sql(primary, _COLLATION, database=DATABASE) == ["2.41"]
+def test_cluster_with_both_releases_names_the_difference_and_fails_over(cluster, writer):
+    [old] = (node for node in cluster.nodes if not has_debian_13(node))
 
-            print(primary.run(UPGRADE, OPERATION_S))  # noqa: T201
-            assert writer.longest_gap_s(began) <= conversion_s(primary) + 15
-            cluster.wait_replicated(writer.commits(), NEW)
+    def mismatches() -> list[str]:
+        problems = status(old)["problems"]
+        return [each["text"] for each in problems if each["code"] == "environment_mismatch"]
 
-            primary.power_off()
-            cluster.holder(other_than=primary)
-            cluster.assert_nothing_lost(writer)
-            cluster.site.heal()
-            cluster.wait_replicated(commits := writer.commits(), NEW)
-        writer.stop()
-        at = cluster.mark("kept")
-        cluster.mark("discarded")
-        assert cluster.restore(at) == {"kept"}
-        cluster.wait_replicated(commits, NEW)
+    with cluster.searched():
+        if cluster.holder() != old:
+            old.run(f"hamgr switchover crm --to {old} --yes")
+        wait_for(lambda: sum("english" in each for each in mismatches()) == 2, "the reports", 400)
+        old.power_off()
+        primary = cluster.holder(other_than=old)
+    assert cluster.sql(primary, _COLLATION, database=DATABASE) == ["2.41"]
+    cluster.site.heal()
+
+
+def test_last_node_gets_debian_13(cluster, writer, tmp_path):
+    upgrade_debian([node for node in cluster.nodes if not has_debian_13(node)], tmp_path)
+    cluster.wait_replicated(writer.commits(), OLD)
+
+
+def test_postgresql_is_upgraded(cluster, writer):
+    primary, began = cluster.holder(), time.monotonic_ns()
+    print(primary.run(UPGRADE, OPERATION_S))  # noqa: T201
+    print(f"the conversion took {(took_s := conversion_s(primary)):.1f} s")  # noqa: T201
+    with cluster.searched():
+        cluster.wait_written(writer)
+    assert writer.longest_gap_s(began) <= took_s + 15
+    cluster.wait_replicated(writer.commits(), NEW)
+
+
+def test_upgraded_cluster_survives_a_power_cut(cluster, writer):
+    primary = cluster.holder()
+    primary.power_off()
+    cluster.holder(other_than=primary)
+    cluster.assert_nothing_lost(writer)
+    cluster.site.heal()
+    cluster.wait_replicated(writer.commits(), NEW)
+
+
+def test_upgraded_cluster_restores_a_backup(cluster, client):
+    client.stop()
+    at = cluster.mark("kept")
+    cluster.mark("discarded")
+    assert cluster.restore(at) == {"kept"}
+    cluster.wait_replicated(client.commits(), NEW)
