@@ -1,6 +1,6 @@
 """The job that saves an application's directories and configuration, and expires old backups.
 
-Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty]
+Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty] [urgent]
 
 A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
 of the previous one. Any file that exists for that long in the period is thus in a snapshot.
@@ -41,7 +41,7 @@ from hamgr.admin.apps.repository import (
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import bundle, files
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import KEY_FILE, REPORT, Application
+from hamgr.config.apps.application import KEY_FILE, REPORT, URGENT, Application
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
@@ -108,6 +108,9 @@ class AppBackupRun:
             self._repository.require_owner(self._app, self._secrets)
         except MissingRepository as error:  # An empty mount point must not become the repository.
             raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
+        if URGENT in arguments:
+            yield from self._save_files(may_be_empty=False)
+            return
         try:
             self._save_configuration(saved)
             yield from self._save_files(ALLOW_EMPTY in arguments)
@@ -295,7 +298,7 @@ def saved_configuration(
 
 def main(name: str, *arguments: str) -> None:
     """Run the job. The last line of the output is the result. Exit with status 1 on failure."""
-    os.nice(10)
+    os.nice(0 if URGENT in arguments else 10)
     try:
         text = split_header(load_configuration(Path(files.APPLIED).parent).document).document
         config = parse(text, placeholders=True).config

@@ -19,12 +19,19 @@ from hamgr.admin.operations.apps import RestartApp
 from hamgr.admin.operations.downtime import Downtime, find_application, run_job
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.groups import check_stop
-from hamgr.admin.operations.procedure import Procedure, cluster_of, require_no_trial, started_group
+from hamgr.admin.operations.procedure import (
+    Procedure,
+    cluster_of,
+    has_ended,
+    is_down,
+    require_no_trial,
+    started_group,
+)
 from hamgr.admin.operations.releases import ReleaseChange, reports, running_on
 from hamgr.admin.operations.revision import applied_record, await_revision
 from hamgr.client import jobs
 from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.config.apps.application import FILES_JOB, UPGRADE_JOB
+from hamgr.config.apps.application import FILES_JOB, UPGRADE_JOB, URGENT
 from hamgr.config.apps.table import StoredRelease
 from hamgr.model.jobs import Run
 from hamgr.model.types import GroupName
@@ -76,6 +83,7 @@ class UpgradeApp(Procedure, frozen=True):
         if self.only_rehearses:
             return ""
         if self.migrates:
+            _require_no_stray(inputs, self.app)
             return "After a rehearsal, users will get a maintenance page during the migration."
         unverified = "" if has_backups else " Without backups, hamgr cannot rehearse that."
         return f"Both versions will serve users from the same database for a while.{unverified}"
@@ -154,6 +162,7 @@ class UpgradeApp(Procedure, frozen=True):
         """Run the steps of the downtime, and describe their durations."""
         run, downtime, app = change.run, Downtime(change.run, self.app), change.app
         downtime.begin(self.name, planned_s, keeps_backups=True)
+        run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
         point = int(
             run.remember("restore point", lambda: _next_second(run.inputs(), app.group("db")))
         )
@@ -161,7 +170,7 @@ class UpgradeApp(Procedure, frozen=True):
         def switch() -> None:
             digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
             time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
-            run.remember("files", lambda: run_job(run, app.group("backup"), FILES_JOB).text)
+            run.remember("files", lambda: run_job(run, app.group("backup"), FILES_JOB, URGENT).text)
             await_revision(run, digest)
             change.await_software([*app.nodes])
             if len(versions := _versions(run.inputs(), self.app)) > 1:
@@ -178,7 +187,10 @@ class UpgradeApp(Procedure, frozen=True):
         run.remember(_CHECKED, lambda: "")
         downtime.end()
         _back_up(run, self.app)
-        return f"; the software took {software}, the migration {migration}, the start {started}"
+        return (
+            f"; the files and the software took {software}, the migration {migration}, "
+            f"the start {started}"
+        )
 
     def _adding(self, run: OperationAttempt, release: StoredRelease) -> Callable[[str], str]:
         number = run.remember(_RELEASE, lambda: str(applied_record(run.run_dir).revision + 1))
@@ -201,6 +213,7 @@ class DowngradeApp(Procedure, frozen=True):
         _check_changeable(inputs, self.app)
         if self.restore_point:
             RestoreApp(self.app).check(inputs)
+            _require_no_stray(inputs, self.app)
         else:
             started_group(inputs, f"{self.app}-app")
         return ""
@@ -226,6 +239,8 @@ class DowngradeApp(Procedure, frozen=True):
             self._restore.await_target(run)
             self._restore.prepare(run)
         downtime.begin(self.name, PLANNED_S)
+        if not run.checkpoint.failure:  # Otherwise the servers have not been open since the check.
+            run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
         if self.restore_point:
             notes = self._restore.replace(run)
         digest = change.store(self._withdrawal)
@@ -264,6 +279,22 @@ def _check_changeable(inputs: StatusInputs, app: str) -> bool:
     check_stop(inputs, [name for name in found.groups if cluster_of(inputs).group(name)])
     require_no_trial(inputs)
     return bool(found.backup_group)
+
+
+def _require_no_stray(inputs: StatusInputs, app: str) -> None:
+    """Refuse if an unreachable node could serve its own clients with the wrong version.
+
+    Without an address, each proxy has clients, and a node can reach the database before ZooKeeper.
+    """
+    servers = cluster_of(inputs).group(f"{app}-app")
+    if not servers or cluster_of(inputs).group(f"{app}-address"):
+        return
+    for node in servers.nodes:
+        if is_down(inputs, node) and not has_ended(inputs, node):
+            raise OperationError(
+                f"{node} is unreachable, and its users would get another version than the data "
+                f"has; repair it, or switch it off and run `hamgr fence --confirm {node}`"
+            )
 
 
 def _versions(inputs: StatusInputs, app: str) -> list[str]:

@@ -7,7 +7,14 @@ import msgspec
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.model.operation import Operation
 from hamgr.model.spec import ClusterSpec, GroupSpec
-from hamgr.model.types import GroupName, Maintenance, NodeName
+from hamgr.model.types import (
+    GroupName,
+    Maintenance,
+    MemberState,
+    NodeName,
+    RequestKind,
+    RequestState,
+)
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
 
@@ -84,3 +91,18 @@ def is_down(inputs: StatusInputs, node: NodeName) -> bool:
     assert inputs.agent is not None
     reachable = (peer.node for peer in reachable_peers(inputs.agent))
     return node not in inputs.agents and node not in reachable
+
+
+def has_ended(inputs: StatusInputs, node: NodeName) -> bool:
+    """Return whether a node's last agent has shut down, was fenced, or is confirmed to be off."""
+    records = inputs.records
+    assert records is not None and records.plan is not None
+    if (member := records.members.get(node)) is None or member.state is MemberState.LEFT:
+        return True
+    fence = records.plan.fences.get(node)
+    confirmation = (RequestKind.CONFIRM_DOWN, node, RequestState.DONE)
+    return bool(fence and fence.lease_id >= member.lease_id) or any(
+        (each.kind, each.node, each.state) == confirmation
+        and (each.incarnation, each.generation) >= member.lease_id
+        for each in records.requests
+    )

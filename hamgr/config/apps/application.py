@@ -54,6 +54,8 @@ DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
+URGENT = "urgent"
+"""With this argument, that job saves only the directories, at normal priority: users wait."""
 DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
 POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
 """Positions within an application's ports. Galera needs three."""

@@ -85,6 +85,13 @@ def started(node: Node, *filters: str) -> list[str]:
     return re.findall(r"notes (\S+) runs", node.journal(*filters))
 
 
+def switch_s(node: Node, since: int) -> float:
+    """Return for how long the unit that changes a node's software has run."""
+    log = node.journal("-o", "short-unix", "-u", "hamgr-software.crm.service", f"--since=@{since}")
+    first, *_, last = map(float, re.findall(r"(?m)^\d+\.\d+", log))
+    return round(last - first, 1)
+
+
 def upgrade(node: Node, options: str, status: int = 0) -> str:
     result = node.attempt(f"hamgr app upgrade --yes {options}", UPGRADE_S)
     print(output := result.stdout + result.stderr)  # noqa: T201 - shown only for a failed test
@@ -129,9 +136,12 @@ def test_migration_has_a_short_and_planned_maintenance_page(app: App) -> None:
     assert closed and all(code == 503 and retry for _, code, retry in closed)
     report = json.loads(node.run(f"hamgr report --json --since {format_time(began)}"))["summary"]
     assert report["planned_s"] > report["down_s"] / 2
-    parts = [int(each) for each in re.findall(r"(\d+) s\b", output.strip().splitlines()[-1])]
-    print(f"the page lasted {(page_s := closed[-1][0] - closed[0][0]):.0f} s")  # noqa: T201
-    assert len(parts) == 3 and page_s <= sum(parts) + OVERHEAD_S
+    # The backup of the files and the new revision are hamgr's overhead.
+    software_s = max(switch_s(each, began) for each in app.cluster.site.nodes)
+    [times] = re.findall(r"the migration (\d+) s, the start (\d+) s", output)
+    page_s, parts = closed[-1][0] - closed[0][0], (software_s, *map(int, times))
+    print(f"the page lasted {page_s:.1f} s; software, migration and start: {parts}")  # noqa: T201
+    assert page_s <= sum(parts) + OVERHEAD_S
 
 
 @pytest.mark.parametrize("defect", ["half", "sick"])
@@ -202,7 +212,11 @@ def test_downgrade_needs_a_confirmation_and_discards_only_later_work(app: App) -
     upgrade(node, versions.by_setting)
     session.write(after := f"after-{versions.new}")
     assert node.attempt("hamgr app downgrade").returncode == 1
-    print(node.run("hamgr app downgrade --yes", UPGRADE_S))  # noqa: T201
+    refusal = node.attempt("hamgr app downgrade --yes")
+    assert refusal.returncode == 1
+    command = f"hamgr app downgrade --yes {re.findall('--revision [0-9]+', refusal.stderr)[0]}"
+    print(node.run(command, UPGRADE_S))  # noqa: T201
+    assert node.attempt(command).returncode == 1
     app.cluster.wait_healthy()
     assert {before, after} & session.records() == {before} and session.download(name) == b"kept"
     versions.assert_serving(versions.old)

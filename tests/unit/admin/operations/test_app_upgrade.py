@@ -19,6 +19,7 @@ from hamgr.config.apps.table import StoredRelease
 from hamgr.model.jobs import JobReply, Run, RunState, Trigger
 from hamgr.model.probes import Expectations, ExpectedApplication
 from hamgr.model.records import ConfigRecord
+from hamgr.model.types import SECOND
 from hamgr.ports import AppReport
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.config.applications import TABLE, stored_text
@@ -93,12 +94,14 @@ class Site:
         if request["do"] != "job":
             return self.cluster.command(run_dir, request, *rest)
         job = request["request"]
-        action = "migrate" if job.action == "query" else "".join(job.arguments) or job.name
+        action = "migrate" if job.action == "query" else " ".join((job.name, *job.arguments))
         if job.action == "cancel":
             return to_builtins(JobReply(refusal="it does not run"))
         if job.arguments == ("migrate",):
             self.migrations, self.is_migrated = self.migrations + 1, True
-        state = RunState.FAILED if action in self.failing else RunState.SUCCEEDED
+        state = (
+            RunState.FAILED if {*action.split()} & {*self.failing.split()} else RunState.SUCCEEDED
+        )
         run = Run(id=1, node="n1", trigger=Trigger.REQUEST, state=state, details={"seconds": "5"})
         return to_builtins(JobReply(run=run))
 
@@ -141,6 +144,26 @@ def test_failed_return_keeps_users_out_until_a_downgrade(site):
     site.failing = ""
     done(site.cluster, DowngradeApp("crm", "2", 1))
     assert site.is_served and not site.is_new
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_unreachable_node_with_clients_of_its_own_must_be_confirmed_off(site, is_late):
+    def fail():
+        site.cluster.on_save = lambda: None
+        site.cluster.crash("n3")
+        site.cluster.advance(5 * SECOND)
+
+    if is_late:
+        site.cluster.on_save = fail
+    else:
+        fail()
+    report = site.cluster.operate(UpgradeApp("crm", RELEASE))
+    assert report.state == ("failed" if is_late else "refused") and "n3" in report.reason
+    assert site.is_served and not site.is_new and not site.migrations
+    member, _ = site.cluster.tree["members/n3"]
+    site.cluster.ask("down", node="n3", incarnation=member.incarnation)
+    site.cluster.advance(SECOND)
+    done(site.cluster, UpgradeApp("crm", RELEASE))
 
 
 def test_nothing_is_undone_once_users_can_write(site):
