@@ -32,7 +32,7 @@ _GLIBC_INDEX = (
     "CREATE INDEX ON words (word COLLATE english)",
 )
 _COLLATION = "SELECT collversion FROM pg_collation WHERE collname = 'english'"
-_DPKG_OPTIONS = "force-unsafe-io\npath-exclude=/usr/share/doc/*\npath-exclude=/usr/share/man/*/*\n"
+_DPKG_OPTIONS = "force-unsafe-io\npath-exclude=/usr/share/doc/*\n"
 
 
 class WithLocale(Upgradable):
