@@ -109,11 +109,11 @@ class AppBackupRun:
         except MissingRepository as error:  # An empty mount point must not become the repository.
             raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
         if URGENT in arguments:
-            yield from self._save_files(may_be_empty=False)
+            yield from self._save_files(arguments)
             return
         try:
             self._save_configuration(saved)
-            yield from self._save_files(ALLOW_EMPTY in arguments)
+            yield from self._save_files(arguments)
         except ResticError:
             with suppress(ResticError):  # The repository may be full.
                 self.remove_obsolete(time.time(), is_urgent=True)
@@ -135,13 +135,13 @@ class AppBackupRun:
             *command, "--stdin", f"--stdin-filename={CONFIGURATION_FILE}", stdin=content
         )
 
-    def _save_files(self, may_be_empty: bool) -> Iterator[str]:
+    def _save_files(self, arguments: Container[str]) -> Iterator[str]:
         app = self._app
         if not app.saved_directories:
             yield "the configuration is saved"
             return
         last, used = self._last(), self._used_directories()
-        if last and not may_be_empty:
+        if last and ALLOW_EMPTY not in arguments:
             for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
                 raise AppError(
                     f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
@@ -151,7 +151,8 @@ class AppBackupRun:
         if not lines:
             began = time.time()
             lines = [self._scan(used, since="", timeout_s=None)]
-            if time.time() - began < self._interval_s / 2:  # A second one begins the next period.
+            # A second one begins the next period.
+            if URGENT not in arguments and time.time() - began < self._interval_s / 2:
                 del self._repository.snapshots
                 # Its line would say that no file is new.
                 lines = [*self._continue_period(used)[:-1], *lines]
