@@ -10,11 +10,10 @@ from contextlib import suppress
 import pytest
 
 from hamgr.options.times import format_time
-from tests.integration.app.backups import s3_repository
-from tests.integration.app.harness import KEPT_SITE, App, formed_cluster
+from tests.integration.app.harness import App, formed_cluster
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import ERRORS, Browser, Staff
-from tests.integration.install.nodes import Node, wait_for
+from tests.integration.install.nodes import STORAGE, Node, wait_for
 from tests.soak import health
 from tests.soak.background import repeating
 
@@ -24,12 +23,11 @@ UPGRADE_S, OVERHEAD_S = 1500, 15
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[App]:
+def installed() -> Iterator[App]:
     with formed_cluster(PRODUCTS["notes"]) as cluster:
-        directory = cluster.site.directory / "s3" if KEPT_SITE else tmp_path_factory.mktemp("s3")
-        with s3_repository(cluster, directory) as options:
-            cluster.app.install(options)
-            yield cluster.app
+        cluster.site.nodes[0].run(f"mkdir -p {STORAGE}/backups")
+        cluster.app.install(f"--backup {STORAGE}/backups")
+        yield cluster.app
 
 
 @pytest.fixture
