@@ -11,7 +11,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 
 from tests.integration.app import users
@@ -131,14 +131,21 @@ class AppCluster(Cluster):
             raise
 
 
+def nodes_for(
+    product: Product, count: int = 3, volumes: Mapping[str, int] | None = None
+) -> AbstractContextManager[Site]:
+    """Provide fresh nodes with the product's packages, or HAMGR_SITE if that is set."""
+    if KEPT_SITE:
+        return nullcontext(Site(KEPT_SITE))
+    return fresh_nodes(count, product.packages, volumes, product.shared())
+
+
 @contextmanager
 def formed_cluster(
     product: Product, count: int = 3, volumes: Mapping[str, int] | None = None
 ) -> Iterator[AppCluster]:
     """Yield a cluster whose nodes have the product's software, on HAMGR_SITE if that is set."""
-    with ExitStack() as stack:
-        nodes = fresh_nodes(count, product.packages, volumes, product.shared())
-        site = Site(KEPT_SITE) if KEPT_SITE else stack.enter_context(nodes)
+    with nodes_for(product, count, volumes) as site, ExitStack() as stack:
         cluster = AppCluster(site, product, stack)
         cluster.form()
         yield cluster

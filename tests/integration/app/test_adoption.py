@@ -47,10 +47,12 @@ def old(request: pytest.FixtureRequest) -> SingleServer:
     return SINGLE_SERVERS[request.param]
 
 
+only_notes = pytest.mark.parametrize("old", ["notes"], indirect=True)
+
+
 @pytest.fixture
 def notes(old: SingleServer) -> SingleNotes:
-    if not isinstance(old, SingleNotes):
-        pytest.skip("this test is for PostgreSQL")
+    assert isinstance(old, SingleNotes)
     return old
 
 
@@ -123,6 +125,7 @@ def waited_s(staff: Staff, since: float) -> float:
     return sum(gaps)
 
 
+@only_notes
 def test_refusals_change_nothing(cluster: AppCluster, notes: SingleNotes) -> None:
     n1, n2, n3 = cluster.site.nodes
     before, session = revision(n1), log_in(cluster, n1.address)
@@ -145,6 +148,7 @@ def test_refusals_change_nothing(cluster: AppCluster, notes: SingleNotes) -> Non
     assert revision(n1) == before and session.download(name) == b"kept"
 
 
+@only_notes
 def test_application_cannot_run_code_as_the_superuser(
     cluster: AppCluster, notes: SingleNotes
 ) -> None:
@@ -209,6 +213,7 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
         assert run.result().returncode == 0 and "cannot be set up" not in run.result().stdout
         cutover_s = waited_s(staff, began)
     staff.assert_nothing_lost()
+    print(f"users waited {restart_s + cutover_s:.0f} s; the limit is {limit_s:.0f} s")  # noqa: T201
     assert restart_s + cutover_s <= limit_s
 
 
@@ -246,6 +251,7 @@ def hand_written(cluster: AppCluster, notes: SingleNotes) -> None:
     n1.run("hamgr config apply --yes --no-rollback --no-test 0.3.toml", INSTALL_S)
 
 
+@only_notes
 def test_groups_of_version_0_3_are_converted(cluster: AppCluster, notes: SingleNotes) -> None:
     n1, n2, _ = cluster.site.nodes
     if "[group.web]" not in n2.read("/etc/hamgr/hamgr.toml"):

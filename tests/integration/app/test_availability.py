@@ -2,6 +2,7 @@
 
 import re
 import socket
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -31,7 +32,9 @@ def app(installed: App) -> Iterator[App]:
 
 
 def assert_scheduler_runs(app: App, session: Session) -> None:
+    began = time.monotonic()
     wait_for(session.start_job(), "the scheduler", 2 * app.product.scheduler_period_s)
+    print(f"the scheduler ran after {time.monotonic() - began:.0f} s")  # noqa: T201
     app.product.assert_notifies(session)
 
 

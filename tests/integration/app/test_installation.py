@@ -118,6 +118,17 @@ def test_switchover_fails_no_request(app: App) -> None:
     staff.assert_no_failure()
 
 
+@pytest.mark.affected
+def test_node_reads_at_once_what_another_has_written(app: App) -> None:
+    # Without a program that must start, each read comes before a cached size would expire.
+    writer, reader, _ = (
+        node.run_directory.parent / "srv/hamgr/crm/growing" for node in app.cluster.site.nodes
+    )
+    for size in range(5):
+        writer.write_bytes(b"x" * size)
+        assert reader.stat().st_size == size and reader.read_bytes() == b"x" * size
+
+
 def test_private_ports_are_closed_again_after_a_flush(app: App) -> None:
     node = app.cluster.site["n3"]
     node.run("nft 'flush ruleset; add table inet own'")

@@ -6,11 +6,11 @@ import shutil
 
 import pytest
 
-from tests.integration.app.harness import INSTALL_S, TIMING
-from tests.integration.app.products import Product
+from tests.integration.app.harness import INSTALL_S, TIMING, nodes_for
+from tests.integration.app.products import Notes
 from tests.integration.install import guide
 from tests.integration.install.cluster import VIP, Cluster
-from tests.integration.install.nodes import REPOSITORY, Site, fresh_nodes
+from tests.integration.install.nodes import REPOSITORY, Site
 from tests.integration.postgresql import tryton_cache
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
@@ -47,7 +47,7 @@ class Reader:
 def test_tutorial_leads_to_a_crm_that_survives_a_power_cut() -> None:
     wheels = tryton_cache.installation(database=False).wheels
     # The nodes reach no mirror or index, so they have the Debian packages already.
-    with fresh_nodes(packages=Product.packages) as site:
+    with nodes_for(Notes()) as site:  # Unlike Tryton(), this provides no programs.
         shutil.copytree(wheels, site.repository / "wheels")
         for node in site.nodes:
             node.write("/etc/pip.conf", f"[global]\nno-index=yes\nfind-links={REPOSITORY}/wheels\n")

@@ -13,7 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Protocol
 
-from tests.integration.postgresql.users import PAUSE_S, TIMEOUT_S, Request, Users
+from tests.integration.postgresql.users import (
+    PAUSE_S,
+    TIMEOUT_S,
+    Request,
+    Users,
+    failures,
+    longest_s,
+)
 from tests.lab import netns
 
 ERRORS = (OSError, http.client.HTTPException)
@@ -132,6 +139,16 @@ class Staff(Users):
                 error = repr(failure)
             self.requests.append(Request(user, began, time.monotonic(), reference, error))
 
+    def summary(self) -> str:
+        """Return the figures, and the first failed requests with times that a journal shows."""
+        failed, offset = failures(self.requests), time.time() - time.monotonic()
+        counts = f"{len(failed)} of {len(self.requests)} requests failed"
+        lines = [f"{counts}; the longest took {longest_s(self.requests):.1f} s"]
+        for each in failed[:5]:
+            began = time.strftime("%T", time.localtime(each.began + offset))
+            lines.append(f"  from {began} for {each.ended - each.began:.1f} s: {each.error}")
+        return "\n".join(lines)
+
     def assert_nothing_lost(self) -> None:
         """Fail unless each original login still works, and all records and files exist."""
         written = {each.reference for each in self.requests if each.reference and not each.error}
@@ -143,7 +160,7 @@ class Staff(Users):
 
     def assert_no_failure(self) -> None:
         """Fail if any request has failed."""
-        failed = [each for each in self.requests if each.error]
+        failed = failures(self.requests)
         assert not failed, "\n".join(map(str, failed))
 
 
@@ -162,3 +179,4 @@ def working(sessions: list[Session]) -> Iterator[Staff]:
             staff.stopped.set()
     for worker in workers:
         worker.result()
+    print(staff.summary())  # noqa: T201

@@ -1,77 +1,34 @@
 """The role and the playbooks, run by Debian's Ansible over SSH with the inventory of the guide."""
 
-import os
-import re
 import shutil
 import subprocess
 from contextlib import ExitStack
-from textwrap import dedent
 
 import pytest
 
 from tests.integration.install.cluster import NODES
-from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import fresh_nodes
 from tests.integration.operations.cluster import OperatedCluster
+from tests.integration.operations.playbooks import SOURCE, Playbooks, execute
 from tests.soak.database import Options
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
-
-SOURCE = ROOT / "packaging/ansible"
-ENVIRONMENT = {"PATH": os.defpath + ":/usr/sbin", "LC_ALL": "C.UTF-8"}
-SSH = "-o ControlMaster=auto -o ControlPersist=15 -o UserKnownHostsFile=/dev/null"
-
-
-def execute(argv, directory, **variables):
-    result = subprocess.run(
-        argv,
-        cwd=directory,
-        env={**ENVIRONMENT, "HOME": str(directory), **variables},
-        input="",
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        check=False,
-    )
-    print(result.stdout)  # noqa: T201 - pytest shows this only for a failed test
-    return result
 
 
 class AnsibleCluster(OperatedCluster):
     packages = (*OperatedCluster.packages, "python3-apt")
 
     def deploy(self, directory):
-        self.directory = shutil.copytree(SOURCE, directory, dirs_exist_ok=True)
-        self.file = directory / "hamgr.toml"
-        self.file.write_text(NODES + self.configuration())
-        guide = (ROOT / "docs/how-to/ansible.md").read_text()
-        (directory / "inventory.yml").write_text(dedent(guide.split("```yaml")[1].split("```")[0]))
+        playbooks = Playbooks(self.site, directory, NODES + self.configuration())
+        self.file, self.play, self.changes = playbooks.file, playbooks.play, playbooks.changes
         (directory / "host_vars").mkdir()
         package = next(self.site.repository.glob("hamgr_*.deb"))
         (directory / "host_vars/n3.yml").write_text(f"hamgr_package: {package}\n")
-        shutil.copy(self.nodes[0].file(".ssh/id_ed25519"), directory / "key")
         self.site.each(self.prepare)
         # Unlike an installed system, the image lacks this directory, which the apt module needs.
         self.site.each(lambda node: node.run("mkdir -p /var/lib/apt/lists/partial"))
         self.first_run = self.play("site.yml", "-vvv")
         self.create_schema(self.holder())
-
-    def play(self, *arguments, succeeds=True):
-        result = execute(
-            self.site.client_command("ansible-playbook", "-i", "inventory.yml", *arguments),
-            self.directory,
-            ANSIBLE_PRIVATE_KEY_FILE=str(self.directory / "key"),
-            ANSIBLE_HOST_KEY_CHECKING="false",
-            ANSIBLE_PIPELINING="true",
-            ANSIBLE_SSH_ARGS=SSH,
-        )
-        assert (result.returncode == 0) is succeeds
-        return result.stdout
-
-    def changes(self, *arguments):
-        counts = re.findall(r" changed=(\d+) ", self.play("site.yml", *arguments))
-        assert len(counts) == len(self.nodes)
-        return sum(map(int, counts))
 
     def boots(self):
         return {node.run("cat /proc/sys/kernel/random/boot_id") for node in self.nodes}
