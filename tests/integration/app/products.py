@@ -190,6 +190,10 @@ class Creme(Product):
         programs = creme_cache.installation().environment
         return [Path(f"{programs}:{creme_cache.PREFIX}")]
 
+    def first_login(self, browser: Browser, password: str) -> None:
+        # On any server, two simultaneous first uploads create two folders, and all others fail.
+        self.log_in(browser, password).upload(b"first")
+
     def assert_closed(self, node: Node, browser: Browser) -> None:
         with pytest.raises(OSError, match="lacks"):
             self.log_in(browser, creme_cache.PASSWORD)
