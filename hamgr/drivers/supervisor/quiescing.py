@@ -68,7 +68,7 @@ class Quiescing:
         self._tasks: set[asyncio.Task[None]] = set()
         self._runs: dict[int, asyncio.Task[None]] = {}
         self._latest: dict[GroupName, asyncio.Task[None]] = {}
-        self._drains: set[asyncio.Task[None]] = set()
+        self._drains: dict[asyncio.Task[None], GroupName] = {}
 
     def configure(self, services: Iterable[ServiceConfig[Any]]) -> None:
         """Find the proxies and poolers among all services of the cluster."""
@@ -161,31 +161,39 @@ class Quiescing:
                     await self._order([*proxies, *poolers], None)
                     return
                 drain = self._spawn(self._drain(proxies))
-                self._drains.add(drain)
-                drain.add_done_callback(self._drains.discard)
+                self._drains[drain] = effect.group
+                drain.add_done_callback(self._drains.pop)
                 await drain
+                held = {name: self._latest[name] for name in (effect.group, *self._drains.values())}
                 if poolers and self._drains:
                     # The requests for which another group's proxy waits need the database.
                     await asyncio.wait(self._drains)
-                await self._pause(poolers)
+                await self._pause(poolers, held)
 
     async def _drain(self, proxies: list[_Participant]) -> None:
         orders = (self._order([each], each.group.timeout / SECOND) for each in proxies)
         for obstacles in await asyncio.gather(*orders):
             _warn(obstacles)
 
-    async def _pause(self, poolers: list[_Participant]) -> None:
+    async def _pause(
+        self, poolers: list[_Participant], held: dict[GroupName, asyncio.Task[None]] | None = None
+    ) -> None:
         """Pause all poolers. Between attempts, they serve the clients that have had to wait.
 
         A transaction may itself wait for one that the pause holds back, so one long attempt would
-        delay all clients and still fail.
+        delay all clients and still fail. `held` has the groups that leave at the same time, with
+        their `prepare`. Their proxies renew their holds, or else they would admit requests again
+        that the move of the VIP then ends.
         """
         limit_s = max((each.group.timeout for each in poolers), default=0) / SECOND
         deadline, within_s = time.monotonic() + limit_s, min(FIRST_ATTEMPT_S, limit_s)
         while obstacles := await self._order(poolers, within_s):
             if deadline - time.monotonic() < BETWEEN_ATTEMPTS_S + FIRST_ATTEMPT_S:
                 break
-            await asyncio.gather(self._order(poolers, None), asyncio.sleep(BETWEEN_ATTEMPTS_S))
+            names = [name for name, action in (held or {}).items() if self._latest[name] is action]
+            renewals = (self._drain(self._participants(name, is_pooled=False)) for name in names)
+            pause = asyncio.sleep(BETWEEN_ATTEMPTS_S)
+            await asyncio.gather(self._order(poolers, None), pause, *renewals)
             within_s = max(FIRST_ATTEMPT_S, min(2 * within_s, deadline - time.monotonic()))
         _warn(obstacles)
 

@@ -124,6 +124,23 @@ def test_poolers_are_paused_after_the_proxies_have_drained():
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_proxies_keep_holding_while_the_poolers_need_further_attempts(is_withdrawn):
+    async def scenario():
+        site = Site()
+        site.obstacles = ["a transaction"]
+        site.run(1, "db")
+        site.run(2, "web")
+        await site.until(lambda: site.lines)
+        if is_withdrawn:
+            site.run(3, "web", "unprepare")
+        site.drained.set()
+        await site.until(lambda: site.answers.qsize() == 2 + is_withdrawn)
+        assert site.lines.count("hold web n1") == (1 if is_withdrawn else 2)
+
+    asyncio.run(scenario())
+
+
 def test_withdrawn_move_releases_the_clients():
     async def scenario():
         site = Site()
