@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 TABLE = """
 [app.crm]
-profile = "/root/notes.toml"
+profile = "{profile}"
 address = "10.0.0.100/24"
 hostname = "crm.example.com"
 """
@@ -22,10 +22,9 @@ hostname = "crm.example.com"
 
 def test_role_installs_the_application_once(tmp_path: Path) -> None:
     with nodes_for(Notes()) as site, ExitStack() as stack:
-        cluster, playbooks = (
-            AppCluster(site, Notes(), stack),
-            Playbooks(site, tmp_path, NODES + TABLE),
-        )
+        cluster = AppCluster(site, Notes(), stack)
+        table = TABLE.format(profile=site["n1"].run("realpath notes.toml").strip())
+        playbooks = Playbooks(site, tmp_path, NODES + table)
         site.each(cluster.prepare)
         options = ("-e", f"hamgr_timing={TIMING}")
         output = playbooks.play("site.yml", "-vvv", *options)
