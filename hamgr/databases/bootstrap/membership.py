@@ -789,8 +789,12 @@ def _leaves_for_restore(own: BootstrapReport, peers: Mapping[NodeName, Bootstrap
     """Return whether it is the member's turn to leave a group whose data is replaced (M27)."""
     if own.is_restoring:
         return own.server.phase in WORKING and own.server.component == (own.node,)
-    is_member = own.server.phase in (ServerPhase.REPLICA, ServerPhase.RECOVERING) or own.is_entering
-    return is_member and any(peer.is_restoring and peer.is_valid_primary for peer in peers.values())
+    primary = next((p for p in peers.values() if p.is_restoring and p.is_valid_primary), None)
+    if primary is None or own.server.phase is not ServerPhase.REPLICA:
+        return bool(primary) and (own.is_entering or own.server.phase is ServerPhase.RECOVERING)
+    # If two members left at once, the primary could lose its majority, and another be the founder.
+    later = {n for n, p in peers.items() if n > own.node and p.server.phase is ServerPhase.REPLICA}
+    return {*primary.server.component} <= {primary.node, own.node, *later}
 
 
 def _awaits_bootstrap(peers: Mapping[NodeName, BootstrapReport]) -> bool:

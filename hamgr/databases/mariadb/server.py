@@ -120,6 +120,7 @@ class MariadbServer(SelfElectingServer):
         self._binary_log = self._upgrade_error = ""
         self._space_error = ""
         """Why the present join cannot make a full copy."""
+        self._is_joining = False
         self._needs_copy = False
         """Galera has begun a full copy since the member last worked."""
         self._usage, self._scanned_at = Usage(), -float("inf")
@@ -226,7 +227,7 @@ class MariadbServer(SelfElectingServer):
             self._directory.finish()
             self._cache_marker.touch()
             self._unreplicated.load()
-            self._space_error, self._needs_copy = "", False
+            self._space_error, self._needs_copy, self._is_joining = "", False, False
         self._position = GaleraPosition(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
         has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
@@ -443,6 +444,7 @@ class MariadbServer(SelfElectingServer):
             raise ServerError(self._space_error)
         await self.stop()
         await run_blocking(lambda: self._directory.begin_join(self.entries() if has_data else ()))
+        self._is_joining = True
         try:
             # The comma lets Galera use another donor if this one is busy.
             await self._run_member(
@@ -517,9 +519,10 @@ class MariadbServer(SelfElectingServer):
                 state.set_provider_option(session, "pc.weight=1")
 
     async def stop(self) -> None:
-        """Shut the server down. During a full copy, it would ignore that until the copy ends."""
-        if self._seen.is_copying:
-            self.kill()  # The next start returns to the previous data (rule M24).
+        """Shut the server down. Kill a joining one, which would first wait for its transfer."""
+        if self._is_joining or self._seen.is_copying:
+            self.kill()  # After an incomplete copy, the previous data returns (rule M24).
+        self._is_joining = False
         await super().stop()
 
     async def leave(self) -> None:
