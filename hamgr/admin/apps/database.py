@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -148,10 +149,11 @@ class LocalServer:
         # The packet filter admits only the nodes, whose addresses can change.
         account = f"'{user}'@'%'"
         login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
-        self.sql(
+        script = (
             f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
             f"GRANT ALL ON {self._tables} TO {account};"
         )
+        _repeat(lambda: self.sql(script))  # Galera refuses these while a backup holds its lock.
 
     def create_database(self) -> None:
         """Create the database anew, as unfinished."""
@@ -211,15 +213,17 @@ def query_as_owner(app: Application, password: str, statement: str) -> str:
 
 def await_pooler(app: Application, password: str) -> None:
     """Wait, because a pooler rejects clients for a moment after a login has failed."""
+    _repeat(lambda: query_as_owner(app, password, "SELECT 1;"))
+
+
+def _repeat(action: Callable[[], object]) -> None:
     deadline = time.monotonic() + POOLER_WAIT_S
-    while True:
-        try:
-            query_as_owner(app, password, "SELECT 1;")
+    while time.monotonic() < deadline:
+        with suppress(AppError):
+            action()
             return
-        except AppError:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(1)
+        time.sleep(0.3)
+    action()
 
 
 def show(line: str) -> None:
