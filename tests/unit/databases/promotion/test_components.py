@@ -103,3 +103,29 @@ def test_mutant_that_restores_without_being_the_founder_is_detected():
     with patch.object(membership, "choose", mutant), pytest.raises(Violation):
         for seed in range(50):
             simulate_restores(seed)
+
+
+@pytest.mark.parametrize(
+    ("third", "component", "leaving"),
+    [
+        (membership.ServerPhase.REPLICA, NODES, {"n2"}),
+        (membership.ServerPhase.RECOVERING, NODES, {"n3"}),
+        (membership.ServerPhase.STOPPED, NODES, set()),
+        (membership.ServerPhase.STOPPED, NODES[:2], {"n2"}),
+    ],
+)
+def test_members_leave_for_a_restore_in_turn(third, component, leaving):
+    phases = (membership.ServerPhase.PRIMARY, membership.ServerPhase.REPLICA, third)
+    reports = {
+        node: membership.BootstrapReport(
+            node=node,
+            server=membership.BootstrapObservation(phase=phase, component=tuple(component)),
+            is_restoring=node == "n1",
+        )
+        for node, phase in zip(NODES, phases, strict=True)
+    }
+    assert leaving == {
+        node
+        for node, own in reports.items()
+        if membership._leaves_for_restore(own, {n: r for n, r in reports.items() if n != node})
+    }
