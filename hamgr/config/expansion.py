@@ -36,6 +36,12 @@ _MAINTENANCE_PAGE = (
     '<p>This application is not available at the moment. Please try again in a few minutes."'
 )
 """HAProxy's answer while no server gets users. A profile's directives can replace it."""
+_DROP_FORGED_HEADERS = (
+    "http-request del-header ^(x.real.ip|x.forwarded.port|forwarded|proxy)$ -m reg"
+)
+_DROP_FORGED_ADDRESS = "http-request del-header ^x.forwarded.for$ -m reg"
+"""Many applications believe the first address, which the client could choose. Some read "_" as
+"-". This follows a profile's directives, which may take the address from a trusted proxy."""
 _DATA_GROUPS = ("db", "data", "services")
 _EARLY_GROUPS = {
     INITIALIZING: _DATA_GROUPS,
@@ -302,7 +308,12 @@ def _proxy(app: Application) -> Table:
         ],
         "response_timeout": str(proxy.response_timeout),
         "sticky_sessions": proxy.sticky_sessions,
-        "directives": [_MAINTENANCE_PAGE, *map(app.render, proxy.directives)],
+        "directives": [
+            _MAINTENANCE_PAGE,
+            _DROP_FORGED_HEADERS,
+            *map(app.render, proxy.directives),
+            _DROP_FORGED_ADDRESS,
+        ],
     }
 
 

@@ -189,6 +189,8 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         yield f"Description=Application {app.name}: {name}"
     if app.profile.directory:
         yield f"RequiresMountsFor={app.files}"
+    # Without its settings, many an application would offer its installer to all users.
+    yield from (f"AssertPathExists={_host_path(app, path)}" for path in app.templates)
     yield from ("[Service]", f"RuntimeDirectory={RUN_ROOT.name}/{app.units[name]}")
     yield f"TimeoutStopSec={_SERVER_STOP_S if is_server else STOP_WITHIN // SECOND // 2}"
     if process.unit:

@@ -178,9 +178,11 @@ def _check_parts(app: Application, issues: Issues) -> None:
         issues.error(("server",), "there are too many servers and services; combine some")
     for kind in ("server", "service", "scheduler"):
         for name, process in getattr(profile, kind).items():
-            if name in seen or not _PART_NAME.fullmatch(name):
-                remedy = "write another name of up to 9 lowercase letters and digits"
-                issues.error((kind, name), f"is in use or not a valid name; {remedy}")
+            if name in seen:
+                issues.error((kind, name), f"is in use; write a name other than {', '.join(seen)}")
+            elif not _PART_NAME.fullmatch(name):
+                remedy = "write up to 9 lowercase letters and digits"
+                issues.error((kind, name), f"is not a valid name; {remedy}")
             seen.append(name)
             if name in app.processes:
                 _check_process(process, bool(app.image(name)), (kind, name), issues)

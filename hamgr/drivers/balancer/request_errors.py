@@ -13,6 +13,8 @@ EXPIRY_S = 30.0
 class _Sample(NamedTuple):
     requests: int
     errors: int
+    successes: int
+    """A lower bound. A request that still runs is not one, or slow failures would go unnoticed."""
     streak: int = 0
     """The errors since the last interval in which most requests succeeded."""
     failed_at: float = 0.0
@@ -27,18 +29,22 @@ class RequestErrors:
     def failing(self, backends: Iterable[BackendStatus], now: float) -> list[str]:
         """Record the counters at `now` (seconds), and return the names of the failing backends."""
         self._samples = {
-            each.name: self._next(each.name, _Sample(each.requests, each.errors), now)
+            each.name: self._next(each.name, _Sample(each.requests, each.errors, successes), now)
             for each in backends
             if each.state is BackendState.UP
             if each.requests is not None and each.errors is not None
+            for successes in [each.requests - each.errors - (each.connections or 0)]
         }
         return [name for name, each in self._samples.items() if each.streak >= ERRORS_MIN]
 
     def _next(self, name: str, new: _Sample, now: float) -> _Sample:
         old = self._samples.get(name, new)
         requests, errors = new.requests - old.requests, new.errors - old.errors
+        # The bound drops while an error page is being sent.
+        successes = max(new.successes, old.successes)
+        has_recovered = successes - old.successes > errors
         failed_at = now if errors else old.failed_at
         # A reload resets the counters.
-        if min(requests, errors) < 0 or requests > 2 * errors or now - failed_at > EXPIRY_S:
+        if min(requests, errors) < 0 or has_recovered or now - failed_at > EXPIRY_S:
             return new
-        return new._replace(streak=old.streak + errors, failed_at=failed_at)
+        return new._replace(successes=successes, streak=old.streak + errors, failed_at=failed_at)

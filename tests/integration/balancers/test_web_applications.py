@@ -1,5 +1,6 @@
 """HAProxy and NGINX treat a web application alike, and drain a VIP without failing a request."""
 
+import json
 import socket
 import ssl
 import subprocess
@@ -26,6 +27,7 @@ from tests.integration.balancers.support import (
 )
 from tests.integration.field.support import wait_until
 from tests.support import certificates
+from tests.unit.config.applications import stored_text, valid
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
@@ -195,6 +197,15 @@ def test_headers_in_directives_replace_the_generated_ones(balancer, listen, keys
     get(listen, **{"X-Real-IP": "forged"})
     found = [seen[0][2][name] for name in ("x-real-ip", "x-forwarded-proto", "host")]
     assert found == [[VIP], ["https"], [listen]]
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_client_of_an_application_cannot_forge_its_address(balancer, listen, keys):
+    [proxy] = valid(stored_text()).group["crm-proxy"].service
+    balancer.start(f"{keys}directives = {json.dumps(proxy.settings.directives)}")
+    forged = ("X-Forwarded-For", "X_Forwarded_For", "X-Real-IP", "Forwarded", "Proxy")
+    get(listen, **dict.fromkeys(forged, "forged"))
+    assert seen[0][2]["x-forwarded-for"] == [VIP] and "forged" not in str(seen[0][2])
 
 
 @pytest.mark.parametrize("balancer", ["nginx"], indirect=True)

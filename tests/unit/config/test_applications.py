@@ -64,6 +64,12 @@ def test_every_part_names_a_generated_group_or_service(database: str, files: str
     assert [(job.group, job.name) for job in job_configs(config)] == [("crm-jobs", "mail")]
 
 
+@pytest.mark.parametrize(("name", "rule"), [("attachments", "up to 9"), ("files", "in use")])
+def test_error_in_a_schedulers_name_says_which_rule_it_breaks(name: str, rule: str) -> None:
+    [error] = parse(stored_text(profile=f'{MINIMAL}[scheduler.{name}]\ncommand = "/a"\n')).errors
+    assert [each for each in ("up to 9", "in use") if each in error.text] == [rule]
+
+
 def test_without_an_address_every_node_serves_and_is_checked() -> None:
     config = valid(stored_text(TABLE.replace('address = "10.0.0.100/24"', 'hostname = "a.test"')))
     assert not any(group.vips for group in config.group.values())

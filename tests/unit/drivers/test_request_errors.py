@@ -29,3 +29,24 @@ def test_backend_fails_while_its_requests_do(counters, is_failing):
         )
         failing = detector.failing([backend], second)
     assert failing == (["n1"] if is_failing else [])
+
+
+@pytest.mark.parametrize("last_status, is_failing", [(500, True), (200, False)])
+def test_request_counts_only_when_it_has_ended(last_status, is_failing):
+    # HAProxy counts a request when it begins, and its error when the response begins.
+    counters = [(0, 0, 0)]
+    for done in range(11):
+        errors = done + (done < 10 or last_status == 500)
+        counters += [(done + 1, done, 1), (done + 1, errors, 1), (done + 1, errors, 0)]
+    detector = RequestErrors()
+    for second, (requests, errors, running) in enumerate(counters):
+        backend = BackendStatus(
+            name="n1",
+            address="",
+            state=BackendState.UP,
+            requests=requests,
+            errors=errors,
+            connections=running,
+        )
+        failing = detector.failing([backend], second)
+    assert failing == (["n1"] if is_failing else [])

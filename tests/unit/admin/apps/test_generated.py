@@ -74,6 +74,16 @@ def test_unit_escapes_what_systemd_would_expand() -> None:
     assert '--workers 7 "50%% of $$HOME"\n' in text and "RequiresMountsFor=/srv/nfs\n" in text
 
 
+@pytest.mark.parametrize("image", ["", 'image = "localhost/notes:1"\n'])
+def test_no_unit_starts_without_the_applications_settings(image: str) -> None:
+    app = application(image + COMPLETE)
+    files = generated_files(app, SECRETS)
+    settings = {path for path in files if path.endswith(".conf")}
+    assert len(settings) == 2
+    for unit in app.units.values():
+        assert {*re.findall("AssertPathExists=(.*)", files[f"{UNITS}/{unit}"].text)} == settings
+
+
 def test_existing_unit_gets_only_a_drop_in() -> None:
     app = application('health = "/"\nserver.web = { unit = "notes.service", port = 8080 }\n')
     units = [path for path in generated_files(app, SECRETS) if path.startswith(UNITS)]
