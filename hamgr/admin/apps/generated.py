@@ -59,6 +59,12 @@ def generated_files(
         files[_container_file(app)] = GeneratedFile(_joined(_container_lines(variables)), 0o600)
     for path, template in app.templates.items():
         files[_host_path(app, path)] = GeneratedFile(app.render(template, "", values), 0o640)
+    if app.templates:
+        # A PHP application reads these at each request, and without them may offer its installer.
+        watches = (f"PathChanged={_host_path(app, path)}" for path in app.templates)
+        files[f"{UNITS}/hamgr-apps.path.d/{app.name}.conf"] = GeneratedFile(
+            _joined((_NOTICE, "[Path]", *watches)), 0o644, needs_restart=False
+        )
     for name, server in app.profile.server.items():
         if server.document_root:
             files[_apache_file(app, name)] = GeneratedFile(_apache_settings(app, name), 0o640)

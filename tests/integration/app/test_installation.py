@@ -129,6 +129,18 @@ def test_node_reads_at_once_what_another_has_written(app: App) -> None:
         assert reader.stat().st_size == size and reader.read_bytes() == b"x" * size
 
 
+@pytest.mark.affected
+def test_deleted_settings_return_before_the_periodic_comparison(app: App) -> None:
+    node = app.cluster.site["n2"]
+    settings = node.read(SETTINGS)
+    node.run(f"systemctl stop hamgr-apps.timer; systemctl start hamgr-apps; rm {SETTINGS}")
+    try:
+        wait_for(lambda: node.read(SETTINGS) == settings, "the settings")
+    finally:
+        node.run("systemctl start hamgr-apps.timer hamgr-apps")
+    node.run("hamgr app restart --yes", 600)
+
+
 def test_private_ports_are_closed_again_after_a_flush(app: App) -> None:
     node = app.cluster.site["n3"]
     node.run("nft 'flush ruleset; add table inet own'")

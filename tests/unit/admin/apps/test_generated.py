@@ -78,10 +78,12 @@ def test_unit_escapes_what_systemd_would_expand() -> None:
 def test_no_unit_starts_without_the_applications_settings(image: str) -> None:
     app = application(image + COMPLETE)
     files = generated_files(app, SECRETS)
-    settings = {path for path in files if path.endswith(".conf")}
+    settings = {path for path in files if path.endswith(".conf") and not path.startswith(UNITS)}
     assert len(settings) == 2
     for unit in app.units.values():
         assert {*re.findall("AssertPathExists=(.*)", files[f"{UNITS}/{unit}"].text)} == settings
+    watch = files[f"{UNITS}/hamgr-apps.path.d/{app.name}.conf"]
+    assert {*re.findall("PathChanged=(.*)", watch.text)} == settings
 
 
 def test_existing_unit_gets_only_a_drop_in() -> None:
