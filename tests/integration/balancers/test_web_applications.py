@@ -27,7 +27,7 @@ from tests.integration.balancers.support import (
 )
 from tests.integration.field.support import wait_until
 from tests.support import certificates
-from tests.unit.config.applications import stored_text, valid
+from tests.unit.config.applications import MINIMAL, stored_text, valid
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
@@ -206,6 +206,16 @@ def test_client_of_an_application_cannot_forge_its_address(balancer, listen, key
     forged = ("X-Forwarded-For", "X_Forwarded_For", "X-Real-IP", "Forwarded", "Proxy")
     get(listen, **dict.fromkeys(forged, "forged"))
     assert seen[0][2]["x-forwarded-for"] == [VIP] and "forged" not in str(seen[0][2])
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_profile_can_take_the_address_from_a_trusted_proxy(balancer, listen, keys):
+    trust = f"http-request set-src hdr_ip(X-Forwarded-For,-1) if {{ src {VIP} }}"
+    profile = f'{MINIMAL}\n[proxy]\ndirectives = ["{trust}"]\n'
+    [proxy] = valid(stored_text(profile=profile)).group["crm-proxy"].service
+    balancer.start(f"{keys}directives = {json.dumps(proxy.settings.directives)}")
+    get(listen, **{"X-Forwarded-For": "192.0.2.66, 198.51.100.7"})
+    assert seen[0][2]["x-forwarded-for"] == ["198.51.100.7"]
 
 
 @pytest.mark.parametrize("balancer", ["nginx"], indirect=True)
