@@ -6,12 +6,14 @@ receives a `RehearsalOrder` and returns the outcomes, because files would need f
 """
 
 import fcntl
+import math
 import os
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -78,27 +80,34 @@ class RehearsalOutcome(Struct, frozen=True):
     """The `signature` of each file on which the result depends."""
 
 
-def signature(path: str) -> str:
-    """Return a text that changes with a file. A directory's entries count if `path` ends in "/"."""
+def signature(path: str, before_ns: float = math.inf) -> str:
+    """Return a text that changes with a file. A directory's entries count if `path` ends in "/".
+
+    A file that has changed since the Unix time `before_ns` counts as missing.
+    """
     try:
         status = os.stat(path)
     except (OSError, ValueError):
         return ""
     changed = status.st_ctime_ns if path.endswith("/") or not os.path.isdir(path) else 0
-    return f"{status.st_mode} {status.st_uid} {status.st_gid} {changed}"
+    text = f"{status.st_mode} {status.st_uid} {status.st_gid} {changed}"
+    return text if changed < before_ns else ""
 
 
 def rehearse(text: str, node: NodeName, directory: Path) -> dict[str, RehearsalOutcome]:
     """Return the outcome for each "GROUP/SERVICE" and "GROUP/JOB" of a node, and for its agent."""
     config = parse(text, placeholders=True).config
     assert config is not None, "the agent has validated it"
-    outcomes = {AGENT_SUBJECT: _agent(config)}
+    began_ns, outcomes = time.time_ns(), {AGENT_SUBJECT: _agent(config)}
     for index, service in enumerate(service_configs(config)):
         if node in service.nodes:
             outcomes["/".join(service.key)] = _service(service, config, directory / str(index))
     for job in job_configs(config):
         if node in config.group[job.group].nodes and not job.is_from_driver:
             outcomes[f"{job.group}/{job.name}"] = _job(job)
+    # A server that has started meanwhile, as after a reboot, needs another rehearsal at once.
+    for files in (each.files for each in outcomes.values()):
+        files.update({path: signature(path, began_ns) for path in files})
     return outcomes
 
 
@@ -168,7 +177,7 @@ def _outcome(
         is_late=found.is_late and not errors,
         version=found.version,
         # After a timeout, the files may be on a disk that hangs.
-        files={} if found.is_late else {path: signature(path) for path in (*files, *found.files)},
+        files={} if found.is_late else dict.fromkeys((*files, *found.files), ""),
     )
 
 

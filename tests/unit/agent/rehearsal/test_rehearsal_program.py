@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -80,3 +81,18 @@ def test_script_is_read_but_not_run(tmp_path: Path, text: str, is_broken: bool) 
     error = command_error([str(tmp_path / "job")])
     assert bool(error) is is_broken and "secret" not in error
     assert not (tmp_path / "job.ran").exists()
+
+
+def test_file_that_changes_during_a_rehearsal_is_not_taken_for_rehearsed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = tmp_path / "postmaster.pid"
+
+    def run_as(_user: str, _test: object) -> config_test.Findings:
+        time.sleep(0.02)  # The times of files lag by up to a clock tick.
+        lock.touch()
+        return config_test.Findings([], files=[str(lock)])
+
+    monkeypatch.setattr(config_test, "run_as", run_as)
+    outcomes = rehearse(TEXT.format(tmp_path), "n1", tmp_path)
+    assert outcomes["web/good"].files[str(lock)] != signature(str(lock))
