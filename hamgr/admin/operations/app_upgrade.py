@@ -128,7 +128,10 @@ class UpgradeApp(Procedure, frozen=True):
             if self.migrates:
                 # The page ends with the operation, so the servers must stop before anything fails.
                 downtime.begin(self.name, run.checkpoint.planned_until - time.time())
-                run.remember("migration ended", lambda: _end_migration(run, change.app.group("db")))
+                # A run that an earlier worker has started would change the restored data.
+                run.remember(
+                    "migration ended", lambda: _end_job(run, change.app.group("db"), UPGRADE_JOB)
+                )
                 try:
                     back.while_stopped(run)
                 except OperationError as error:
@@ -169,6 +172,7 @@ class UpgradeApp(Procedure, frozen=True):
 
         def switch() -> None:
             digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
+            _end_job(run, app.group("backup"), FILES_JOB)  # A scheduled run has a low priority.
             time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
             run.remember("files", lambda: run_job(run, app.group("backup"), FILES_JOB, URGENT).text)
             await_revision(run, digest)
@@ -325,11 +329,10 @@ def _run_migration(run: OperationAttempt, group: GroupName) -> None:
     run_job(run, group, UPGRADE_JOB, only=json.decode(run.remember("migration", begin), type=Run))
 
 
-def _end_migration(run: OperationAttempt, group: GroupName) -> None:
-    """A run that an earlier worker has started would otherwise change the restored data."""
+def _end_job(run: OperationAttempt, group: GroupName, name: str) -> None:
     with suppress(AgentDown, AgentRefused):
-        last = jobs.cancel(run.run_dir, group, UPGRADE_JOB)
-        jobs.follow(run.run_dir, group, UPGRADE_JOB, last, lambda _: None)
+        last = jobs.cancel(run.run_dir, group, name)
+        jobs.follow(run.run_dir, group, name, last, lambda _: None)
 
 
 def _timed(run: OperationAttempt, text: str, action: Callable[[], None]) -> str:
