@@ -4,7 +4,7 @@ All members log the same transactions in the same order, but in different files 
 transfer, with different GTIDs. A *marker* is a transaction with a random name, which identifies the
 same point in the log of every member.
 
-Source: "Binlog Event Header" in the MariaDB documentation.
+Sources: "Binlog Event Header" and "GTID_EVENT" in the MariaDB documentation.
 """
 
 import os
@@ -23,6 +23,7 @@ _MAGIC = b"\xfebin"
 _HEADER = struct.Struct("<IB4xI6x")
 """The time, the type and the size of an event."""
 _STOP, _ROTATE, _WRITE_ROWS, _GTID = 3, 4, 23, 162
+_GTID_FLAGS_OFFSET, _IS_DDL = 12, 32
 _MARKER = re.compile(rb"marker-[0-9a-f]{32}")
 _MARKER_BYTES_MAX = 128
 
@@ -89,6 +90,19 @@ def first_since(start: LogPosition, logs: Sequence[Path], at: int) -> LogPositio
                 if kind == _GTID and time >= at:
                     return LogPosition(path, offset)
     return None
+
+
+def has_schema_change(start: LogPosition) -> bool:
+    """Return whether a schema change has been logged from a position on."""
+    for path in files(start.file.parent):
+        if _number(path) >= _number(start.file):
+            with open(path, "rb") as file:
+                first = start.offset if path == start.file else len(_MAGIC)
+                for _, _, kind, _ in _events(file, first):
+                    file.seek(_GTID_FLAGS_OFFSET, os.SEEK_CUR)
+                    if kind == _GTID and int.from_bytes(file.read(1)) & _IS_DDL:
+                        return True
+    return False
 
 
 def truncate(directory: Path, end: LogPosition) -> list[Path]:

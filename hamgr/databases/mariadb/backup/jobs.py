@@ -7,7 +7,7 @@ import asyncio
 import math
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.restic import LockedRepository, MissingRepository, ResticError
 from hamgr.databases.backup import job
 from hamgr.databases.backup.programs import execute
-from hamgr.databases.backup.scratch import copy_reserve, keeping_free
+from hamgr.databases.backup.scratch import copy_reserve, keeping_free, remove_tree
 from hamgr.databases.mariadb import state
 from hamgr.databases.mariadb.backup import binlog
 from hamgr.databases.mariadb.backup.archive import SERVICE_FILE, LogArchive, scratch
@@ -38,6 +38,9 @@ from hamgr.options.backup import DAY
 
 _PROGRAM = "mariadb-backup"
 _BEATS = "SELECT beats FROM hamgr.heartbeat"
+_DONOR = "SHOW GLOBAL STATUS WHERE variable_name = 'wsrep_local_state' AND value = '2'"
+_REPEAT_AFTER_S = 15.0
+"""Schema changes come in series, such as an installation or a migration."""
 
 
 async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progress) -> str:
@@ -80,7 +83,7 @@ async def _store_backup(archive: LogArchive, directory: Path, progress: Progress
 
     progress("copying the data")
     require_space(directory, DataDirectory(archive.data).usage().table_bytes)
-    copy = run(
+    copy = (
         *(f"--defaults-file={settings.config_file}", "--backup", f"--datadir={archive.data}"),
         *(
             f"--socket={settings.socket}",
@@ -88,7 +91,11 @@ async def _store_backup(archive: LogArchive, directory: Path, progress: Progress
             "--databases-exclude=lost+found",
         ),
     )
-    await keeping_free(copy_reserve(directory), [directory], copy)
+    reserve = copy_reserve(directory)
+    while not await copy_safely(archive, lambda: keeping_free(reserve, [directory], run(*copy))):
+        progress("the schema has changed while a member was joining; copying again")
+        await run_blocking(lambda: remove_tree(directory / DATA))
+        await asyncio.sleep(_REPEAT_AFTER_S)
     # The backup includes the logs up to a marker, with which those of any member can continue it.
     _, entry = await archive.store_logs(is_final=True)
     start, end = backup_position(directory, archive.data), binlog.locate(archive.data, entry.end)
@@ -101,6 +108,30 @@ async def _store_backup(archive: LogArchive, directory: Path, progress: Progress
     size = await run_blocking(lambda: sum(each.stat().st_size for each in directory.rglob("*")))
     await archive.store(replace(entry, start="", size=size), directory)
     return entry.label
+
+
+async def copy_safely(archive: LogArchive, copy: Callable[[], Awaitable[None]]) -> bool:
+    """Run `copy`, and return whether its result can be used. Raises its other errors.
+
+    The donor of a full copy ignores the lock with which mariadb-backup excludes schema changes.
+    That program then fails, or omits a table that precedes the backup's position in the log.
+    """
+    [(name, offset, *_)] = await archive.query("SHOW MASTER STATUS")
+    began, was_donor = binlog.LogPosition(archive.data / name, offset), await archive.query(_DONOR)
+
+    async def was_protected() -> bool:
+        if not (was_donor or await archive.query(_DONOR)):
+            return True
+        await archive.query(state.HEARTBEAT)  # It waits until a running change has been logged.
+        return not await run_blocking(lambda: binlog.has_schema_change(began))
+
+    try:
+        await copy()
+    except ServerError:
+        if await was_protected():
+            raise
+        return False
+    return await was_protected()
 
 
 async def _expire(archive: LogArchive) -> None:

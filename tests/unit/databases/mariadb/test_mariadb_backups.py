@@ -1,11 +1,14 @@
 """Which logs continue each other, which times can be restored, and how data is installed."""
 
+import asyncio
 import struct
+from contextlib import nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 
 from hamgr.databases.mariadb import directory as directories
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup import binlog, jobs
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.runtime.system import ServerError
@@ -78,6 +81,28 @@ def write_log(directory, number, last, time=0):
 def test_logs_do_not_continue_after_a_crash_or_a_missing_file(tmp_path, last, number, continues):
     old, new = write_log(tmp_path, 1, last), write_log(tmp_path, number, GTID)
     assert [name for name, _ in binlog.markers(tmp_path)] == [new, old][: 1 + continues]
+
+
+@pytest.mark.parametrize(
+    ("is_donor", "flags", "is_kept"),
+    [
+        ((True, False), (0, 0x29), False),
+        ((False, True), (0, 0x29), False),
+        ((False, False), (0, 0x29), True),
+        ((True, True), (0x29, 0x0C), True),
+    ],
+)
+@pytest.mark.parametrize("error", [None, ServerError("failed")])
+def test_donor_discards_a_backup_during_which_the_schema_changed(
+    tmp_path, is_donor, flags, is_kept, error
+):
+    """`flags` are those of a transaction before the backup, and of one during it."""
+    before, during = (struct.pack("<IB4xI6x12xB", 0, GTID, 32, each) for each in flags)
+    (tmp_path / "hamgr-bin.000001").write_bytes(b"\xfebin" + before + during)
+    archive, position = AsyncMock(data=tmp_path), [("hamgr-bin.000001", 4 + len(before))]
+    archive.query.side_effect = [position, *([("state", "2")] * each for each in is_donor), []]
+    with pytest.raises(ServerError) if error and is_kept else nullcontext():
+        assert asyncio.run(jobs.copy_safely(archive, AsyncMock(side_effect=error))) == is_kept
 
 
 @pytest.mark.parametrize("writes", range(5))
