@@ -4,6 +4,7 @@ import os
 import pwd
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import patch
 
 from msgspec import structs
 
@@ -65,4 +66,5 @@ class SavedApplication:
             version=self.version,
             packages={},
         )
-        return list(self.job().run(saved, arguments))
+        with patch("hamgr.admin.apps.repository.require_mounted"):
+            return list(self.job().run(saved, arguments))

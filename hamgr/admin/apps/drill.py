@@ -43,7 +43,7 @@ def drill(copy: AppCopy) -> str:
     for name in app.saved_directories:
         _find_named_file(copy, name)
     with as_user(pwd.getpwnam(app.user)):
-        names = [path.relative_to(copy.files) for path in copy.files.rglob("*") if path.is_file()]
+        names = regular_files(copy.files)
         sample = random.sample(names, min(SAMPLE, len(names)))
         equal = sum(_compare(copy.files / name, Path(app.files, name), target) for name in sample)
         if sample:  # A real restore writes to the shared directory, which is slower per file.
@@ -55,6 +55,12 @@ def drill(copy: AppCopy) -> str:
         f"a copy of {app.name} as of {format_time(target)} {verdict}; {equal} files compared; a "
         f"restore would take about {format_duration(max(files_s, database_s) + start_s)}"
     )
+
+
+def regular_files(directory: Path) -> list[Path]:
+    """Return relative paths. A link is omitted, because its target is not in the backup."""
+    found = (path for path in directory.rglob("*") if not path.is_symlink() and path.is_file())
+    return [path.relative_to(directory) for path in found]
 
 
 def _find_named_file(copy: AppCopy, directory: str) -> None:

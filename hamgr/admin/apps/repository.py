@@ -94,12 +94,22 @@ def database_key(passphrase: str) -> str:
     return hmac.digest(passphrase.encode(), b"database", "sha256").hex()
 
 
+def require_mounted(path: str) -> None:
+    """Raise AppError unless a repository is a directory outside the root file system."""
+    if not os.path.isdir(path):
+        raise AppError(f"the repository {path} does not exist; mount it on all nodes")
+    if os.stat(path).st_dev == os.stat("/").st_dev:
+        raise AppError(
+            f"the repository {path} is on this node's own disk, and would be lost with it; mount "
+            "the same storage there on all nodes"
+        )
+
+
 def prepare_directory(app: Application) -> None:
     """In a mounted repository, give the database's user a directory of its own."""
     if app.backup is None or not (path := app.backup.repository).startswith("/"):
         return
-    if not os.path.isdir(path):
-        raise AppError(f"the repository {path} does not exist; mount it on all nodes")
+    require_mounted(path)
     # Its owner could have root write elsewhere, by replacing a directory with a link.
     if problem := unsafe_path(path):
         raise AppError(f"another user controls the repository: {problem}")

@@ -60,3 +60,17 @@ def test_an_exclusive_lock_is_removed_once_nothing_renews_it(
     restic.run("backup", "--stdin", stdin=b"content")
     restic.remove([restic.snapshots()[0].id])
     assert restic.snapshots() == []
+
+
+def test_a_full_repository_is_reported_as_full(restic: Restic) -> None:
+    storage = Path(restic.location)
+    storage.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", storage], check=True)
+    try:
+        restic.create()
+        with pytest.raises(OSError, match="No space"):
+            (storage / "ballast").write_bytes(bytes(1 << 20))
+        with pytest.raises(ResticError, match="is full"):
+            restic.run("backup", "--stdin", stdin=b"content")
+    finally:
+        subprocess.run(["umount", storage], check=True)

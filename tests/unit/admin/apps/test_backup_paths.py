@@ -1,0 +1,23 @@
+"""Which directories can be a repository, and which restored files the drill compares."""
+
+from pathlib import Path
+
+import pytest
+
+from hamgr.admin.apps.drill import regular_files
+from hamgr.admin.apps.repository import require_mounted
+from hamgr.admin.apps.secrets import AppError
+
+pytestmark = pytest.mark.quick
+
+
+def test_a_directory_of_the_root_file_system_is_no_repository():
+    require_mounted("/proc/sys")
+    with pytest.raises(AppError):
+        require_mounted("/etc")
+
+
+def test_the_drill_does_not_follow_links(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "link").symlink_to("/etc/passwd")
+    assert regular_files(tmp_path) == [Path("file")]
