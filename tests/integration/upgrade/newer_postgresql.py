@@ -26,10 +26,12 @@ def install(node: Node) -> None:
     node.run(f"ln -sfn {_PREFIX} /usr/lib/postgresql/{NEW}; sync -f /usr")
 
 
-def remove_column_options(primary: Node, database: str) -> None:
+def remove_column_options(primary: Node, database: str, cluster: str = "main") -> None:
     """Debian's 15.20 gives each column the option pg_attver, which conda-forge's 17.10 rejects."""
     update = "UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384"
-    primary.run(f"cd /; runuser -u postgres -- psql -h /run/postgresql -d {database} -c '{update}'")
+    lock = primary.read(f"/var/lib/postgresql/{OLD}/{cluster}/postmaster.pid").splitlines()
+    psql = f"psql -h {lock[4]} -p {lock[3]} -d {database}"
+    primary.run(f"cd /; runuser -u postgres -- {psql} -c '{update}'")
 
 
 def conversion_s(primary: Node) -> float:

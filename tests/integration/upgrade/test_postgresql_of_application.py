@@ -13,7 +13,7 @@ from tests.integration.app.backups import Ledger
 from tests.integration.app.harness import formed_cluster
 from tests.integration.app.products import Notes
 from tests.integration.install import images
-from tests.integration.install.nodes import STORAGE
+from tests.integration.install.nodes import STORAGE, wait_for
 from tests.integration.upgrade import newer_postgresql
 from tests.integration.upgrade.cluster import OPERATION_S, UPGRADE
 from tests.integration.upgrade.newer_postgresql import NEW, OLD
@@ -36,7 +36,7 @@ def test_users_lose_no_request_and_a_restore_brings_the_old_version_back() -> No
         node.run(f"mkdir -p {STORAGE}/backups")
         app.install(f"--backup {STORAGE}/backups")
         cluster.site.each(newer_postgresql.install)
-        newer_postgresql.remove_column_options(app.holder("db"), app.name)
+        newer_postgresql.remove_column_options(app.holder("db"), app.name, f"app-{app.name}")
         cluster.wait_healthy()
         ledger, session = Ledger(), app.log_in()
         ledger.write(session)
@@ -48,7 +48,8 @@ def test_users_lose_no_request_and_a_restore_brings_the_old_version_back() -> No
         print(output)  # noqa: T201
         if int(re.findall(r"about (\d+) s", output)[0]) <= WAIT_MAX_S:
             staff.assert_no_failure()
-        assert f"database_version = {NEW}" in node.read("/etc/hamgr/hamgr.toml")
+        line = f"database_version = {NEW}"
+        wait_for(lambda: line in node.read("/etc/hamgr/hamgr.toml"), "the new file")
         assert all(each.processes(f"^/usr/lib/postgresql/{NEW}/") for each in cluster.site.nodes)
 
         node.run(f"hamgr app restore --to {format_time(before)} --yes", OPERATION_S)
