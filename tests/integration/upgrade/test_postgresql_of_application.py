@@ -48,7 +48,7 @@ def test_users_lose_no_request_and_a_restore_brings_the_old_version_back() -> No
         print(output)  # noqa: T201
         if int(re.findall(r"about (\d+) s", output)[0]) <= WAIT_MAX_S:
             staff.assert_no_failure()
-        line = f"database_version = {NEW}"
+        line = f'"database_version" = {NEW}'
         wait_for(lambda: line in node.read("/etc/hamgr/hamgr.toml"), "the new file")
         assert all(each.processes(f"^/usr/lib/postgresql/{NEW}/") for each in cluster.site.nodes)
 
