@@ -20,6 +20,8 @@ from hamgr.model.types import NO_LEASE_ID, Duration, Instant, LeaseId, NodeName,
 
 LOSS_INTERVALS = 20
 """A gap in a peer's sequence numbers counts as packet loss for this many intervals (rule 1.8)."""
+RECONNECTION_INTERVALS = 2
+"""A regular heartbeat of each running peer arrives within this many intervals (rule 16.3)."""
 
 
 class Quorum(NamedTuple):
@@ -201,6 +203,8 @@ class FailureDetector:
         self._earlier_timeout = (0, timing.failure_timeout)
         """When `failure_timeout` last changed, and its value before that."""
         self._was_non_voter = False
+        self._reconnected_at: Instant | None = None
+        """When a suspected peer last ended a time in which this node received no peer."""
         self.set_peers(peers, started)
 
     def set_peers(self, names: Iterable[NodeName], now: Instant) -> None:
@@ -298,6 +302,8 @@ class FailureDetector:
             return False
         if not peer.is_newer(heartbeat):
             return self._receive_again(peer, heartbeat, ring, now)
+        if peer.is_suspected and self._is_isolated(now):
+            self._reconnected_at = now
         peer.rings[ring] = now
         last = peer.heartbeat
         if last is None or last.incarnation != heartbeat.incarnation:
@@ -319,6 +325,18 @@ class FailureDetector:
         if not heartbeat.is_reply:
             self._restart_timeout(peer, heartbeat, now)
         return True
+
+    def _is_isolated(self, now: Instant) -> bool:
+        return not any(
+            self.is_reachable(name, now) or self.is_fresh(peer, now)
+            for name, peer in self.peers.items()
+        )
+
+    def reachability_known_at(self, now: Instant) -> Instant:
+        """Return from when on a peer's silence is not due to this node's isolation (rule 16.3)."""
+        if self._reconnected_at is None or all(self.is_reachable(name, now) for name in self.peers):
+            return now
+        return self._reconnected_at + RECONNECTION_INTERVALS * self.timing.interval
 
     def _receive_again(self, peer: Peer, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
         """Process a heartbeat that is no newer than the last one from the same peer.

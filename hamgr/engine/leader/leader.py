@@ -346,6 +346,10 @@ class Leadership:
                 reason=str(Code.FIRST_PLAN()),
             )
             return self._write_plan(plan, (), (plan.reason,))
+        # Otherwise a suspended primary is replaced only because its heartbeat is not yet due.
+        if now < (known_at := view.detector.reachability_known_at(now)):
+            self._wake = min(self._wake, known_at)
+            return []
         draft = self._draft(own, now)
         self._wake = min(self._wake, draft.wake)
         return self._submit(draft)
