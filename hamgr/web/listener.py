@@ -30,47 +30,69 @@ class ListenerSettings(NamedTuple):
 
 
 class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self._clients = connections.Connections(self)
+        self._accepting: asyncio.Task[None] | None = None
+
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         """Leave the signals to the caller, which stops several servers."""
         yield
 
-    async def serve_on(self, listener: socket.socket) -> None:
-        """Serve until `should_exit` is set, and close the socket."""
-        clients = connections.Connections(self)
-        with listener:
-            async with asyncio.TaskGroup() as tasks:
-                accepting = tasks.create_task(clients.accept(listener))
-                await self.serve(sockets=[])
-                accepting.cancel()
-        for connection in [*clients.open]:
+    def accept_on(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
+        """Accept new connections on this socket only, and close it when that ends."""
+        if self._accepting is not None:
+            self._accepting.cancel()
+        self._accepting = tasks.create_task(self._clients.accept(listener))
+        self._accepting.add_done_callback(lambda _: listener.close())
+
+    async def serve_clients(self) -> None:
+        """Serve until `should_exit` is set, and then close the socket and all connections."""
+        await self.serve(sockets=[])
+        if self._accepting is not None:
+            self._accepting.cancel()
+            await asyncio.wait([self._accepting])
+        for connection in [*self._clients.open]:
             connection.drop()
 
 
 class HttpListener:
-    """Serves one address."""
+    """Serves one address.
 
-    def __init__(self, tasks: asyncio.TaskGroup) -> None:
+    A public listener has neither TLS nor a login. Its clients therefore stay connected when its
+    address changes, and it keeps the old address until the new one is open.
+    """
+
+    def __init__(self, tasks: asyncio.TaskGroup, *, is_public: bool = False) -> None:
         self.app: Any = None
         """The ASGI application. It can be replaced without closing any connection."""
         self.endpoint: ListenerSettings | None = None
         """None while the listener is closed."""
-        self._tasks = tasks
+        self._tasks, self._is_public = tasks, is_public
         self._running: tuple[_Server, asyncio.Task[None]] | None = None
 
     async def move_to(self, endpoint: ListenerSettings | None) -> None:
-        """Listen on `endpoint`, or nowhere. Raises ListenError, and is then closed."""
+        """Listen on `endpoint`, or nowhere. Raises ListenError, and closes unless public."""
         if endpoint == self.endpoint:
             return
         if self._running is not None:
             server, task = self._running
+            if self._is_public and endpoint is not None:
+                self._accept_on(server, endpoint)
+                return
             server.should_exit = True
             await asyncio.shield(task)
         self.endpoint = self._running = None
         if endpoint is not None:
             server = _Server(self._settings(endpoint))
-            self._running = server, self._tasks.create_task(server.serve_on(_bind(endpoint.listen)))
-            self.endpoint = endpoint
+            self._accept_on(server, endpoint)
+            self._running = server, self._tasks.create_task(server.serve_clients())
+
+    def _accept_on(self, server: _Server, endpoint: ListenerSettings) -> None:
+        # SO_REUSEPORT lets the new address overlap the old one, as 0.0.0.0 does with any other.
+        server.accept_on(_bind(endpoint.listen, reuse_port=self._is_public), self._tasks)
+        self.endpoint = endpoint
 
     def _settings(self, endpoint: ListenerSettings) -> uvicorn.Config:
         async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -102,13 +124,14 @@ class HttpListener:
         return settings
 
 
-def _bind(listen: str) -> socket.socket:
+def _bind(listen: str, *, reuse_port: bool) -> socket.socket:
     address, port = parse_listener(listen)
     try:
         sock = socket.create_server(
             (str(address), port),
             family=socket.AF_INET6 if address.version == 6 else socket.AF_INET,
             backlog=_BACKLOG,
+            reuse_port=reuse_port,
             dualstack_ipv6=address.version == 6 and address.is_unspecified,
         )
     except OSError as error:

@@ -36,12 +36,12 @@ class WebServer:
     """The parts of the process that depend on the configuration.
 
     Load balancers poll the listeners, and all nodes receive a new configuration at the same time.
-    A listener is therefore closed only if its own address or certificate changes.
+    Only the dashboard's listener is therefore closed, and only if its own settings change.
     """
 
     def __init__(self, tasks: asyncio.TaskGroup, source: AgentSource, collector: Collector) -> None:
         self._source, self._collector = source, collector
-        self._probe, self._main = HttpListener(tasks), HttpListener(tasks)
+        self._probe, self._main = HttpListener(tasks, is_public=True), HttpListener(tasks)
         self._endpoints: dict[HttpListener, ListenerSettings | None] = {}
         self._integrations = IntegrationTasks(tasks, source, collector)
         self._app_settings: object = None

@@ -31,7 +31,6 @@ from hamgr.web import admission, connections
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.source import AgentSource
 from hamgr.web.server import WebServer
-from tests.support.limitations import expect, known_limitation
 from tests.unit.agent.fake_handlers import handlers
 
 pytestmark = pytest.mark.quick
@@ -96,22 +95,30 @@ def test_new_configuration_takes_effect_without_closing_a_connection(
     asyncio.run(run())
 
 
-@known_limitation("L53")
-def test_client_is_served_while_its_listener_changes(config: Config, tmp_path: Path) -> None:
-    wider = replace(
-        config.web, probe_listen=config.web.probe_listen.replace("127.0.0.1", "0.0.0.0")
-    )
+@pytest.mark.parametrize(
+    ("address", "reached_at"),
+    [("0.0.0.0", "127.0.0.2"), ("192.0.2.1", "127.0.0.1")],
+    ids=["overlapping", "not an address of this machine"],
+)
+def test_load_balancer_is_served_while_its_listener_changes(
+    config: Config, tmp_path: Path, address: str, reached_at: str
+) -> None:
+    old = config.web.probe_listen
+    changed = replace(config.web, probe_listen=old.replace("127.0.0.1", address))
 
-    async def is_served() -> bool:
+    async def run() -> None:
         async with running(config, tmp_path) as (server, _):
-            probe = await connect(config.web.probe_listen)
-            assert await get(probe) == 200
-            await server.configure(replace(config, web=wider))
-            with contextlib.closing(probe[1]), contextlib.suppress(ConnectionError, EOFError):
-                return await get(probe) == 200
-        return False
+            before = await connect(old)
+            assert await get(before) == 200
+            await server.configure(replace(config, web=changed))
+            after = await connect(old.replace("127.0.0.1", reached_at))
+            assert (await get(before), await get(after)) == (200, 200)
+            for _, writer in (before, after):
+                writer.close()
+        with pytest.raises(ConnectionRefusedError):
+            await connect(old)
 
-    expect(asyncio.run(is_served()), "a load balancer's check continues to succeed")
+    asyncio.run(run())
 
 
 def test_missing_certificate_leaves_the_probe_listener_open(config: Config, tmp_path: Path) -> None:
