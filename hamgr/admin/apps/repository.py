@@ -13,9 +13,10 @@ import shutil
 import stat
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path
 
@@ -234,9 +235,15 @@ class AppRepository:
         """
         assert self.app is not None
         owner = pwd.getpwnam(self.app.user)
-        with _private_directory(target) as own:
-            for snapshot in filter(None, (point.base, point.older, point.newer)):
-                self._add(point, snapshot, own)
+        # Each call of restic spends half a second on deriving its key.
+        with _private_directory(target) as own, ThreadPoolExecutor() as pool:
+            if point.base is not None:
+                others = [*filter(None, (point.older, point.newer))]
+                differences = pool.map(partial(self._differences, point.base), others)
+                self._add(point, point.base, own, [])
+                for snapshot, patterns in zip(others, differences, strict=True):
+                    if patterns:
+                        self._add(point, snapshot, own, patterns)
             for name in self.app.saved_directories:
                 (own / name).mkdir(exist_ok=True)
             # The user's ID can differ at another site. The top is last, as it admits that user.
@@ -246,12 +253,13 @@ class AppRepository:
                         os.lchown(path, owner.pw_uid, owner.pw_gid)
             os.chown(own, owner.pw_uid, owner.pw_gid)
 
-    def _add(self, point: RestorePoint, snapshot: ResticSnapshot, target: Path) -> None:
-        """Add the files of a snapshot that `target` lacks, or has as they were at another time."""
-        assert point.base is not None
-        patterns = [] if snapshot is point.base else self._differences(point.base, snapshot)
-        if not (patterns or snapshot is point.base):
-            return
+    def _add(
+        self, point: RestorePoint, snapshot: ResticSnapshot, target: Path, patterns: list[str]
+    ) -> None:
+        """Add the files of a snapshot that `target` lacks, or has as they were at another time.
+
+        Without `patterns`, all of its files are considered.
+        """
 
         def is_better(new: float, present: float) -> bool:
             if snapshot is point.older:
