@@ -48,7 +48,8 @@ def upgrade(
     with app_changes(options["run_dir"]) as cluster:
         app = installed(cluster.applied()[1], name)
         release = StoredRelease(settings=_settings(app, keys), install=install, revert=revert)
-        cluster.check_release(app.name, release)
+        for warning in cluster.check_release(app.name, release):
+            screen.echo(f"warning: {warning}", err=True)
     run_operation(UpgradeApp(app.name, release, not no_migration, rehearse), **options)
 
 

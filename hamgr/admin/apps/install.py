@@ -224,12 +224,16 @@ class AppChanges:
             raise ChangeRefused(_one_per_line(str(error))) from None
         prepare_directory(draft.app)
 
-    def check_release(self, name: str, release: StoredRelease) -> None:
-        """Validate an upgrade. Unless it installs anything, the running nodes must have it all."""
+    def check_release(self, name: str, release: StoredRelease) -> tuple[str, ...]:
+        """Validate an upgrade, and return warnings, such as a file that a node lacks.
+
+        Unless it installs anything, the running nodes must have all that its settings name.
+        """
         text, _, revision = self.applied()
         diff = self._compare(with_release(text, name, str(revision + 1), release), revision)
-        if not release.install:
-            rehearse(self._client(), diff)
+        if release.install and release.settings:  # They may name what the command installs.
+            return self.check_release(name, structs.replace(release, settings={}))
+        return rehearse(self._client(), diff).adoption
 
     # ---- The installation
 

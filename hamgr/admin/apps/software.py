@@ -8,7 +8,6 @@ and AgentRefused.
 """
 
 import os
-import re
 import subprocess
 import sys
 import time
@@ -21,20 +20,19 @@ from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.apps.application import UNIT, Application
 from hamgr.config.apps.prerequisites import PATH
-from hamgr.config.apps.software import NodeSoftware, read_software, software_file
+from hamgr.config.apps.software import NodeSoftware, named_paths, read_software, software_file
 from hamgr.config.apps.table import StoredRelease
 from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_path
 from hamgr.status.inputs import StatusInputs
 
 DRAIN_S, COMMAND_S = 300, 3600
-_ABSOLUTE_PATH = re.compile(r"""(?<![\w.:/)}*-])/(?!dev/)[^\s;&|()<>'"`]*""")
 _SOFTWARE_DIRECTORIES = ("/", "/usr", "/usr/local", "/opt", "/srv", "/var/lib")
 
 
 def require_trusted(command: str) -> None:
     """Refuse a shell command that names a file or a directory which another user controls."""
     problems = [unsafe_arguments(["/bin/sh", "-c", command])]
-    for path in _ABSOLUTE_PATH.findall(command):
+    for path in named_paths(command):
         problems.append(unsafe_path(path))
         problems += [f"any user can create {path}; use another directory"] * anyone_can_create(path)
     if problem := next(filter(None, problems), ""):
@@ -58,6 +56,9 @@ def run_as_root(command: str) -> None:
                 "HOME": "/root",
                 "LANG": "C.UTF-8",
                 "DEBIAN_FRONTEND": "noninteractive",
+                # Nobody could answer dpkg's question about an edited configuration file, so keep
+                # it. The first two flags are the defaults, which the variable replaces (dpkg(1)).
+                "DPKG_FORCE": "security-mac,downgrade,confdef,confold",
             },
             cwd="/",
             umask=0o022,
@@ -65,7 +66,8 @@ def run_as_root(command: str) -> None:
         output.seek(0)
         sys.stderr.write(text := output.read())
     if status:
-        last = text.strip().rpartition("\n")[2][:200]
+        # dpkg and apt print the cause before their last line.
+        last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
         raise AppError(f"`{command[:80]}` exited with status {status}: {last}".removesuffix(": "))
     if subprocess.call(["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]):
         raise AppError("the software cannot be written to the disk")

@@ -28,6 +28,7 @@ from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, ROOT
+from hamgr.config.apps.software import missing_files
 from hamgr.config.apps.table import MARIADB
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse
@@ -67,7 +68,7 @@ class Findings(NamedTuple):
 
 def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
-    all_errors, notes = list(_network_errors(old, new, node)), list[str]()
+    all_errors, notes = list(_network_errors(old, new, node)), _release_notes(old, new, node)
     pending = _awaiting_files(new)
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
@@ -127,6 +128,17 @@ def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int
             yield from prerequisites.occupied_paths(app)
             if app.old_server and name not in old.stored.app:
                 yield from prerequisites.used_database(app)
+
+
+def _release_notes(old: Config, new: Config, node: NodeName) -> list[str]:
+    """A missing file is no error, because the commands may create it."""
+    return [
+        note
+        for name, app in new.applications.items()
+        if node in app.nodes and (former := old.applications.get(name))
+        for number, release in app.state.releases.items()
+        if number not in former.state.releases and (note := missing_files(release))
+    ]
 
 
 def _awaiting_files(config: Config) -> set[object]:

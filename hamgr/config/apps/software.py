@@ -1,5 +1,7 @@
 """The record of which releases of an application this node has (rule 35.11)."""
 
+import glob
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -8,6 +10,8 @@ from msgspec import DecodeError, Struct, json
 from hamgr.config.apps.application import RUN_ROOT, Application
 from hamgr.config.apps.table import StoredRelease
 from hamgr.files import make_directory, write_file
+
+_ABSOLUTE_PATH = re.compile(r"""(?<![\w.:/)}*-])/(?!dev/)[^\s;&|()<>'"`]*""")
 
 
 class NodeSoftware(Struct, kw_only=True):
@@ -48,3 +52,15 @@ def read_software(path: Path) -> NodeSoftware | None:
     with suppress(OSError, DecodeError):
         return json.decode(path.read_bytes(), type=NodeSoftware)
     return None
+
+
+def named_paths(command: str) -> list[str]:
+    """Return the absolute paths in a shell command."""
+    return _ABSOLUTE_PATH.findall(command)
+
+
+def missing_files(release: StoredRelease) -> str:
+    """Return a note on the files that a release's commands name and this node lacks, or ""."""
+    named = dict.fromkeys(named_paths(f"{release.install}\n{release.revert}"))
+    missing = ", ".join(path for path in named if not glob.glob(path))
+    return missing and f"missing: {missing}; copy that there, unless the commands create it"

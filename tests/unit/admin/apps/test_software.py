@@ -5,6 +5,7 @@ import pytest
 from hamgr.admin.apps import software
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.changes.applications import with_release, without_release
+from hamgr.agent.reconfigure.config_test import _release_notes
 from hamgr.config.apps import software as record
 from hamgr.config.apps.stored import release_numbers, with_state_of
 from hamgr.config.apps.table import StoredRelease
@@ -76,3 +77,18 @@ def test_command_must_not_name_what_others_control(tmp_path, command):
     software.require_trusted("curl https://example.com/tmp/a >/dev/null; sed -i s/a/b/ /etc/passwd")
     with pytest.raises(AppError):
         software.require_trusted(command.format(tmp_path))
+
+
+def test_failed_command_is_reported_with_the_cause_before_its_last_line():
+    with pytest.raises(AppError, match=r"status 3: CAUSE"):
+        software.run_as_root("echo cause | tr a-z A-Z; echo Errors in:; echo ' crm'; exit 3")
+
+
+def test_node_names_the_files_of_a_new_release_that_it_lacks(tmp_path):
+    (tmp_path / "new.deb").touch()
+    release = StoredRelease(install=f"dpkg -i {tmp_path}/n*.deb", revert=f"sh {tmp_path}/old")
+    old, new = valid(TEXT), valid(with_release(TEXT, "crm", "9", release))
+    node = next(iter(new.application("crm").nodes))
+    [note] = _release_notes(old, new, node)
+    assert f"{tmp_path}/old" in note and ".deb" not in note
+    assert _release_notes(new, new, node) == []
