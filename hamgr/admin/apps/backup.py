@@ -109,7 +109,8 @@ class AppBackupRun:
         except MissingRepository as error:  # An empty mount point must not become the repository.
             raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
         if URGENT in arguments:
-            yield from self._save_files(arguments)
+            lines = [*self._save_files(arguments)]
+            yield from (f"hamgr-value snapshot={self._growth.last}", *lines)
             return
         try:
             self._save_configuration(saved)

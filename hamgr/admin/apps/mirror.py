@@ -54,8 +54,8 @@ class Mirror:
                 if not self._claim.exists() and os.listdir(self._target):
                     raise AppError(f"{self._target} has files that no copy has made; move them")
                 self._claim.touch()
-                self._copied = {name: _entry(each) for name, each in _scan(self._target)}
-        began, found = time.time_ns(), dict(_scan(self._source))
+                self._copied = {name: _entry(each) for name, each in scan(self._target)}
+        began, found = time.time_ns(), dict(scan(self._source))
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
             raise AppError(f"{self._source} is empty now; mount it, or else empty {self._target}")
         with as_user(self._owner):
@@ -127,7 +127,7 @@ def _entry(status: os.stat_result) -> _Entry:
     return _Entry(kind, status.st_size if kind == stat.S_IFREG else 0, status.st_mtime_ns)
 
 
-def _scan(root: Path) -> Iterator[tuple[str, os.stat_result]]:
+def scan(root: Path) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the files, links and directories by relative path, each directory before its own."""
 
     def fail(error: OSError) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path
@@ -23,6 +24,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr.adapters.restic import MissingRepository, Restic, ResticSnapshot, decoded
+from hamgr.admin.apps.mirror import scan
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import POSTGRESQL, AppBackup
@@ -83,6 +85,27 @@ class RestorePoint:
 class _Change(Struct):
     path: str = ""
     modifier: str = ""
+
+
+class _Node(Struct):
+    """A line of `restic ls`. The first one describes the snapshot, and has no path."""
+
+    path: str = ""
+    type: str = ""
+    size: int = 0
+    mode: int = 0
+    mtime: datetime | None = None
+
+    def describes(self, status: os.stat_result) -> bool:
+        if stat.S_ISDIR(status.st_mode):
+            return self.type == "dir"
+        is_file = stat.S_ISREG(status.st_mode)
+        found = ("file", status.st_size) if is_file else ("symlink", 0)
+        return (
+            (self.type, self.size, self.mode & 0o777) == (*found, status.st_mode & 0o777)
+            and self.mtime is not None
+            and abs(self.mtime.timestamp() - status.st_mtime) < 1e-5  # It has only microseconds.
+        )
 
 
 class _Size(Struct):
@@ -226,6 +249,18 @@ class AppRepository:
             return 0, 0
         size = decoded(self.restic.run("stats", "--no-lock", "--json", point.base.id), _Size)
         return size.total_file_count, size.total_size
+
+    def is_unchanged(self, snapshot: str, files: Path) -> bool:
+        """Return whether the saved directories in `files` have exactly a snapshot's entries."""
+        assert self.app is not None
+        lines = self.restic.run("ls", "--no-lock", "--json", snapshot, timeout_s=None)
+        nodes = (decoded(line, _Node) for line in lines.split("\n") if line)
+        saved = {each.path: each for each in nodes if each.path.count("/") > 1}
+        for name in self.app.saved_directories:
+            for path, status in scan(files / name):
+                if not saved.pop(f"/{name}/{path}", _Node()).describes(status):
+                    return False
+        return not saved
 
     def restore(self, point: RestorePoint, target: Path) -> None:
         """Create `target`, with each saved directory in it. All belongs to the application's user.

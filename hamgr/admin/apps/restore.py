@@ -1,6 +1,7 @@
 """The files' part of a restore, and the job of `hamgr app restore` on the primary's node.
 
 Usage: python -m hamgr.admin.apps.restore NAME ACTION LABEL TARGET [accept-version] [enclosed]
+    [snapshot=ID]
 
 Each action can be repeated after an interruption. The functions raise AppError and OSError.
 """
@@ -10,7 +11,7 @@ import pwd
 import shutil
 import sys
 import time
-from collections.abc import Container
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -88,7 +89,7 @@ class StagedFiles:
         self._directory = self._root / f"{RESTORE_PREFIX}{label}"
         self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
 
-    def stage(self, config: Config, target: float | None, options: Container[str]) -> None:
+    def stage(self, config: Config, target: float | None, options: Collection[str]) -> None:
         """Restore the files beside the present ones, unless that has been done."""
         app = self._app
         if app.profile.directory and self._note.exists():
@@ -96,6 +97,13 @@ class StagedFiles:
         if not app.backup and app.profile.directory:
             raise AppError("hamgr has no backups of the files; add --database-only to keep them")
         if not app.backup:
+            return
+        if app.profile.directory and self._is_unchanged(config, options):
+            self.discard()
+            with as_user(self._user):
+                self._directory.mkdir(0o700, exist_ok=True)
+                self._new.mkdir()  # While it is empty, `replace` keeps all directories.
+                write_file(self._note, b"")
             return
         accepts_version = "accept-version" in options
         repository, point = choose_point(config, app, target, accepts_version=accepts_version)
@@ -117,6 +125,14 @@ class StagedFiles:
                 (self._new / name).mkdir(exist_ok=True)
             sync_tree(self._new)
             write_file(self._note, caveat(point).encode())
+
+    def _is_unchanged(self, config: Config, options: Collection[str]) -> bool:
+        """Writing all files again can take hours, and would end the users' sessions."""
+        values = dict(each.partition("=")[::2] for each in options)
+        if snapshot := values.get("snapshot"):
+            with suppress(OSError):
+                return AppRepository.open(config, self._app).is_unchanged(snapshot, self._root)
+        return False
 
     def replace(self) -> str:
         """Put the staged directories into place. Return what the operator must know."""

@@ -57,6 +57,8 @@ class RestoreApp(Procedure, frozen=True):
     is_old_site_down: bool = False
     backup: str = ""
     """The label of the database's backup to begin with."""
+    snapshot: str = ""
+    """A backup of the files since which no user has been served. Files that equal it are kept."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, and its database started."""
@@ -219,6 +221,7 @@ class RestoreApp(Procedure, frozen=True):
         target = "latest" if self.target is None else repr(self.target)
         arguments = [action, label, target, *["accept-version"] * self.accepts_version]
         arguments += ["enclosed"] if run.checkpoint.results.get(_UNFINISHED) else []
+        arguments += [f"snapshot={self.snapshot}"] if self.snapshot else []
         group, _ = self.database(run.inputs())
         ended = run_job(run, group, RESTORE_JOB, *arguments, meanwhile=meanwhile)
         return ended.details.get("notes", "")

@@ -123,7 +123,8 @@ class UpgradeApp(Procedure, frozen=True):
             change.await_software([*change.app.nodes])
             return "nothing has changed"
         point = 0 if run.result(_MIGRATING) is None else int(run.result("restore point") or 0)
-        back, nodes = DowngradeApp(self.app, number, point), change.serving_nodes()
+        back = DowngradeApp(self.app, number, point, run.result("snapshot") or "")
+        nodes = change.serving_nodes()
         with run.part("going back"):
             if self.migrates:
                 # The page ends with the operation, so the servers must stop before anything fails.
@@ -174,7 +175,8 @@ class UpgradeApp(Procedure, frozen=True):
             digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
             _end_job(run, app.group("backup"), FILES_JOB)  # A scheduled run has a low priority.
             time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
-            run.remember("files", lambda: run_job(run, app.group("backup"), FILES_JOB, URGENT).text)
+            back_up = partial(run_job, run, app.group("backup"), FILES_JOB, URGENT)
+            run.remember("snapshot", lambda: back_up().details.get("snapshot", ""))
             await_revision(run, digest)
             change.await_software([*app.nodes])
             if len(versions := _versions(run.inputs(), self.app)) > 1:
@@ -211,6 +213,8 @@ class DowngradeApp(Procedure, frozen=True):
     app: str
     number: str
     restore_point: int = 0
+    snapshot: str = ""
+    """That of `RestoreApp`, if users have not been let in since the upgrade began."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, or restarted on one node at a time."""
@@ -271,7 +275,9 @@ class DowngradeApp(Procedure, frozen=True):
 
     @property
     def _restore(self) -> RestoreApp:
-        return RestoreApp(self.app, self.restore_point, accepts_version=True)
+        return RestoreApp(
+            self.app, self.restore_point, accepts_version=True, snapshot=self.snapshot
+        )
 
     def _withdrawal(self, text: str) -> str:
         return without_release(text, self.app, self.number)

@@ -13,6 +13,7 @@ from msgspec import structs
 from hamgr.admin.apps import backup, repository
 from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
 from hamgr.admin.apps.secrets import AppError
+from hamgr.config.apps.application import URGENT
 from tests.support.file_backups import USER, SavedApplication
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
@@ -194,3 +195,15 @@ def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) 
     with pytest.raises(AppError, match="another installation"):
         own.back_up(CREATE)
     assert sorted(own.storage.rglob("*")) == before
+
+
+def test_each_change_since_a_snapshot_is_noticed(own: SavedApplication) -> None:
+    fill = "mkdir d; echo one >d/a; touch empty; ln -s d link"
+    subprocess.run(["sh", "-ec", fill], cwd=own.uploads, check=True)
+    snapshot = own.back_up(CREATE, URGENT)[0].removeprefix("hamgr-value snapshot=")
+    source, changes = own.repository(), ("echo two >d/a", "rm d/a", "touch b", "chmod 600 d/a")
+    for number, change in enumerate(("true", *changes, "ln -sfn b link")):
+        (files := own.mount / str(number)).mkdir()
+        script = f"cp -a {own.uploads} .; cd uploads; {change}"
+        subprocess.run(["sh", "-ec", script], cwd=files, check=True)
+        assert source.is_unchanged(snapshot, files) == (change == "true"), change

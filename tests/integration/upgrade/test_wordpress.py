@@ -23,7 +23,8 @@ install -d -o www-data -g www-data var/lib/wordpress/wp-content/uploads
 sed -i "/{EDIT}/d" .{CONFFILE}
 for name in postinst triggers; do cp /var/lib/dpkg/info/wordpress.$name DEBIAN/$name; done
 echo {CONFFILE} >DEBIAN/conffiles
-dpkg -s wordpress | grep -E '^(Package|Architecture|Maintainer|Version|Description):' >DEBIAN/control
+dpkg -s wordpress | grep -E '^(Package|Architecture|Maintainer|Version|Description):' |
+    tee DEBIAN/control
 build() {{ dpkg-deb -Zzstd -z1 --build . {STORAGE}/wordpress_$1.deb; }}
 code=usr/share/wordpress
 """
