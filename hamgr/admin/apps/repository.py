@@ -282,8 +282,8 @@ class AppRepository:
             for name in self.app.saved_directories:
                 (own / name).mkdir(exist_ok=True)
             # The user's ID can differ at another site. The top is last, as it admits that user.
-            for parent, directories, others in os.walk(own, onerror=_raise):
-                for path in (Path(parent, name) for name in (*directories, *others)):
+            for parent, directories, files in os.walk(own, onerror=_raise):
+                for path in (Path(parent, name) for name in (*directories, *files)):
                     if path.lstat()[stat.ST_UID : stat.ST_GID + 1] != (owner.pw_uid, owner.pw_gid):
                         os.lchown(path, owner.pw_uid, owner.pw_gid)
             os.chown(own, owner.pw_uid, owner.pw_gid)
