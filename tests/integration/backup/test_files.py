@@ -91,7 +91,7 @@ def test_a_damaged_file_fails_the_restore(own: SavedApplication) -> None:
     own.back_up(CREATE)
     pack = max(own.storage.glob("*/data/*/*"), key=lambda each: each.stat().st_size)
     pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
-    with pytest.raises(OSError, match="restic"):
+    with pytest.raises(OSError, match="damaged data"):
         restored(own, None)
 
 

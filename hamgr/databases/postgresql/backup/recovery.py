@@ -26,6 +26,7 @@ from hamgr.databases.postgresql.configuration import ServerFiles, parameter_line
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
     ProgramError,
+    damaged_backup,
     execute,
     percentage,
 )
@@ -201,10 +202,7 @@ class BackupRecovery:
                 on_line=percentage(f"restoring backup {label}", progress),
             )
         except ProgramError as error:
-            raise ServerError(
-                f"backup {label} is damaged or unreadable; choose an earlier one with --backup, "
-                f"and take a full backup: {error}"
-            ) from None
+            raise ServerError(f"{damaged_backup(label)}: {error}") from None
         settings = (data / AUTO_FILE).read_bytes().rsplit(_ADDED_SETTINGS, 1)[0]
         await run_blocking(lambda: write_file(data / SAVED_AUTO_FILE, settings))
         (data / AUTO_FILE).unlink()

@@ -60,9 +60,17 @@ def first_error(output: str) -> str:
     return _readable(match[1] if match else last_lines(output))
 
 
+def damaged_backup(label: str) -> str:
+    """Return the message about a backup that cannot be restored."""
+    remedy = "choose an earlier one with --backup, and take a full backup"
+    return f"backup {label} is damaged or unreadable; {remedy}"
+
+
 def _readable(error: str) -> str:
     if re.search("(?s)info file.*(CryptoError|FormatError)", error):
         return "the repository cannot be decrypted, or is damaged; check backup.encryption_key_file"
+    if match := re.search(r"load backup manifest file '\S*/(\S+)/backup.manifest'", error):
+        return damaged_backup(match[1])
     return " ".join(_CONTROL.sub(" ", error).split())[:400]
 
 
