@@ -184,7 +184,7 @@ class Restic:
             return LockedRepository(f"another process has locked {where}; try again later")
         if "wrong password" in output:
             return ResticError(f"the passphrase does not decrypt {where}; give the right one")
-        if "ciphertext verification failed" in output:
+        if re.search("ciphertext verification failed|nonce is invalid", output):
             return ResticError(f"{where} has damaged data; see `restic check --read-data`")
         if re.search(f"{re.escape(where)}/.*(no space left|quota exceeded)", output):
             return ResticError(f"{where} is full; add some space, or see docs/how-to/backups.md")
