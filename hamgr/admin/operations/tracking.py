@@ -69,12 +69,33 @@ def begin(run_dir: Path, operation: Operation, by: str = "") -> OperationReport:
         operation=operation,
     )
     try:
-        answer = operator_requests.submit_to_agent(request, run_dir, SUBMIT_S, lambda _: None)
+        answer = operator_requests.submit_to_agent(request, run_dir, SUBMIT_S, _ignore)
     except (AgentAccessDenied, AgentRefused) as error:
         return replace(report(request), state=OperationState.REFUSED, reason=str(error))
     except AgentDown:
         answer = None  # The agent may have stored the request before it died.
-    return report(answer or request)
+    return report(answer or _submit_again(run_dir, request) or request)
+
+
+def _submit_again(run_dir: Path, request: Request) -> Request | None:
+    """Repeat a write that was lost, as when ZooKeeper's leader has just failed.
+
+    ZooKeeper stores only one request with an ID, so the operation cannot run twice.
+    """
+    deadline, answer = time.monotonic() + CONTACT_S, None
+    while answer is None and time.monotonic() < deadline:
+        with contextlib.suppress(AgentDown, AgentRefused):
+            status = agent.status(run_dir)
+            if any(each.id == request.id for each in reports(status)):
+                break
+            if has_leader(status):
+                answer = operator_requests.submit_to_agent(request, run_dir, SUBMIT_S, _ignore)
+        time.sleep(POLL_S)
+    return answer
+
+
+def _ignore(progress: str) -> None:
+    """Discard the agent's progress messages."""
 
 
 def find(run_dir: Path, name: str) -> OperationReport | None:

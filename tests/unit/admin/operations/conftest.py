@@ -107,7 +107,7 @@ def start(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Operated]:
         clock = SimpleNamespace(
             monotonic=lambda: cluster.now / SECOND, sleep=lambda s: cluster.advance(int(s * SECOND))
         )
-        for module in (execution, clone_restart, drill_cleanup):
+        for module in (execution, clone_restart, drill_cleanup, tracking):
             monkeypatch.setattr(module, "time", clock)
         monkeypatch.setattr(agent, "status", cluster.status)
         monkeypatch.setattr(agent, "run", cluster.command)
