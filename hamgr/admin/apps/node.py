@@ -345,9 +345,13 @@ def current_configuration(state_dir: Path) -> tuple[Config, bool]:
 def main(state_dir: Path) -> None:
     """Set up this node, and write the report. Exit with status 1 if that is impossible."""
     try:
-        config, is_only = current_configuration(state_dir)
-        reports = set_up(config, host.local_node(config, None), may_delete=is_only)
-        write_file(REPORT, json.encode(reports), durable=False)
+        followed = None
+        # hamgr-apps.path ignores a change that happens while the unit runs.
+        while (saved := load_configuration(state_dir)) != followed:
+            followed = saved
+            config, is_only = current_configuration(state_dir)
+            reports = set_up(config, host.local_node(config, None), may_delete=is_only)
+            write_file(REPORT, json.encode(reports), durable=False)
     except (OSError, AppError, files.ProvisionError) as error:
         sys.exit(f"cannot set up the applications: {error}")
 
