@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import POSTGRESQL
+from hamgr.drivers.replicated_directory.volume import unit_name
 
 TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
@@ -205,6 +206,7 @@ def occupied_ports(app: Application, own: Collection[int], node: str = "") -> It
         if int(port) in wanted and not (is_apart and int(port) in app.public_ports):
             found[int(port)] = unit if unit.endswith(".service") else ""
     replaced = [*app.replaced_units, *(app.adoption.units if node == app.old_server else ())]
+    replaced.append(unit_name(app.files, "brick"))  # It outlasts `hamgr app remove` by seconds.
     if app.old_server:
         database = f"postgresql@{app.state.database_version}-{app.adoption.cluster}.service"
         replaced.append(database if app.product == POSTGRESQL else MARIADB_UNIT)

@@ -49,6 +49,16 @@ TimeoutStopSec=10
 """
 
 
+def _volume_name(path: str) -> str:
+    """No part of a path begins with "-", so the name is unique."""
+    return path[1:].replace("-", "--").replace("/", "-")
+
+
+def unit_name(path: str, role: str) -> str:
+    """Return `Volume.unit` of the volume that is mounted at `path`."""
+    return f"hamgr-files-{role}-{_volume_name(path)}.service"
+
+
 class Volume(Struct, frozen=True, kw_only=True):
     """A replicated directory as one node sees it."""
 
@@ -62,8 +72,8 @@ class Volume(Struct, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """A name for files and units. No part of a path begins with "-", so it is unique."""
-        return self.path[1:].replace("-", "--").replace("/", "-")
+        """A name for files and units."""
+        return _volume_name(self.path)
 
     @property
     def hosts(self) -> tuple[NodeName, ...]:
@@ -77,7 +87,7 @@ class Volume(Struct, frozen=True, kw_only=True):
 
     def unit(self, role: str) -> str:
         """Return the name of the unit "brick", "heal", "mount" or "repair"."""
-        return f"hamgr-files-{role}-{self.name}.service"
+        return unit_name(self.path, role)
 
     def run_file(self, suffix: str) -> Path:
         """Return the location of a file in memory, such as "mount.vol"."""
