@@ -40,6 +40,11 @@ class ConnectionHold:
         self._table, self._nft = f"inet hamgr_drain_{crc32(name.encode()):08x}", nft
         self._watch: asyncio.Task[None] | None = None
 
+    @property
+    def is_active(self) -> bool:
+        """Whether new connections are being held."""
+        return self._watch is not None and not self._watch.done()
+
     async def begin(
         self, vips: Iterable[str], ports: Iterable[int], drain_s: float, stays: Callable[[], bool]
     ) -> None:

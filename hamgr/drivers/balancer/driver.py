@@ -72,6 +72,8 @@ LAG_INTERVAL_S = 0.05
 REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
 UPDATE_TIMEOUT_S = 60.0
 HOLD_ANSWER_S = 2.0
+NOTICE_TIMEOUT_S = 1.3
+"""Slightly more than `proxy.NOTICE_S`. With the drain, it must fit into `quiescing.ANSWER_S`."""
 LOCAL_DRAIN_TIME: Duration = 5 * SECOND
 """How long a planned move waits for the connections of a local proxy by default."""
 
@@ -394,9 +396,17 @@ class ProxyDriver(BalancerDriver[ProxyT]):
                 each.node == self.context.node and (each.up or each.epoch) for each in instances
             )
 
-        await self._hold(service, group).begin(group.vips, service.settings.ports, within_s, stays)
-        request = Drain(self._update(service), group.vips, within_s)
-        if count := await self._workers.ensure(service.key).call(request, int, UPDATE_TIMEOUT_S):
+        async def drain(time_s: float | None, timeout_s: float) -> int:
+            request = Drain(self._update(service), group.vips, time_s)
+            return await self._workers.ensure(service.key).call(request, int, timeout_s)
+
+        hold = self._hold(service, group)
+        if service.settings.is_http and not hold.is_active:
+            # A failed worker must not prevent the hold, which needs none.
+            with contextlib.suppress(WorkerError):
+                await drain(None, NOTICE_TIMEOUT_S)
+        await hold.begin(group.vips, service.settings.ports, within_s, stays)
+        if count := await drain(within_s, UPDATE_TIMEOUT_S):
             return f"{count} of its connections outlasted vip_drain_timeout; consider raising it"
         return None
 

@@ -53,7 +53,8 @@ class Drain(Struct, frozen=True, tag=True):
 
     update: Update
     vips: tuple[str, ...]
-    within_s: float
+    within_s: float | None
+    """How long they may take. None only announces the drain to the clients."""
 
 
 class Hold(Struct, frozen=True, tag=True):

@@ -32,6 +32,8 @@ COMMAND_TIMEOUT_S = 20.0
 RETRY_S = 30.0
 """The time after which a rejected configuration is tried again. Its port may have become free, but
 each attempt delays the updates of the backends."""
+NOTICE_S = 1.0
+"""How long responses announce the close before a drain. No client waits in this time."""
 LAST_REQUEST_S = 0.3
 """How long a drain leaves idle connections open, so that busy clients are told to close theirs."""
 _ENTER_CGROUP = 'echo $$ >"$0/cgroup.procs" && exec "$@"'
@@ -69,6 +71,7 @@ class ProxyProvider(Provider[SettingsT]):
         self.closing_file = self.directory / "closing"
         """Exists while each response closes its connection."""
         self._drains: list[Sequence[str]] = []
+        self._drain_due_by = 0.0
         self.cookie = f"hamgr_{crc32(setup.name.encode()):08x}"
         """The name of the cookie for sticky sessions. Browsers share cookies between ports."""
 
@@ -139,6 +142,15 @@ class ProxyProvider(Provider[SettingsT]):
         """Reload the proxy. Its old processes close each connection as soon as it is idle."""
         self._install(pool, self.reload)
 
+    def announce_drain(self, vips: Sequence[str]) -> None:
+        """Have responses close their connections, and wait up to NOTICE_S until the VIPs have none.
+
+        Clients that pause for less than that thus have no idle connection for `drain` to close.
+        """
+        self._drain_due_by = time.monotonic() + 2 * NOTICE_S
+        self.set_closing(True)
+        wait_until(lambda: {*vips}.isdisjoint(tcp_connections(self.settings.ports)), NOTICE_S)
+
     def drain(
         self,
         vips: Sequence[str],
@@ -157,6 +169,7 @@ class ProxyProvider(Provider[SettingsT]):
             return is_cancelled() or {*vips}.isdisjoint(tcp_connections(ports))
 
         self._drains.append(vips)
+        self._drain_due_by = 0.0
         try:
             self.set_closing(True)
             if wait_until(is_done, min(LAST_REQUEST_S, within_s)):
@@ -186,7 +199,8 @@ class ProxyProvider(Provider[SettingsT]):
 
     def configure(self, pool: Pool) -> None:
         """Reload the proxy if the settings or the certificate have changed."""
-        if not self._drains and self.closing_file.exists():
+        is_draining = self._drains or time.monotonic() < self._drain_due_by
+        if not is_draining and self.closing_file.exists():
             self.set_closing(False)
         if not self.settings.listen or (text := self.render(())) == read_text(self._loaded):
             return

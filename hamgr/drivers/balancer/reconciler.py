@@ -168,6 +168,9 @@ class BalancerReconciler:
         proxy = self.provider
         if not (isinstance(proxy, ProxyProvider) and self.is_started):
             return 0
+        if request.within_s is None:
+            proxy.announce_drain(request.vips)
+            return 0
 
         def replace_processes() -> None:
             with self._lock:

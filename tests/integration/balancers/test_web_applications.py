@@ -379,6 +379,20 @@ def test_drain_tells_clients_to_close_although_the_reload_fails(balancer, listen
     release(balancer)
 
 
+def test_client_that_pauses_briefly_is_told_to_close_before_the_drain(balancer, listen, keys):
+    balancer.start(keys)
+    with ThreadPoolExecutor() as pool, closing(HTTPConnection(listen, timeout=30)) as kept:
+        kept.request("GET", "/")
+        kept.getresponse().read()
+        drain = pool.submit(quiesce, balancer, 30)
+        time.sleep(0.6)  # The pause is twice LAST_REQUEST_S.
+        kept.request("GET", "/")
+        response = kept.getresponse()
+        assert (response.status, len(response.read())) == (200, 2)
+        assert drain.result() is None
+    release(balancer)
+
+
 def test_busy_clients_lose_no_request_in_a_drain(balancer, listen, keys):
     balancer.start(keys)
     with browsing([listen] * 4, "/") as results:
