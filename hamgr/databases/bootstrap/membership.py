@@ -324,6 +324,13 @@ def _choose_join(own: BootstrapReport, working: Sequence[BootstrapReport]) -> Ch
             problem=f"this member has data that the group lacks ({errant[:_SHOWN_MAX]}); recover "
             "what you need from it, and then run `hamgr database reinit`"
         )
+    # The group would list this member, which could never catch up.
+    systems = {peer.server.system for peer in working} - {""}
+    if own.server.system and systems and own.server.system not in systems:
+        return Choice(
+            problem=f"this member has the data of another group ({own.server.system}); recover "
+            "what you need from it, and then run `hamgr database reinit`"
+        )
     # A join before the expulsion fails only after minutes.
     if any(own.server.server_id in peer.server.listed_ids for peer in working):
         return Choice(

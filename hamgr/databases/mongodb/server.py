@@ -98,6 +98,10 @@ def _translated(activity: str) -> Iterator[None]:
         raise ServerError(f"{activity} failed: {str(error).partition(' (')[0]}") from None
 
 
+def _replica_set_id(configuration: Document) -> str:
+    return str(configuration.get("settings", {}).get("replicaSetId", ""))
+
+
 class MongodbServer(OnlineJoinServer):
     """A member of a replica set."""
 
@@ -256,7 +260,10 @@ class MongodbServer(OnlineJoinServer):
             if origin := self._origin:
                 self._record_origin(origin)  # A new directory has its inode now.
             known = {_EMPTY: "", _MEMBER: SET_DATA}.get(origin, self._standalone_data)
-            return BootstrapObservation(phase=ServerPhase.OUTSIDE, transactions=known)
+            system = self._stored_system() if origin == _MEMBER else ""
+            return BootstrapObservation(
+                phase=ServerPhase.OUTSIDE, transactions=known, system=system
+            )
         if hello["setName"] != self.settings.replica_set:
             raise ServerError(self._other_set(hello["setName"]))
         if is_managed:
@@ -284,6 +291,12 @@ class MongodbServer(OnlineJoinServer):
             client_settings=self._client_settings,
         )
 
+    def _stored_system(self) -> str:
+        """Return the ID of the replica set that has written the data, or "" if it is unknown."""
+        with suppress(ServerError), _translated("reading the configuration"):
+            return _replica_set_id(self._privileged().local["system.replset"].find_one() or {})
+        return ""
+
     def _awaits_vote(self, host: str) -> bool:
         """Return whether the member is still `newlyAdded`, which replSetGetConfig omits."""
         query = {"members": {"$elemMatch": {"host": host, "newlyAdded": True}}}
@@ -300,8 +313,8 @@ class MongodbServer(OnlineJoinServer):
             return self._compare_isolated(record)
         client, pid = self._privileged(), self.pid()
         if self._contained[0] != pid or not self._system:
-            settings = command(client, "replSetGetConfig")["config"]["settings"]
-            self._system, self._contained = str(settings.get("replicaSetId", "")), (pid, set())
+            system = _replica_set_id(command(client, "replSetGetConfig")["config"])
+            self._system, self._contained = system, (pid, set())
         with _translated("reading the oplog"):
             is_contained = (
                 not wanted.text
@@ -319,7 +332,7 @@ class MongodbServer(OnlineJoinServer):
             # An interrupted initial sync begins again, and its oplog proves nothing.
             if not stored or local["replset.minvalid"].find_one({"doingInitialSync": True}):
                 return Comparison(record, not wanted.text)
-            system = str(stored.get("settings", {}).get("replicaSetId", ""))
+            system = _replica_set_id(stored)
             last = local["oplog.rs"].find_one({}, ("ts", "t"), sort=[("$natural", -1)])
             is_contained = not wanted.text or oplog.contains(local["oplog.rs"], system, wanted)
         return Comparison(record, is_contained, oplog.position_at(system, last))

@@ -19,7 +19,6 @@ from hamgr.databases.bootstrap.membership import (
 from hamgr.databases.mongodb.server import SET_DATA
 from hamgr.model.types import SECOND
 from tests.simulator.following.membership import NODES, Model, Violation
-from tests.support.limitations import expect, known_limitation
 from tests.unit.databases.promotion.member_reports import choice, member, report
 
 pytestmark = pytest.mark.quick
@@ -63,11 +62,14 @@ def test_member_joins_unless_it_has_errant_transactions(has, action):
     assert ("own:1" in (result.problem or "")) == (action is None)
 
 
-@known_limitation("L75")
-def test_mongodb_member_of_another_replica_set_does_not_join():
-    own = report("n1", has=SET_DATA, system="other")
-    result = choice(own, report("n2", ServerPhase.PRIMARY, SET_DATA, system="own"))
-    expect(result.step is None and result.problem, "the member reports its foreign data")
+@pytest.mark.parametrize(
+    ("stored", "running", "joins"),
+    [("other", "own", False), ("own", "own", True), ("", "own", True), ("own", "", True)],
+)
+def test_mongodb_member_of_another_replica_set_does_not_join(stored, running, joins):
+    own = report("n1", has=SET_DATA, system=stored)
+    result = choice(own, report("n2", ServerPhase.PRIMARY, SET_DATA, system=running))
+    assert (result.step is not None, result.problem is None) == (joins, joins)
 
 
 def test_operator_lets_the_running_members_bootstrap():
