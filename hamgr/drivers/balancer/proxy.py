@@ -1,11 +1,15 @@
 """The processes and files of a proxy that runs on this node."""
 
 import asyncio
+import copy
 import logging
 import pwd
+import re
 import shutil
 import signal
+import socket
 import subprocess
+import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -14,13 +18,15 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeVar
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from hamgr.adapters.net.port_owner import all_tcp_listeners, tcp_connections
 from hamgr.adapters.process import progress
 from hamgr.adapters.process.client import join_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.provider import Provider, ProviderError
-from hamgr.drivers.balancer.settings import ProxySettings, parse_endpoint
+from hamgr.drivers.balancer.settings import ProxySettings, format_endpoint, parse_endpoint
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.definition import Unit, UnitError
 from hamgr.drivers.units.processes import find_member, members, send_signal
@@ -29,6 +35,7 @@ from hamgr.files import write_file
 log = logging.getLogger(__name__)
 
 COMMAND_TIMEOUT_S = 20.0
+CLOSE_TIMEOUT_S = 3.0
 RETRY_S = 30.0
 """The time after which a rejected configuration is tried again. Its port may have become free, but
 each attempt delays the updates of the backends."""
@@ -68,6 +75,8 @@ class ProxyProvider(Provider[SettingsT]):
         """Contains the running configuration without its backends."""
         self._rejection = ("", "", 0.0)
         """The last rejected configuration, the error, and the time of the next attempt."""
+        self._reopening = threading.Lock()
+        """Held while the ports are closed for a change of their address."""
         self.closing_file = self.directory / "closing"
         """Exists while each response closes its connection."""
         self._drains: list[Sequence[str]] = []
@@ -120,7 +129,9 @@ class ProxyProvider(Provider[SettingsT]):
     def listener_failure(self) -> str | None:
         """Return why new clients are refused, or None. A test connection would reach a backend."""
         port = self.settings.ports[0]
-        return None if any(all_tcp_listeners(port)) else f"{self.program} has closed port {port}"
+        with self._reopening:
+            is_open = any(all_tcp_listeners(port))
+        return None if is_open else f"{self.program} has closed port {port}"
 
     def close_old_connections(self) -> None:
         """Close the connections from before a reload, by terminating the old proxy processes."""
@@ -208,10 +219,50 @@ class ProxyProvider(Provider[SettingsT]):
         if text == rejected and time.monotonic() < retry_at:
             raise ProviderError(error)
         try:
-            self._install(pool, self.reload)
+            if self._is_blocked_by_own_listeners():
+                former = read_text(self.config_file)
+                self._install(pool, lambda: self._reopen(pool, former))
+            else:
+                self._install(pool, self.reload)
         except ProviderError as failure:
             self._rejection = (text, str(failure), time.monotonic() + RETRY_S)
             raise
+
+    def _listeners(self) -> set[tuple[str, int]]:
+        """Return the address and port of every program's listeners on the configured ports."""
+        ports = self.settings.ports
+        return {(str(host), port) for port in ports for host, _ in all_tcp_listeners(port)}
+
+    def _is_blocked_by_own_listeners(self) -> bool:
+        """Return whether `listen` changes to or from all addresses, which overlap any other.
+
+        If another program has the port too, each attempt of `_reopen` would refuse clients in vain.
+        """
+        host, listeners = parse_endpoint(self.settings.listen)[0], self._listeners()
+        own = re.findall(r"(?:bind|listen) ([^\s;]+)", read_text(self._loaded))
+        return all(format_endpoint(*each) in own for each in listeners) and any(
+            old != host and {old, host} & {"0.0.0.0", "::"} for old, _ in listeners
+        )
+
+    def _reopen(self, pool: Pool, former: str) -> None:
+        """Like `reload`, but first close the ports by another reload. Connections continue."""
+
+        def load(text: str) -> None:
+            write_file(self.config_file, text.encode(), 0o644, durable=False)
+            self.reload()
+
+        wanted, interim = read_text(self.config_file), copy.copy(self)
+        with socket.create_server(("127.0.0.1", 0)) as unused:  # HAProxy needs some listener.
+            listen = format_endpoint(*unused.getsockname())
+        interim.settings = replace(self.settings, listen=listen, redirect_port=0)
+        with self._reopening:
+            try:
+                load(interim.render(pool))
+                wait_until(lambda: not self._listeners(), CLOSE_TIMEOUT_S)
+                load(wanted)
+            except (ProviderError, OSError):
+                load(former)
+                raise
 
     def stop(self, grace_s: float) -> None:
         """Close the listener, wait for the connections, and end all processes."""
@@ -246,10 +297,10 @@ class ProxyProvider(Provider[SettingsT]):
         """
         files = filter(None, (self.settings.cert_file, self.settings.key_file))
         content = b"\n".join(Path(file).read_bytes() for file in files)
-        copy = self.directory / f"{sha256(content).hexdigest()[:16]}.pem"
-        if not copy.exists() or copy.read_bytes() != content:
-            write_file(copy, content, durable=False)
-        return copy
+        file = self.directory / f"{sha256(content).hexdigest()[:16]}.pem"
+        if not file.exists() or file.read_bytes() != content:
+            write_file(file, content, durable=False)
+        return file
 
     def https_port(self) -> str:
         """Return what follows the host name in a redirection to `listen`."""

@@ -29,7 +29,6 @@ from tests.integration.balancers.support import (
 )
 from tests.integration.field.support import wait_until
 from tests.support import certificates
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("server_units")]
 
@@ -185,17 +184,34 @@ def test_backend_that_fails_its_health_check_gets_no_requests(balancer, listen):
         assert "n3" in balancer.details.problem
 
 
-@known_limitation("L81")
-def test_listener_changes_from_one_address_to_all(balancer, listen, port):
-    def is_listening():
-        return request(listen.replace("127.0.0.1", "127.0.0.2")).backend
+def test_listener_changes_from_one_address_to_all_and_back(balancer, listen, port):
+    def serves():
+        assert balancer.act("monitor").ok
+        other = listen.replace("127.0.0.1", "127.0.0.2")
+        return [bool(request(each).backend) for each in (listen, other)]
 
     balancer.start(keys(listen, port))
     balancer.wait_states(**ALL_UP)
-    balancer.configure(keys(listen.replace("127.0.0.1", "0.0.0.0"), port))
-    wait_until(lambda: is_listening() or "former" in balancer.details.problem, "the reload ends")
-    assert request(listen).backend
-    expect(is_listening(), f"the proxy listens on all addresses ({balancer.details.problem})")
+    with socket.create_connection(parse_endpoint(listen), 30) as running:
+        running.sendall(b"GET /sleep/3000 HTTP/1.0\r\n\r\n")
+        assert serves() == [True, False]
+        balancer.configure(keys(listen.replace("127.0.0.1", "0.0.0.0"), port))
+        wait_until(lambda: serves() == [True, True], "the proxy listens on all addresses")
+        assert b" 200 " in running.recv(1000)
+    balancer.configure(keys(listen, port))
+    wait_until(lambda: serves() == [True, False], "the proxy listens on one address")
+
+
+def test_listener_stays_if_another_program_has_its_port_on_another_address(balancer, listen, port):
+    def is_rejected():
+        assert request(listen).backend
+        return "former" in balancer.details.problem
+
+    balancer.start(keys(listen, port))
+    balancer.wait_states(**ALL_UP)
+    with socket.create_server(("127.0.0.2", parse_endpoint(listen)[1])):
+        balancer.configure(keys(listen.replace("127.0.0.1", "0.0.0.0"), port))
+        wait_until(is_rejected, "the reload fails")
 
 
 def test_failed_backend_gets_no_requests_after_a_reload(balancer, listen):
