@@ -50,10 +50,11 @@ from hamgr.agent.web_state import PublishedWebState
 from hamgr.control import AgentStatus
 from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
-from hamgr.engine.inspect import Explanation, explain_group, live_peers, snapshot
+from hamgr.engine.inspect import explain_group, live_peers, snapshot
 from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
 from hamgr.model.events import Event, NodeAddressFound, StateDiskChanged, StopRequested
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
+from hamgr.placement.model import Explanation
 from hamgr.ports import NodeConfig, Ports, ReloadCode, ReloadNote
 
 EXIT_FORCED = 1

@@ -54,7 +54,6 @@ from hamgr.control import (
     WebState,
     WebStateCommand,
 )
-from hamgr.engine.inspect import Explanation
 from hamgr.model.archive import ArchiveReply, ArchiveRequest
 from hamgr.model.database.backups import TaskState
 from hamgr.model.database.requests import DatabaseRequest, RequestRefusedError, decode_request
@@ -63,6 +62,7 @@ from hamgr.model.jobs import JobReply, JobRequest
 from hamgr.model.operation import Checkpoint
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
+from hamgr.placement.model import Explanation
 from hamgr.ports import ReloadNote
 
 LINE_BYTES_MAX = 1 << 20

@@ -8,17 +8,15 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from hamgr.control import SOCKET, STATUS_GROUP, STATUS_SOCKET, AgentStatus, Attribute, ErrorCode
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import GroupName, NodeName
+from hamgr.placement.model import Explanation
 from hamgr.ports import PEER_STATUS_TIMEOUT_S, ReloadNote
-
-if TYPE_CHECKING:
-    from hamgr.engine.inspect import Explanation
 
 RUN_DIR = Path("/run/hamgr")
 TIMEOUT_S = 2.0
@@ -149,13 +147,11 @@ def configuration(run_dir: Path) -> AgentConfiguration:
     return decode(call(run_dir, {"do": "configuration"}), AgentConfiguration)
 
 
-def explain(run_dir: Path, group: GroupName, node: NodeName = "") -> "Explanation":
+def explain(run_dir: Path, group: GroupName, node: NodeName = "") -> Explanation:
     """Explain the placement of a group or, if `node` is given, why the group is not on that node.
 
     Raises AgentDown or AgentRefused.
     """
-    from hamgr.engine.inspect import Explanation  # Loads the engine.
-
     response = call(run_dir, {"do": "explain", "group": group, "node": node})
     return decode(response.get("explanation"), Explanation)
 

@@ -6,7 +6,7 @@ import secrets
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 
@@ -19,10 +19,8 @@ from hamgr.model.database.departure import slot_risk
 from hamgr.model.records import Request
 from hamgr.model.types import GroupName, NodeName, RequestKind, RequestState
 from hamgr.options.issues import ConfigError
+from hamgr.placement.model import Explanation
 from hamgr.status.formatting import format_duration
-
-if TYPE_CHECKING:
-    from hamgr.engine.inspect import Explanation
 
 REBUILD_TIMEOUT_S = 15.0
 GRACE_S = 5.0
@@ -139,7 +137,7 @@ def submit_to_agent(
     return None if result is None else agent.decode(result, Request)
 
 
-def switchover_warnings(explanation: "Explanation") -> Iterator[str]:
+def switchover_warnings(explanation: Explanation) -> Iterator[str]:
     """Yield warnings if a group may fail to start, or if failback will undo its move."""
     if explanation.problem:
         yield f"It may fail to start because of an unresolved problem: {explanation.problem}."

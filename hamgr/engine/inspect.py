@@ -6,7 +6,6 @@ results reflect the view of one node, which can be outdated. Durations are in na
 
 from collections.abc import Iterator, Mapping
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.engine import recovery
@@ -64,7 +63,7 @@ from hamgr.model.types import (
     ServiceName,
 )
 from hamgr.placement.explain import explain, headline, why_not
-from hamgr.placement.model import Decision
+from hamgr.placement.model import Decision, Explanation
 
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
@@ -206,27 +205,6 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
             for service in local.services
         ),
     )
-
-
-class Explanation(Struct, frozen=True, kw_only=True):
-    """The answer to why a group runs where it does, or why it does not run on a given node."""
-
-    lines: tuple[str, ...]
-    """The explanation as text for the operator."""
-    decision: Decision | None = None
-    """The placement decision, or None if the group is unknown or no plan has been read."""
-    now: tuple[str, ...] = ()
-    """The subset of `lines` that describes the current state instead of the placement."""
-    goes_back: NodeName = ""
-    """The node to which failback would return the group after a move to the given node, or to the
-    successor if no node was given. Empty if the group would stay.
-    """
-    failback_s: float | None = None
-    """The group's failback delay in seconds, or None if failback does not apply."""
-    problem: str = ""
-    """A problem that the holder reports although the group is up, or empty. It may prevent a clean
-    switchover.
-    """
 
 
 def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:

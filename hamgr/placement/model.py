@@ -142,6 +142,27 @@ class Decision(Struct, frozen=True, kw_only=True):
     """Set if the group was left in place without comparing nodes."""
 
 
+class Explanation(Struct, frozen=True, kw_only=True):
+    """The answer to why a group runs where it does, or why it does not run on a given node."""
+
+    lines: tuple[str, ...]
+    """The explanation as text for the operator."""
+    decision: Decision | None = None
+    """The placement decision, or None if the group is unknown or no plan has been read."""
+    now: tuple[str, ...] = ()
+    """The subset of `lines` that describes the current state instead of the placement."""
+    goes_back: NodeName = ""
+    """The node to which failback would return the group after a move to the given node, or to the
+    successor if no node was given. Empty if the group would stay.
+    """
+    failback_s: float | None = None
+    """The group's failback delay in seconds, or None if failback does not apply."""
+    problem: str = ""
+    """A problem that the holder reports although the group is up, or empty. It may prevent a clean
+    switchover.
+    """
+
+
 class PlacementResult(Struct, frozen=True, kw_only=True):
     """The nodes selected for all groups, with any requested explanations; the result of `place`."""
 

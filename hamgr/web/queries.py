@@ -16,7 +16,7 @@ from hamgr.admin.operations.tracking import reports as operation_reports
 from hamgr.client.agent import AgentDown, AgentRefused, decode
 from hamgr.client.operator_requests import switchover_warnings
 from hamgr.config.web import WebSettings
-from hamgr.engine.inspect import Explanation
+from hamgr.placement.model import Explanation
 from hamgr.status.model import ClusterStatus
 from hamgr.web.admission import RequestQueue
 from hamgr.web.monitoring import presentation

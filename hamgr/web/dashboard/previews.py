@@ -15,8 +15,8 @@ from hamgr.admin.operations.groups import (
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.agent.standby import standby_refusal
 from hamgr.client.operator_requests import slot_warnings, switchover_warnings
-from hamgr.engine.inspect import Explanation
 from hamgr.model.types import GroupName, NodeName
+from hamgr.placement.model import Explanation
 from hamgr.status.formatting import listed
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Health

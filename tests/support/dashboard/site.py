@@ -27,11 +27,10 @@ from hamgr.control import (
     OutageCause,
     Timeline,
 )
-from hamgr.engine.inspect import Explanation
 from hamgr.model.event_log import EntryKind
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND
-from hamgr.placement.model import Assignment, Ban, Candidate, Decision
+from hamgr.placement.model import Assignment, Ban, Candidate, Decision, Explanation
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.event_log import describe, new_entry
 from hamgr.web.monitoring.samples import Metric, Sample, Series

@@ -14,10 +14,10 @@ from hamgr.control import (
     FenceTestResult,
     ProcessStatus,
 )
-from hamgr.engine.inspect import Explanation
 from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.spec import ClusterSpec, NodeSpec
 from hamgr.model.types import RequestState
+from hamgr.placement.model import Explanation
 from hamgr.ports import ReloadCode, ReloadNote
 
 STATUS = AgentStatus(
