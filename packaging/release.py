@@ -27,6 +27,7 @@ import libraries
 from build_deb import ROOT
 
 CHECKSUMS = "SHA256SUMS"
+CONTENTS = {"apt", "libraries.csv", "manual", CHECKSUMS, f"{CHECKSUMS}.asc"}
 
 
 def run(*argv: str | Path, directory: Path = ROOT, stdin: bytes = b"") -> bytes:
@@ -44,6 +45,8 @@ def signer(key: str) -> Iterator[list[str]]:
     secret = os.environ.pop("HAMGR_SIGNING_KEY", "")
     gpg = ["gpg", "--armor", "--digest-algo=SHA512"]
     if key:
+        if os.isatty(0):  # Behind pipes, gpg finds no terminal on which to ask for the passphrase.
+            os.environ.setdefault("GPG_TTY", os.ttyname(0))
         yield [*gpg, f"--local-user={key}"]
     elif secret:
         with tempfile.TemporaryDirectory() as home:
@@ -96,7 +99,7 @@ def add_checksums(directory: Path, gpg: list[str]) -> None:
 @click.option("--output", type=click.Path(path_type=Path), default=ROOT / "build/release")
 def main(key: str, output: Path) -> None:
     """Build the release in place of an earlier one, and print its path."""
-    if any(output.glob("*")) and not (output / CHECKSUMS).exists():
+    if {path.name for path in output.glob("*")} not in (set(), CONTENTS):
         raise click.ClickException(f"{output} has other files than a release; choose another")
     os.umask(0o022)
     output.parent.mkdir(parents=True, exist_ok=True)

@@ -46,6 +46,14 @@ def test_release_needs_a_usable_key(tmp_path):
     run("gpgconf", f"--homedir={tmp_path}", "--kill", "all")
 
 
+def test_release_replaces_no_other_files(gpg, tmp_path):
+    for name in ("SHA256SUMS", "download.iso"):
+        (tmp_path / name).touch()
+    secret = {"HAMGR_SIGNING_KEY": run(*gpg, "--armor", "--export-secret-keys")}
+    result = subprocess.run([*SCRIPT, f"--output={tmp_path}"], env=os.environ | secret, check=False)
+    assert result.returncode == 1 and (tmp_path / "download.iso").exists()
+
+
 def test_signed_checksums_cover_the_packages_the_libraries_and_the_manual(gpg, release):
     run(*gpg, "--verify", f"{release}/SHA256SUMS.asc", f"{release}/SHA256SUMS")
     checked = run("env", "-C", str(release), "sha256sum", "--check", "SHA256SUMS")
