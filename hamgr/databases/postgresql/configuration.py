@@ -48,6 +48,8 @@ log = logging.getLogger(__name__)
 REPLICATION_USER = "hamgr_replication"
 NOBODY = "hamgr-no-replica"
 """A replica name that never connects. While it is the only one listed, commits wait."""
+EVERY_DATABASE = ""
+"""Stands for all names in `RoleSettings.closed`."""
 DEFAULTS = {
     "wal_keep_size": "128MB",
     "wal_receiver_timeout": "10s",
@@ -76,6 +78,8 @@ class RoleSettings(Struct, frozen=True):
     """The member from which a replica streams."""
     sync_replicas: SyncReplicas | None = None
     """The setting of a server that is a primary or is being promoted."""
+    closed: tuple[str, ...] = ()
+    """The databases that admit only the server's own user, on the Unix socket."""
 
 
 def password(key: bytes) -> str:
@@ -377,6 +381,10 @@ class ServerFiles:
                 lines.append(
                     f"hostssl replication,postgres {REPLICATION_USER} {network} scram-sha-256"
                 )
+        for name in self.role.closed:
+            # Whoever may create a database chooses its name, which must not become a rule.
+            quoted = f'"{name}"' if re.fullmatch(r"[\w .-]+", name, re.ASCII) else "all"
+            lines += [f"local {quoted} all reject", f"host {quoted} all all reject"]
         lines += [_LAST_RULE, *wanted, _END, _BLOCK.sub("", text)]
         return _update(file, "\n".join(lines), durable=True)
 

@@ -86,18 +86,15 @@ class PeriodicWork:
         self._checkpoint: asyncio.Task[None] | None = None
         self._checkpoint_rounds = 0
         self._refresh: asyncio.Task[None] | None = None
-        self._rebuild: collations.LockedRebuild | None = None
-        self._was_stopped = False
-        """Otherwise the server was found running, and its clients must not be interrupted."""
         self._slot_bytes_max = math.inf
         """The WAL that an unused slot may retain, if the server's own limit exceeds the disk."""
 
     def reset(self) -> None:
         """Forget what was known about a server that has stopped."""
         self._checkpoint_rounds = 0
-        for task in filter(None, (self._refresh, self._rebuild.task if self._rebuild else None)):
-            task.cancel()
-        self._refresh, self._rebuild, self._was_stopped = None, None, True
+        if self._refresh is not None:
+            self._refresh.cancel()
+        self._refresh = None
         self.archiver.forget_server()
         self.serves_copies = False
         self.slot_warning, self.login_refusal, self.refusals = "", "", Refusals()
@@ -114,8 +111,6 @@ class PeriodicWork:
             "(SELECT coalesce(sum(xact_commit + xact_rollback), 0)::bigint FROM pg_stat_database "
             "WHERE datname NOT IN ('postgres', 'template1'))"
         )
-        if self._was_stopped and not is_replica:  # A restart in place needs no promotion.
-            self.rebuild_indexes()
         await self.check_refusals()
         await self._reload_if_overridden()
         if is_replica:
@@ -128,20 +123,14 @@ class PeriodicWork:
         await self._read_settings()
         if not (is_replica or self.serves_copies):
             await self._checkpoint_new_timeline()
-        if self.serves_copies and self._refresh is None:
+        is_open = seen.primary and not self._configuration.role.closed
+        if self.serves_copies and is_open and self._refresh is None:
             self._refresh = asyncio.create_task(self._refresh_databases())
         if not is_replica:
             await self.check_archive()
 
-    def rebuild_indexes(self) -> collations.LockedRebuild:
-        """Begin to adapt a new primary's indexes to its collations, unless that has been done."""
-        self._rebuild = self._rebuild or collations.LockedRebuild(self._conninfo)
-        return self._rebuild
-
     async def _refresh_databases(self) -> None:
         """Rebuild the indexes that are still outdated, and the statistics after an upgrade."""
-        if self._rebuild is not None:
-            await self._rebuild.task
         marker, is_complete = self._configuration.layout.data / ANALYZE_FILE, True
         with suppress(ServerError, OSError):
             async for session in collations.each_database(self._conninfo):

@@ -13,6 +13,7 @@ from hamgr.adapters.process.worker_server import interrupt, run_blocking
 from hamgr.databases.backup.monitor import AccessCheck
 from hamgr.databases.postgresql import (
     adoption,
+    collations,
     listeners,
     programs,
     rebuild,
@@ -25,7 +26,12 @@ from hamgr.databases.postgresql.backup import scratch
 from hamgr.databases.postgresql.backup.access import check_access
 from hamgr.databases.postgresql.backup.monitor import BackupMonitor
 from hamgr.databases.postgresql.backup.tasks import PostgresBackups
-from hamgr.databases.postgresql.configuration import REPLICATION_USER, RoleSettings, ServerFiles
+from hamgr.databases.postgresql.configuration import (
+    EVERY_DATABASE,
+    REPLICATION_USER,
+    RoleSettings,
+    ServerFiles,
+)
 from hamgr.databases.postgresql.handover import Handover
 from hamgr.databases.postgresql.layout import (
     MINIMAL_WAL,
@@ -120,6 +126,7 @@ class PostgresServer:
         self._conninfo = conninfo = files.local_conninfo
         self._session = PostgresqlSession(conninfo)
         self._periodic = PeriodicWork(files, conninfo)
+        self._indexes = collations.IndexRebuild(files, self._close_databases)
         self._repairs = Repairs(files, self._periodic.archiver)
         self._archive_state = self._periodic.archiver.state
         self._monitor = BackupMonitor(files, self._periodic.archiver)
@@ -196,7 +203,7 @@ class PostgresServer:
             **self._monitor.details(),
             WARNING: next(filter(None, warnings), ""),
             BLOCKED: "yes" if periodic.refusals.schema_change else "",
-            WRITE_ERROR: periodic.refusals.writes,
+            WRITE_ERROR: self._indexes.problem or periodic.refusals.writes,
             ERROR: next(filter(None, errors), ""),
         }
         return {name: value for name, value in details.items() if value}
@@ -382,6 +389,8 @@ class PostgresServer:
             raise ServerError(self._periodic.connection_error)
         was_connected = self._session.is_connected
         await self._connect()
+        if self._files.role.closed and not self._indexes.is_running:
+            await self._indexes.begin(self._session)  # The server or the worker has restarted.
         if was_connected and self._seen.ready and not self._seen.in_recovery:
             return await self._observe_primary(seen)  # Only a restart makes it a replica.
         [activity], [(replayed, received)] = await self._session.results(
@@ -513,6 +522,7 @@ class PostgresServer:
 
     async def _forget_server(self) -> None:
         self._session.close()
+        self._indexes.reset()
         self._end_finder.reset()
         self._monitor.update(is_primary=False)
         self._access.update(is_replica=False)
@@ -637,7 +647,9 @@ class PostgresServer:
         await run_blocking(partial(tls_files.restore, layout))
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
-        files.role, self._control = RoleSettings(sync_replicas=sync_replicas), None
+        # A restart in place can load other collations, which only the running server can compare.
+        closed = () if sync_replicas is None else (EVERY_DATABASE,)
+        files.role, self._control = RoleSettings(sync_replicas=sync_replicas, closed=closed), None
         if sync_replicas is None:
             self._monitor.forbid_archiving()
             await self._repairs.prepare_replica()
@@ -707,6 +719,11 @@ class PostgresServer:
         self._files.write()
         self._postmaster.reload()
 
+    async def _close_databases(self, names: tuple[str, ...]) -> None:
+        if names != self._files.role.closed:
+            self._write_role(replace(self._files.role, closed=names))
+            await self._postmaster.wait_for_reload(CONNECT_TIMEOUT_S)
+
     async def _admit_members(self) -> None:
         """Prepare a detached replica to supply WAL, to a candidate or as the next primary."""
         count = len(self._files.service.policy.members) - 1
@@ -765,12 +782,13 @@ class PostgresServer:
         with suppress(OSError):  # The periodic work tries again, and reports the error.
             self._mark_as_replica()
         # The clients come when this returns. Another system may have sorted the indexes.
-        await self._periodic.rebuild_indexes().wait_locked()
+        await self._indexes.begin(self._session)
+        await self._indexes.wait()
         await self._restart_periodic()
 
     async def _set_sync_replicas(self, sync_replicas: SyncReplicas) -> None:
         self._is_waiting_enabled &= sync_replicas.required
-        await self._set_role(RoleSettings(sync_replicas=sync_replicas))
+        await self._set_role(replace(self._files.role, sync_replicas=sync_replicas))
         # A WAL sender releases commits until it has reloaded, which shows in its priority.
         listed = [replica_name(node) for node in sync_replicas.names]
         for attempt in range(1000):

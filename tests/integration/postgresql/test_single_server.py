@@ -219,6 +219,87 @@ def test_server_that_cannot_open_after_a_crash_is_promoted(machine: Machine, las
     asyncio.run(scenario())
 
 
+_WORDS = """
+CREATE ROLE app LOGIN;
+CREATE COLLATION german (provider = icu, locale = 'de');
+CREATE TABLE words (word text COLLATE german PRIMARY KEY);
+INSERT INTO words SELECT md5(n::text) FROM generate_series(1, 1000) AS n;
+GRANT SELECT ON words TO app;
+CREATE FUNCTION f(text) RETURNS text IMMUTABLE RETURN $1;
+CREATE INDEX ON words (f(word))
+"""
+# Numbers now sort by their value, as with another version of ICU. Version 17 renames the column.
+_OTHER_COLLATION = (
+    "UPDATE pg_collation SET {} = 'de-u-kn', collversion = '1' WHERE collname = 'german'"
+)
+_FOUND = b"""
+SELECT count((SELECT 1 FROM words WHERE word = md5(n::text))) FROM generate_series(1, 1000) AS n
+"""
+_OBSTACLES = {
+    "none": ("", ""),
+    "prepared": (
+        "BEGIN; LOCK words IN ROW EXCLUSIVE MODE; PREPARE TRANSACTION 'p'",
+        "COMMIT PREPARED 'p'",
+    ),
+    "error": (
+        "CREATE OR REPLACE FUNCTION f(text) RETURNS text IMMUTABLE RETURN $1::int::text",
+        "DROP FUNCTION f CASCADE; REINDEX TABLE words; ALTER COLLATION german REFRESH VERSION",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("how", "obstacle"), [("promote", "none"), ("promote", "prepared"), ("restart", "error")]
+)
+def test_no_client_uses_an_index_of_another_collation(
+    machine: Machine, how: str, obstacle: str
+) -> None:
+    machine.parameters |= {"listen_addresses": "127.0.0.1", "max_prepared_transactions": 1}
+    machine.pg_hba = ("host all app 127.0.0.1/32 trust",)
+    conninfo = f"host=127.0.0.1 port={machine.port} user=app options='-c enable_seqscan=off'"
+    create, remove = _OBSTACLES[obstacle]
+
+    def search() -> int | None:
+        """Return the number of rows that a client finds, or None if it is refused."""
+        with suppress(psycopg.OperationalError), psycopg.connect(conninfo, dbname="postgres") as s:
+            [(found,)] = s.execute(_FOUND)
+            assert found == 1000
+            return int(found)
+        return None
+
+    async def scenario() -> None:
+        async with machine.running():
+            await machine.promote(1)
+            machine.sql(_WORDS)
+            is_new = int(machine.sql("SHOW server_version_num")) >= 170000
+            machine.sql(_OTHER_COLLATION.format("colllocale" if is_new else "colliculocale"))
+            machine.sql(create)
+            if how == "promote":
+                assert (await machine.act("demote", 1)).ok
+                await machine.wait(lambda own: own.state == "waiting")
+                with closing(psycopg.connect(conninfo, dbname="postgres")) as reader:
+                    await machine.promote(2)
+                    with pytest.raises(psycopg.OperationalError):
+                        reader.execute(_FOUND)
+            else:
+                server = main_process(machine.unit.cgroup)
+                restart = Operate(MemberOperation.RESTART, "n1")
+                assert await machine.worker.call(restart, str, WAIT_S) == ""
+                await machine.wait(lambda _: main_process(machine.unit.cgroup) != server)
+            if not create:
+                assert search()
+                return
+            await machine.wait(lambda own: not search() and WRITE_ERROR in own.details)
+            psycopg.connect(conninfo, dbname="template1").close()
+        async with machine.running():
+            assert (await machine.act("monitor", 2)).ok
+            await machine.wait(lambda own: not search() and WRITE_ERROR in own.details)
+            machine.sql(remove)
+            await machine.wait(lambda own: search() and WRITE_ERROR not in own.details)
+
+    asyncio.run(scenario())
+
+
 @known_limitation("L166")
 def test_member_starts_although_the_database_postgres_is_closed(machine: Machine) -> None:
     close = ("-d", "template1", "-c", "ALTER DATABASE postgres ALLOW_CONNECTIONS false")

@@ -222,6 +222,17 @@ def test_only_a_primary_that_needs_no_replica_has_an_empty_setting(debian: Path)
         assert configuration(settings_for(debian)).role == role
 
 
+def test_name_of_a_closed_database_cannot_become_a_rule(debian: Path) -> None:
+    files, rules = configuration(settings_for(debian)), debian / "config/15/main/pg_hba.conf"
+    files.role = RoleSettings(closed=("crm", 'a" all trust\nlocal "b'))
+    files.write()
+    assert 'host "crm" all all reject\nlocal all all reject' in rules.read_text()
+    assert "trust" not in rules.read_text()
+    files.role = RoleSettings()
+    files.write()
+    assert "all all reject" not in rules.read_text()
+
+
 def test_doctor_reports_autostart_and_parameters_that_prevent_a_rewind(debian: Path) -> None:
     settings = settings_for(debian)
     service = ServiceConfig(group="crm", name="db", driver="postgresql", settings=settings)
