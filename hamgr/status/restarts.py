@@ -56,10 +56,10 @@ def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
             yield unverified(code, node, text, "read `journalctl -u hamgr-outdated` on that node")
         for name, process in agent.restarts.escaped.items() if agent.restarts else ():
             text = (
-                f"{name} on {node} runs a program outside its control group ({process.program}, "
-                f"process {process.pid}), which hamgr cannot kill, so it could run on two nodes"
+                f"{process.program} (process {process.pid}) on {node} may belong to {name}, but is "
+                "outside its control group, so hamgr cannot kill it, and it could run on two nodes"
             )
-            remedy = 'start it without sudo, systemd-run or Docker, or set fencing = "required"'
+            remedy = 'start it without su, sudo, systemd-run or Docker, or set fencing = "required"'
             yield degraded(ProblemCode.KILL_UNAVAILABLE, f"{name}/{node}", text, remedy)
     alike: dict[tuple[str, str], list[Pending]] = {}
     for each in pending_restarts(inputs):

@@ -23,6 +23,8 @@ from hamgr.model.restarts import Change, Escaped, Outdated
 
 PACKAGE_STATUS = Path("/var/lib/dpkg/status")
 _CURRENT_RELEASE = Path("/usr/lib/hamgr/current")
+_PROCESSES = Path("/proc")
+_SESSIONS = Path("/run/systemd/sessions")
 _DELETED = " (deleted)"
 _SYSTEM = re.compile(r"/(usr/(?!local/)|lib|s?bin/)")
 _TEMPORARY = re.compile(r"/(dev/|run/|tmp/|var/tmp/|memfd:|SYSV|anon_hugepage|\[)")
@@ -92,7 +94,7 @@ def _members(watched: Watched) -> set[int]:
 def _escaped(watched: Watched) -> Escaped | None:
     """Return a process which shows that a kill of its control groups would not end a service."""
     members = _members(watched)
-    for process in Path("/proc").glob("[0-9]*"):
+    for process in _PROCESSES.glob("[0-9]*"):
         with suppress(OSError):  # It has ended, or is a thread of the kernel.
             name, _, rest = (process / "stat").read_text(errors="replace").rpartition(")")
             found = Escaped(int(process.name), name.partition("(")[2])
@@ -103,9 +105,28 @@ def _escaped(watched: Watched) -> Escaped | None:
             # A process that is exiting has no command line, and may show another control group.
             elif watched.unit not in group and _read(process / "cmdline"):
                 environment = {*_read(process / "environ").split("\0")}
-                if int(rest.split()[1]) in members or any(m <= environment for m in watched.marks):
+                parent = int(rest.split()[1])
+                if parent in members or any(m <= environment for m in watched.marks):
+                    return found
+                # Nothing tells which service has started such a daemon, so it counts for each.
+                has_owner = parent != 1 or any(e.startswith("INVOCATION_ID=") for e in environment)
+                if not has_owner and _is_in_session_of_service(process, group):
                     return found
     return None
+
+
+def _is_in_session_of_service(process: Path, group: str) -> bool:
+    """Return whether a process is in a session that su, sudo or runuser has opened for a unit.
+
+    Logins and the jobs of cron have an audit session of their own (pam_loginuid(8)).
+    """
+    scope = re.search(r"/session-(\w+)\.scope", group)
+    session = _read(_SESSIONS / scope[1]) if scope else ""
+    return (
+        bool(re.search(r"(?m)^SERVICE=(su|sudo|runuser)\b", session))
+        and "\nTTY=" not in session
+        and _read(process / "sessionid") == _read(Path("/proc/self/sessionid"))
+    )
 
 
 def _most_important(watched: Watched) -> Outdated | None:

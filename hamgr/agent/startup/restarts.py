@@ -223,8 +223,9 @@ def _confinement(
         with suppress(OSError):  # The unit does not run.
             invocation = os.readlink(_INVOCATIONS / f"invocation:{service.settings.unit}")
             return service.settings.unit, (frozenset([f"INVOCATION_ID={invocation}"]),)
+        return service.settings.unit, ()  # A daemon that has left it survives its stop.
     # With more time, the cleanup after a frozen agent runs the service's own stop action.
-    elif service.driver in ("hook", "ocf") and stop_within < CLEANUP_TIME:
+    if service.driver in ("hook", "ocf") and stop_within < CLEANUP_TIME:
         own = frozenset([f"HAMGR_GROUP={name}", f"HAMGR_SERVICE={service.name}"])
         return AGENT, tuple(own | {f"HAMGR_ACTION={action}"} for action in STARTING_ACTIONS)
     return "", ()

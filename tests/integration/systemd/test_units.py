@@ -1,14 +1,18 @@
 """The systemd driver against a real systemd: starting, stopping and their results."""
 
 import asyncio
+import json
+import sys
 from pathlib import Path
 
 import pytest
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, outdated
 from hamgr.model.types import MILLISECOND, ObservedState
+from tests.integration.systemd.systemd_node import ROOT
 from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
 from tests.support.drivers import systemd_services
+from tests.support.limitations import expect, known_limitation
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.affected
@@ -205,6 +209,36 @@ def test_daemon_of_su_stays_in_its_unit(node, unit):
     eventually(lambda: not groups())
     driven(node, scenario, "simple")
     assert not [*node.inside.glob("run/systemd/system/session.*")]
+
+
+@pytest.mark.nightly
+@known_limitation("L215")
+def test_daemon_of_su_without_the_environment_ends_with_its_unit(node):
+    def daemons() -> list[str]:
+        return node.do("pgrep", "-f", "^sleep 1003", check=False).split()
+
+    def reported() -> list[str]:
+        query = {"watched": {"s": {"cgroups": [], "unit": "nested.service"}}}
+        (file := node.inside / "run/query.json").write_text(json.dumps(query))
+        search = (sys.executable, "-m", outdated.__name__, "/run/query.json")
+        node.do("systemd-run", "--wait", "--pipe", f"--setenv=PYTHONPATH={ROOT}", *search)
+        return [str(each["pid"]) for each in json.loads(file.read_text())["escaped"].values()]
+
+    async def scenario(harness: Driver) -> None:
+        assert (await harness.run("start", "nested")).ok
+        await asyncio.to_thread(eventually, daemons)
+        assert (await harness.run("stop", "nested")).ok
+
+    daemon = "su - nobody -s /bin/sh -c 'setsid --fork sleep 1003'"
+    install(
+        node, {"nested": f'Type=oneshot\nRemainAfterExit=yes\nExecStart=/bin/su - -c "{daemon}"'}
+    )
+    node.do("systemctl", "daemon-reload")
+    driven(node, scenario, "nested")
+    survivors, found = daemons(), reported()
+    node.do("systemctl", "stop", "session-*.scope")
+    assert found == survivors
+    expect(not survivors, "the stop ends the daemon")
 
 
 @pytest.mark.parametrize("action", ["promote", "demote"])

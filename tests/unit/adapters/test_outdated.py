@@ -130,3 +130,33 @@ def test_process_outside_the_control_group_is_found(tmp_path, script, is_found):
                 assert not escaped("/")  # This matches the control group of every process.
         finally:
             os.killpg(shell.pid, 9)
+
+
+@pytest.mark.parametrize(
+    ("difference", "is_found"),
+    [
+        ({}, True),
+        ({"c1": "UID=0\nSERVICE=runuser-l\n"}, True),
+        ({"c1": "UID=0\nSERVICE=sshd\n"}, False),
+        ({"c1": "UID=0\nTTY=pts/0\nSERVICE=su-l\n"}, False),
+        ({"7/sessionid": "a login"}, False),
+        ({"7/stat": "7 (su) S 6"}, False),
+        ({"7/environ": "INVOCATION_ID=other\0"}, False),
+        ({"7/cgroup": "0::/system.slice/other.service\n"}, False),
+    ],
+)
+def test_orphan_of_su_is_found_unless_it_has_an_owner(tmp_path, monkeypatch, difference, is_found):
+    files = {
+        "7/stat": "7 (daemon) S 1",
+        "7/cgroup": "0::/user.slice/user-0.slice/session-c1.scope\n",
+        "7/cmdline": "daemon\0",
+        "7/sessionid": outdated._read(outdated._PROCESSES / "self/sessionid"),
+        "c1": "UID=0\nSERVICE=su-l\n",
+    }
+    (tmp_path / "7").mkdir()
+    for name, text in (files | difference).items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(outdated, "_PROCESSES", tmp_path)
+    monkeypatch.setattr(outdated, "_SESSIONS", tmp_path)
+    query = Query({"s": Watched(cgroups=(), unit="app.service")})
+    assert bool(outdated.examine(query).escaped) is is_found
