@@ -56,6 +56,22 @@ def test_restarted_replica_rejoins_whether_or_not_the_primarys_worker_works(work
     expect(member(run, "n2").state() is State.STREAMING, "the replica streams again")
 
 
+@pytest.mark.parametrize("waited_s", [3, pytest.param(0, marks=known_limitation("L64"))])
+def test_promotions_use_different_timelines(waited_s: int) -> None:
+    run = started()
+    servers = run.site.servers
+    run.promote("n2")
+    while not servers["n2"].primary:
+        assert run.now < 60 * SECOND
+        run.tick()
+    run.wait(waited_s)
+    run.switch_off("n2")
+    run.wait(3)
+    run.promote("n3")
+    assert commits_during(run, 20) and servers["n3"].primary
+    expect(servers["n3"].data.timeline > servers["n2"].data.timeline, "the number is new")
+
+
 @known_limitation("L70")
 def test_candidate_that_gives_way_has_not_failed() -> None:
     cut = Fault(at=14 * SECOND, kind="crash", target="holder", duration=20 * SECOND)
