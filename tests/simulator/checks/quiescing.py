@@ -48,5 +48,7 @@ class QuiescingChecker:
                 held.pop(report.group, None)
                 continue
             assert host.agent is not None
-            if host.agent.engine.controller.groups[report.group].preparation.order is None:
+            group = host.agent.engine.controller.groups[report.group]
+            # A reply is built before the engine acts, so the same event can have stopped the group.
+            if group.local.is_up() and group.preparation.order is None:
                 self._violate("quiescing", f"{host.name} still holds the clients of {report.group}")
