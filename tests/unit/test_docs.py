@@ -9,6 +9,7 @@ import click
 import pytest
 import tomlkit
 
+from hamgr import __version__
 from hamgr.admin.doctor.registry import CHECKS, name_of
 from hamgr.admin.provision import files, zookeeper
 from hamgr.cli import doctor
@@ -129,6 +130,11 @@ def test_mentioned_make_targets_and_source_files_exist(page: Path) -> None:
     assert set(re.findall(r"`make ([a-z-]+)", page.read_text())) <= targets
     paths = re.findall(r"`((?:hamgr|tests|docs|systemd|etc|vagrant)/[\w./@-]+)`", prose(page))
     assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_package_and_change_log_have_the_version_of_the_program() -> None:
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
+    assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[0] == __version__
 
 
 def test_operators_manual_stays_within_its_word_limit() -> None:
