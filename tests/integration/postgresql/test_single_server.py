@@ -243,7 +243,9 @@ _OBSTACLES = {
     ),
     "error": (
         "CREATE OR REPLACE FUNCTION f(text) RETURNS text IMMUTABLE RETURN $1::int::text",
-        "DROP FUNCTION f CASCADE; REINDEX TABLE words; ALTER COLLATION german REFRESH VERSION",
+        # Without the lock, the repair can deadlock with one of the worker's own attempts.
+        "LOCK words; DROP FUNCTION f CASCADE; REINDEX TABLE words; "
+        "ALTER COLLATION german REFRESH VERSION",
     ),
 }
 
