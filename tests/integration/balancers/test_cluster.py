@@ -178,19 +178,25 @@ def test_rolling_restart_stops_at_the_first_failure(lab):
         run(lab, "clear")
 
 
-def test_rolling_restart_is_refused_while_a_backend_fails_its_check(lab):
+def test_rolling_restart_is_refused_while_two_backends_fail_their_check(lab):
     def send(path):
-        with netns.entered(lab.nodes["n3"].namespace):
-            request("127.0.0.1:8000", path)
+        for node in ("n2", "n3"):
+            with netns.entered(lab.nodes[node].namespace):
+                request("127.0.0.1:8000", path)
+
+    def failed():
+        return {node for node, state in states(lab, "n1", "haproxy").items() if state == "down"}
 
     before = pids(lab)
     send("/fail")
     try:
-        wait_until(lambda: states(lab, "n1", "haproxy")["n3"] == "down", "the check fails")
+        wait_until(lambda: failed() == {"n2", "n3"}, "the checks fail")
         assert lab.hamgr("n1", "group", "restart", "app", "--yes").returncode == 1
         assert pids(lab) == before
-        run(lab, "group", "restart", "app", "--node", "n3")
-        assert states(lab, "n1", "haproxy")["n3"] == "up"
+        run(lab, "group", "restart", "app", "--node", "n2")
+        assert failed() == {"n3"}
+        run(lab, "group", "restart", "app")  # It can begin with the one that fails.
+        assert not failed()
     finally:
         send("/recover")
 
