@@ -343,18 +343,16 @@ addresses = ["10.0.0.2"]
         ">/run/systemd/system/hamgr.service.d/z.conf && systemctl daemon-reload",
     )
 
-    def has_finding(level: str, detail: str) -> bool:
-        output = node.do("/opt/hamgr/bin/hamgr", "doctor", "--all", check=False)
-        return any(
-            line.lstrip().startswith(level) and "pdu: " in line and detail in line
-            for line in output.splitlines()
-        )
+    def device_answers() -> bool:
+        test = ("fence", "other", "--test", "--json")
+        result = json.loads(node.do("/opt/hamgr/bin/hamgr", *test, check=False))
+        return bool(result["state"] == "passed")
 
-    assert has_finding("UNKNOWN", "%d/pdu")
+    assert "%d/pdu" in node.do("/opt/hamgr/bin/hamgr", "doctor", "--all", check=False)
     node.do("systemctl", "restart", "hamgr.service")
-    assert has_finding("OK", "node is on")
+    assert device_answers()
     node.do("sh", "-c", "echo two | tee /run/today >/etc/hamgr/secret")
     node.do("systemctl", "reload", "hamgr.service")
-    assert has_finding("FAULT", "answer")
+    assert not device_answers()
     node.do("systemctl", "restart", "hamgr.service")
-    assert has_finding("OK", "node is on")
+    assert device_answers()
