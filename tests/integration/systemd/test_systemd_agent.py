@@ -320,8 +320,9 @@ def test_systemd_credential_is_readable_by_agent_and_root(booted):
     assert "/etc/hamgr/hamgr.toml: ok" in checked
 
 
-def test_fence_secret_from_credential_changes_only_on_restart(node):
+def test_fence_secret_from_credential_changes_only_on_restart(booted):
     """The fence command succeeds only if it receives the password that is in /run/today."""
+    node = booted  # An agent that has already run would keep the applied configuration.
     (node.root / "etc/hamgr/hamgr.toml").write_text(
         CONFIG
         + """
@@ -346,6 +347,7 @@ addresses = ["10.0.0.2"]
     def device_answers() -> bool:
         test = ("fence", "other", "--test", "--json")
         result = json.loads(node.do("/opt/hamgr/bin/hamgr", *test, check=False))
+        assert result["state"] in ("passed", "failed"), result
         return bool(result["state"] == "passed")
 
     assert "%d/pdu" in node.do("/opt/hamgr/bin/hamgr", "doctor", "--all", check=False)
