@@ -29,7 +29,8 @@ SELECT NOT pg_is_in_recovery() AND NOT EXISTS (SELECT FROM overrides WHERE NOT i
         >= current_setting('max_connections')::int
         - current_setting('superuser_reserved_connections')::int
         - coalesce(current_setting('reserved_connections', true)::int, 0),
-    EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'relation')
+    EXISTS (SELECT FROM pg_stat_get_activity(NULL) WHERE wait_event = 'relation'),
+    server.is_on, extract(epoch FROM now())::float8
 FROM server
 """
 _BLOCKER = f"""
@@ -41,6 +42,15 @@ WHERE NOT pg_is_in_recovery() AND holder.pid IN (
     SELECT pid FROM pg_lock_status() WHERE locktype = 'relation' AND mode = 'AccessExclusiveLock'
 ) ORDER BY holder.xact_start LIMIT 1
 """
+_SESSIONS = """
+SELECT count(*) FROM pg_stat_activity JOIN pg_roles ON pg_roles.oid = usesysid
+WHERE backend_type = 'client backend' AND datname <> 'postgres' AND NOT rolsuper
+    AND backend_start BETWEEN to_timestamp(%s) AND to_timestamp(%s)
+"""
+_STILL_READ_ONLY = (
+    "sessions that began while default_transaction_read_only was on may still refuse writes; "
+    "end them with `hamgr database restart`"
+)
 _READ_ONLY = (
     "default_transaction_read_only is on; remove it from `parameters` or postgresql.conf, or "
     "reset it with ALTER SYSTEM or ALTER DATABASE"
@@ -53,14 +63,35 @@ class Refusals(NamedTuple):
     writes: str = ""
     connections: str = ""
     schema_change: str = ""
+    sessions: str = ""
 
 
-async def find_refusals(session: PostgresqlSession) -> Refusals:
-    """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
-    [(is_read_only, is_full, has_waiters)] = await session.query(_QUERY)
-    blockers = await session.query(_BLOCKER) if has_waiters else []
-    return Refusals(
-        _READ_ONLY if is_read_only else "",
-        CONNECTIONS_EXHAUSTED if is_full else "",
-        next((schema_change.describe(pid, text or "") for pid, text in blockers), ""),
-    )
+class RefusalFinder:
+    """Examines one server repeatedly.
+
+    A session keeps the setting that its database had when it began, and a pooler keeps sessions for
+    an hour. Writes thus go on failing after `ALTER DATABASE ... RESET`, and no view shows that.
+    """
+
+    def __init__(self) -> None:
+        self._checked_at, self._was_overridden = 0.0, False
+        self._period: tuple[float, float] | None = None
+        """The Unix times between which a session may have inherited the setting."""
+
+    async def find(self, session: PostgresqlSession) -> Refusals:
+        """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
+        [(is_read_only, is_full, has_waiters, is_default, now)] = await session.query(_QUERY)
+        is_overridden = is_read_only and not is_default
+        if is_overridden or self._was_overridden:
+            self._period = (self._period[0] if self._period else self._checked_at, now)
+        self._checked_at, self._was_overridden = now, is_overridden
+        if self._period and not is_read_only:
+            [(count,)] = await session.query(_SESSIONS, self._period)
+            self._period = self._period if count else None
+        blockers = await session.query(_BLOCKER) if has_waiters else []
+        return Refusals(
+            _READ_ONLY if is_read_only else "",
+            CONNECTIONS_EXHAUSTED if is_full else "",
+            next((schema_change.describe(pid, text or "") for pid, text in blockers), ""),
+            _STILL_READ_ONLY if self._period and not is_read_only else "",
+        )

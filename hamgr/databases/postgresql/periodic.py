@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql import collations, diagnosis, volumes
-from hamgr.databases.postgresql.admission import Refusals, find_refusals
+from hamgr.databases.postgresql.admission import RefusalFinder, Refusals
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.configuration import REPLICATION_USER, ServerFiles, password
 from hamgr.databases.postgresql.layout import ANALYZE_FILE
@@ -66,6 +66,7 @@ class PeriodicWork:
         """An error in the configuration files, or a setting with which a failover loses commits."""
         self.slot_warning = self.logical_slots = ""
         self.refusals = Refusals()
+        self._refusal_finder = RefusalFinder()
         self.certificates: dict[str, str] = {}
         """The expiry time (ISO 8601) of the server's certificate by path; "" if unreadable."""
         self.reload_error = ""
@@ -146,7 +147,7 @@ class PeriodicWork:
 
     async def check_refusals(self) -> None:
         """Find out whether clients can connect and write. Raises ServerError."""
-        self.refusals = await find_refusals(self._session)
+        self.refusals = await self._refusal_finder.find(self._session)
 
     async def check_archive(self) -> None:
         """Watch the primary's archiver, and keep its budget. Raises ServerError or OSError."""

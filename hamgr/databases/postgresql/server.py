@@ -190,6 +190,7 @@ class PostgresServer:
         warnings = (
             periodic.refusals.connections or periodic.login_refusal,
             periodic.refusals.schema_change,
+            periodic.refusals.sessions,
             periodic.slot_warning,
             self._access.warning,
         )

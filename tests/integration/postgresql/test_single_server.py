@@ -403,6 +403,15 @@ def test_primary_that_refuses_ordinary_clients_is_reported(machine: Machine) -> 
             machine.sql("CREATE DATABASE app")
             machine.sql(f"CREATE USER app; ALTER DATABASE app SET {setting} = on")
             await machine.wait(lambda own: WRITE_ERROR in own.details)
+            with psycopg.connect(conninfo) as pooled:
+                machine.sql(f"ALTER DATABASE app RESET {setting}")
+                await machine.wait(lambda own: WRITE_ERROR not in own.details)
+                assert pooled.execute(f"SHOW {setting}".encode()).fetchone() == ("on",)
+                await machine.wait(lambda own: WARNING in own.details)
+            await machine.wait(lambda own: WARNING not in own.details)
+
+            machine.sql(f"ALTER DATABASE app SET {setting} = on")
+            await machine.wait(lambda own: WRITE_ERROR in own.details)
             machine.sql("CREATE DATABASE writable")
             await machine.wait(lambda own: WRITE_ERROR not in own.details)
 
