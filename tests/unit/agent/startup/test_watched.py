@@ -30,7 +30,7 @@ def watched(service, keys=""):
         (UNIT, "", "a@1.service"),
         (UNIT, 'mode = "clone"', ""),
         (UNIT, 'stop_within = "0s"', ""),
-        (UNIT.replace("@1", "@stopped"), "", ""),
+        (UNIT.replace("@1", "@stopped"), "", "a@stopped.service"),
         (HOOK, 'stop_within = "5s"', "hamgr.service"),
         (HOOK, 'stop_within = "15s"', ""),
     ],
@@ -39,7 +39,7 @@ def test_only_a_service_that_must_be_killed_is_confined(service, keys, unit, tmp
     (tmp_path / "invocation:a@1.service").symlink_to("ab12")
     monkeypatch.setattr(restarts, "_INVOCATIONS", tmp_path)
     found = watched(service, keys)
-    assert (found.unit, bool(found.marks)) == (unit, bool(unit))
+    assert (found.unit, bool(found.marks)) == (unit, bool(unit) and "stopped" not in unit)
 
 
 def test_files_of_a_unit_are_watched_except_the_runtime_drop_in():
