@@ -22,6 +22,7 @@ from hamgr.drivers.settings import (
 )
 from hamgr.model.spec import (
     DENSE_NODES_MAX,
+    MANDATORY,
     CheckSpec,
     ConstraintSpec,
     DeviceSpec,
@@ -237,6 +238,7 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
     if use is None or (group := config.group.get(use.group)) is None:
         return None
     services = [each for each in group.service if each.settings is not None]
+    needed = [each.group for each in group.colocate_with if each.score >= MANDATORY]
     role_port = 0
     with suppress(ValueError):
         role_port = parse_listener(config.web.probe_listen)[1]
@@ -254,7 +256,12 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
             if node in config.node
         },
         drain_timeout=use.drain_timeout,
-        services=tuple(each.name for each in services),
+        services=tuple(
+            (name, each.name)
+            for name in (use.group, *needed)
+            if name in config.group
+            for each in config.group[name].service
+        ),
         clone=group.mode == "clone",
         promotable=any(each.promotable for each in services),
         database=next(

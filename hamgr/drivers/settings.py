@@ -67,7 +67,8 @@ class BackendGroup(Struct, frozen=True, kw_only=True):
     addresses: dict[NodeName, tuple[str, ...]]
     """The nodes of the group, each with its address on every ring."""
     drain_timeout: Duration = 0
-    services: tuple[ServiceName, ...] = ()
+    services: tuple[ServiceKey, ...] = ()
+    """What requests need on a node: the services of the group, and of those it must run with."""
     clone: bool = False
     promotable: bool = False
     database: ServiceName = ""

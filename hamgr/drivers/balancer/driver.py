@@ -251,7 +251,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         return listen.rpartition(":")[0].strip("[]") in service.vips
 
     def _failing_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:
-        names = {draining.fault_attribute((group.name, each)) for each in group.services}
+        names = set(map(draining.fault_attribute, group.services))
         attributes, nodes = self.context.attributes, group.addresses if group.clone else ()
         return tuple(each for each in nodes if names & attributes.of(each).keys())
 

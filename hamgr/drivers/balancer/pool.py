@@ -61,7 +61,7 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     instances: tuple[Instance, ...] = ()
     """The nodes of the group that are reachable and have joined."""
     failing: tuple[NodeName, ...] = ()
-    """The nodes on which a service of the group reports that it fails requests."""
+    """The nodes on which one of `BackendGroup.services` reports that it fails requests."""
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""

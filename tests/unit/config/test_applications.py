@@ -13,6 +13,7 @@ from hamgr.config.apps.stored import with_current_profiles, with_state_of, witho
 from hamgr.config.apps.table import INITIALIZING, REMOVED, RUNNING
 from hamgr.config.jobs import job_configs
 from hamgr.config.load import digest, parse, profile_errors, read
+from hamgr.config.specs import service_configs
 from hamgr.options.schedule import next_time
 from tests.unit.config.applications import (
     CLUSTER,
@@ -75,6 +76,15 @@ def test_without_an_address_every_node_serves_and_is_checked() -> None:
     assert not any(group.vips for group in config.group.values())
     proxy = config.group["crm-proxy"]
     assert proxy.service[0].settings.listen == "0.0.0.0:443" and proxy.end_to_end_check
+
+
+def test_proxy_heeds_faults_of_the_pooler_and_the_files() -> None:
+    services = service_configs(valid(stored_text(profile=COMPLETE)))
+    [backends] = (each.backend_group for each in services if each.group == "crm-proxy")
+    assert backends is not None
+    assert {("crm-app", "web"), ("crm-data", "pooler"), ("crm-data", "files")} <= {
+        *backends.services
+    }
 
 
 def test_users_cannot_connect_before_the_data_is_initialized() -> None:
