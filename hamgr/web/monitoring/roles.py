@@ -81,7 +81,7 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     # The status may be older than the lease that it reports.
     has_lease = now < agent.timeline.now + snapshot.lease_left
     if view.up and row.clone:
-        fault = _own_fault(agent, row, services)
+        fault = _own_fault(agent, status, row)
         return role("none" if fault else "clone", fault)
     if view.up:
         if view.maintenance or has_lease:
@@ -106,10 +106,20 @@ def _details(agent: AgentStatus, group: GroupName, service: ServiceRow) -> Servi
     return agent.service_details.get(group, {}).get(service.name, ServiceDetails())
 
 
-def _own_fault(agent: AgentStatus, group: GroupRow, services: list[ServiceRow]) -> str:
-    """Return why this instance of a clone fails requests, unless no other one is better."""
-    sound = {*(group.active or ())} - {item.node for item in group.services if item.problem}
-    failing = (item for item in services if _details(agent, group.name, item).fails_requests)
+def _own_fault(agent: AgentStatus, status: ClusterStatus, group: GroupRow) -> str:
+    """Return why this instance of a clone fails requests, unless no other one is better.
+
+    Requests also need the groups that it must run with, such as that of a pooler.
+    """
+    spec = agent.spec.group(group.name)
+    constraints = spec.colocate_with if spec else ()
+    needed = {group.name, *(each.group for each in constraints if each.mandatory)}
+    services = [
+        (row.name, item) for row in status.groups if row.name in needed for item in row.services
+    ]
+    sound = {*(group.active or ())} - {item.node for _, item in services if item.problem}
+    own = (each for each in services if each[1].node == agent.node)
+    failing = (item for name, item in own if _details(agent, name, item).fails_requests)
     return next((f"service {item.name} fails requests" for item in failing if sound), "")
 
 

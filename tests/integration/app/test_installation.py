@@ -141,6 +141,28 @@ def test_deleted_settings_return_before_the_periodic_comparison(app: App) -> Non
     node.run("hamgr app restart --yes", 600)
 
 
+def test_node_whose_pooler_cannot_reach_the_database_gets_no_requests(app: App) -> None:
+    primary = app.holder("db")
+    node = next(each for each in app.cluster.site.nodes if each != primary)
+
+    def backends() -> dict[str, str]:
+        groups = status(app.holder("proxy"))["groups"]
+        [proxy] = (each["services"] for each in groups if each["name"] == "crm-proxy")
+        return {each["name"]: each["state"] for row in proxy for each in row["backends"]}
+
+    node.run(
+        "nft 'add table inet cut; add chain inet cut out { type filter hook output priority 0; }; "
+        "add rule inet cut out oifname != lo tcp dport 7500 drop'"
+    )
+    try:
+        wait_for(lambda: backends().get(node.name, "up") != "up", "the removal of the backend")
+        for _ in range(6):
+            app.product.log_in(app.browser(), app.password)
+    finally:
+        node.run("nft delete table inet cut")
+    wait_for(lambda: backends().get(node.name) == "up", "the return of the backend")
+
+
 def test_private_ports_are_closed_again_after_a_flush(app: App) -> None:
     node = app.cluster.site["n3"]
     node.run("nft 'flush ruleset; add table inet own'")

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from hamgr.engine import inspect
 from hamgr.model.records import Request
+from hamgr.model.spec import MANDATORY, ConstraintSpec
 from hamgr.model.types import SECOND, CheckState, Maintenance, ObservedState, Phase
 from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
@@ -40,6 +41,26 @@ def test_active_group_has_no_role_while_a_required_local_service_is_down(
     services = (ServiceRow(name="db", node=node, role="active", state=state),)
     status = replace(status, groups=(replace(status.groups[0], services=services, clone=clone),))
     assert (local_role(agent, status, "crm", agent.timeline.now).role != "none") == serves
+
+
+@pytest.mark.parametrize(
+    ("score", "failing", "result"),
+    [(MANDATORY, ["n2"], "none"), (MANDATORY, ["n2", "n3"], "clone"), (10, ["n2"], "clone")],
+)
+def test_clone_leaves_if_a_group_that_it_needs_fails_here_alone(score, failing, result) -> None:
+    agent = on_holder()
+    status = build_status(StatusInputs.from_agent(agent))
+    group = replace(agent.spec.groups[0], colocate_with=(ConstraintSpec("data", score),))
+    agent = replace(
+        agent,
+        spec=replace(agent.spec, groups=(group,)),
+        service_details={"data": {"pooler": ServiceDetails(fails_requests=True)}},
+    )
+    poolers = [ServiceRow(name="pooler", node=n, state="started", problem="down") for n in failing]
+    servers = replace(status.groups[0], services=(), clone=True, active=("n2", "n3"))
+    groups = (servers, replace(servers, name="data", services=tuple(poolers)))
+    role = local_role(agent, replace(status, groups=groups), "crm", agent.timeline.now)
+    assert role.role == result
 
 
 def role_with(role, state, details, checks=(), delay=0):
