@@ -1,9 +1,15 @@
 """Finds why a working server refuses clients. hamgr's own sessions are exempt from these causes."""
 
+from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import DecodeError, json
+
+from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.runtime import schema_change
+from hamgr.files import write_file
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED
 
 # The setting of a role overrides that of a database, which overrides the server's. One read-only
@@ -66,32 +72,58 @@ class Refusals(NamedTuple):
     sessions: str = ""
 
 
+class _Period(NamedTuple):
+    """The Unix times between which a session may have inherited the setting."""
+
+    began: float
+    ended: float | None = None
+
+
 class RefusalFinder:
     """Examines one server repeatedly.
 
     A session keeps the setting that its database had when it began, and a pooler keeps sessions for
-    an hour. Writes thus go on failing after `ALTER DATABASE ... RESET`, and no view shows that.
+    an hour. Writes thus go on failing after `ALTER DATABASE ... RESET`, and no view shows that. The
+    period of the setting is kept in a file, because the sessions outlast a restart of the worker.
     """
 
     def __init__(self) -> None:
-        self._checked_at, self._was_overridden = 0.0, False
-        self._period: tuple[float, float] | None = None
-        """The Unix times between which a session may have inherited the setting."""
+        self._checked_at = 0.0
+        self._period: _Period | None = None
 
-    async def find(self, session: PostgresqlSession) -> Refusals:
+    async def find(self, session: PostgresqlSession, file: Path) -> Refusals:
         """Ask the server through a session without the option READ_WRITE. Raises ServerError."""
+        if not self._checked_at:
+            self._period = await run_blocking(lambda: _read(file))
         [(is_read_only, is_full, has_waiters, is_default, now)] = await session.query(_QUERY)
-        is_overridden = is_read_only and not is_default
-        if is_overridden or self._was_overridden:
-            self._period = (self._period[0] if self._period else self._checked_at, now)
-        self._checked_at, self._was_overridden = now, is_overridden
-        if self._period and not is_read_only:
-            [(count,)] = await session.query(_SESSIONS, self._period)
-            self._period = self._period if count else None
+        period = self._period
+        if is_read_only and not is_default:
+            period = _Period(period.began if period else self._checked_at)
+        elif period and period.ended is None:
+            period = _Period(period.began, now)
+        if period and not is_read_only and await session.query(_SESSIONS, period) == [(0,)]:
+            period = None
+        if period != self._period:
+            await run_blocking(lambda: _write(file, period))
+        self._checked_at, self._period = now, period
         blockers = await session.query(_BLOCKER) if has_waiters else []
         return Refusals(
             _READ_ONLY if is_read_only else "",
             CONNECTIONS_EXHAUSTED if is_full else "",
             next((schema_change.describe(pid, text or "") for pid, text in blockers), ""),
-            _STILL_READ_ONLY if self._period and not is_read_only else "",
+            _STILL_READ_ONLY if period and not is_read_only else "",
         )
+
+
+def _read(file: Path) -> _Period | None:
+    with suppress(OSError, DecodeError):
+        return json.decode(file.read_bytes(), type=_Period)
+    return None
+
+
+def _write(file: Path, period: _Period | None) -> None:
+    with suppress(OSError):  # A full disk must not hide the refusals.
+        if period is None:
+            file.unlink()
+        else:
+            write_file(file, json.encode(period), durable=False)

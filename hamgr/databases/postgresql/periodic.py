@@ -147,7 +147,8 @@ class PeriodicWork:
 
     async def check_refusals(self) -> None:
         """Find out whether clients can connect and write. Raises ServerError."""
-        self.refusals = await self._refusal_finder.find(self._session)
+        file = self._configuration.layout.sibling("hamgr-read-only")
+        self.refusals = await self._refusal_finder.find(self._session, file)
 
     async def check_archive(self) -> None:
         """Watch the primary's archiver, and keep its budget. Raises ServerError or OSError."""

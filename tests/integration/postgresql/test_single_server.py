@@ -408,6 +408,10 @@ def test_primary_that_refuses_ordinary_clients_is_reported(machine: Machine) -> 
                 await machine.wait(lambda own: WRITE_ERROR not in own.details)
                 assert pooled.execute(f"SHOW {setting}".encode()).fetchone() == ("on",)
                 await machine.wait(lambda own: WARNING in own.details)
+                await machine.worker.close()
+                machine.statuses.clear()
+                assert (await machine.act("monitor", 1)).ok
+                await machine.wait(lambda own: WARNING in own.details)
             await machine.wait(lambda own: WARNING not in own.details)
 
             machine.sql(f"ALTER DATABASE app SET {setting} = on")
