@@ -151,10 +151,13 @@ def check(
     errors = (
         *_unknown_parameters(agent, metadata),
         *_missing_parameters(agent, metadata),
-        *_invalid_values(agent, metadata),
         *_missing_actions(agent, metadata),
     )
-    warnings = (*_deprecations(agent, metadata), *_short_timeouts(agent, metadata, timeouts))
+    warnings = (
+        *_unexpected_values(agent, metadata),
+        *_deprecations(agent, metadata),
+        *_short_timeouts(agent, metadata, timeouts),
+    )
     return CheckResult(errors, warnings)
 
 
@@ -220,11 +223,18 @@ def _missing_parameters(agent: ResourceAgent, metadata: AgentMetadata) -> Iterat
             yield Mismatch(_key(parameter.name), f"{agent.name} requires this parameter{summary}")
 
 
-def _invalid_values(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+def _unexpected_values(agent: ResourceAgent, metadata: AgentMetadata) -> Iterator[Mismatch]:
+    """Yield no errors, because many agents accept more than they declare.
+
+    The "boolean" `force_unmount` of Filesystem can be "safe", and the default of the "integer"
+    `dampen` of ping is "5s".
+    """
     for name, value in agent.parameters.items():
         parameter = metadata.parameter(name)
-        if parameter is not None and value and (expected := _unmet_type(parameter, value)):
-            yield Mismatch(_key(name), f"{value!r} is invalid: {agent.name} expects {expected}")
+        if parameter is None or (parameter.default and _unmet_type(parameter, parameter.default)):
+            continue
+        if value and (expected := _unmet_type(parameter, value)):
+            yield Mismatch(_key(name), f"{value!r} may be invalid: {agent.name} expects {expected}")
 
 
 def _unmet_type(parameter: Parameter, value: str) -> str:

@@ -141,8 +141,6 @@ def test_valid_parameters_pass(extra: dict[str, str]) -> None:
         ({"config": ""}, "config", "requires this parameter"),
         ({"config": "/x", "prot": "1"}, "prot", "did you mean port?"),
         ({"config": "/x", "zzz": "1"}, "zzz", "it accepts config, debug, port"),
-        ({"config": "/x", "port": "http"}, "port", "expects an integer"),
-        ({"config": "/x", "debug": "maybe"}, "debug", "expects true or false"),
     ],
 )
 def test_invalid_parameter_is_reported(parameters: dict[str, str], key: str, message: str) -> None:
@@ -150,10 +148,21 @@ def test_invalid_parameter_is_reported(parameters: dict[str, str], key: str, mes
     assert path == f"parameters.{key}" and message in text
 
 
-def test_api_1_1_types_are_checked() -> None:
-    texts = errors({"mode": "slow", "wait": "long"}, parse(NEW))
-    assert "one of fast, safe" in texts["parameters.mode"]
-    assert "a number of seconds" in texts["parameters.wait"]
+@pytest.mark.parametrize(
+    "text, name, value, is_reported",
+    [
+        (OLD, "port", "http", True),
+        (OLD, "debug", "safe", True),
+        (NEW, "mode", "slow", True),
+        (NEW, "wait", "long", True),
+        (OLD.replace('default="80"', 'default="5s"'), "port", "12s", False),
+    ],
+    ids=["integer", "boolean", "select", "second", "default of another type"],
+)
+def test_value_of_another_type_is_only_a_warning(text, name, value, is_reported) -> None:
+    result = check(ResourceAgent(name="ocf:test:old", parameters={name: value}), parse(text), {})
+    assert f"parameters.{name}" not in dict(result.errors)
+    assert (value in dict(result.warnings).get(f"parameters.{name}", "")) == is_reported
 
 
 def test_unsupported_actions_are_reported() -> None:
