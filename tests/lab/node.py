@@ -120,6 +120,7 @@ class Node:
                 check=False,
                 env={**os.environ, **node_container.SYSTEMCTL_ENVIRONMENT},
             )
+            systemd.remove_private_socket()
         if self.spec.agents and self.name in self.spec.members:
             self.start_agent()
         self.start_responder()

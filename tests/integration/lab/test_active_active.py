@@ -123,6 +123,8 @@ def test_both_groups_survive_two_successive_crashes(pair: Pair, first: str, seco
             wait_until_excluded(lab, expected_holders[name][-1], name, crashed)
     [last] = set(NODES) - {first, second}
     for name, harness in pair.groups.items():
+        for vip in lab.spec.vips_of(name):  # The client can be faster than the watcher.
+            harness.watcher.wait_owners(vip, [last], WAIT_S)
         assert pair.holders(name, since) == expected_holders[name], "unexpected move"
         assert expected_holders[name][-1] == last and harness.shared() == 0
         wait_for_explanation(lab, last, name, f"{name} stays on {last}: ")

@@ -78,14 +78,14 @@ def test_lab_reads_recorder_entries_that_have_left_the_agents_memory(harness: Ha
     harness.wait_moved_from(holder)
     node = harness.lab.nodes[holder]
     early = node.recorder(since)
-    later = early[-1]["at"]
-    wait(lambda: len(node.recorder(later)) > TAIL_ENTRIES)
+    later, filling_s = early[-1]["at"], 180  # An idle agent records few events.
+    wait(lambda: len(node.recorder(later)) > TAIL_ENTRIES, within_s=filling_s)
     assert node.recorder(since)[: len(early)] == early
 
     harness.lab.stop_agent(holder)
     restarted = time.monotonic_ns()
     harness.lab.heal()
-    wait(lambda: len(node.recorder(restarted)) > TAIL_ENTRIES)
+    wait(lambda: len(node.recorder(restarted)) > TAIL_ENTRIES, within_s=filling_s)
     assert node.recorder(since)[0]["at"] > restarted
 
 

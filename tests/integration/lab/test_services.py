@@ -253,11 +253,13 @@ def test_failed_start_is_retried_then_group_moves(
 
 
 def test_start_failing_on_all_nodes_is_explained_and_recovers(harness: Harness) -> None:
-    holder = harness.client.served_by
+    holder, since = harness.client.served_by, time.monotonic_ns()
     others = [name for name in harness.lab.nodes if name != holder]
     for name in harness.lab.nodes:
         harness.lab.hook(name, "start", FAIL, "disk")
-    start_switchover(harness, others[0])
+    start_switchover(harness, wait_for_successor(harness))
+    # Until then, the explanation can still be that of the preceding test's failures.
+    wait(lambda: all(finished_hook_runs(harness.lab, "disk", "start", since, n) for n in others))
     reason = "disk failed 2 times: exit status 1"
     wait(
         lambda: any(reason in cli_output(harness.lab, name, "explain", "app") for name in others),
