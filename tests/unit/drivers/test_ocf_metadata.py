@@ -162,7 +162,7 @@ def test_invalid_parameter_is_reported(parameters: dict[str, str], key: str, mes
 def test_value_of_another_type_is_only_a_warning(text, name, value, is_reported) -> None:
     result = check(ResourceAgent(name="ocf:test:old", parameters={name: value}), parse(text), {})
     assert f"parameters.{name}" not in dict(result.errors)
-    assert (value in dict(result.warnings).get(f"parameters.{name}", "")) == is_reported
+    assert any(repr(value) in each.text for each in result.warnings) == is_reported
 
 
 def test_unsupported_actions_are_reported() -> None:
