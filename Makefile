@@ -47,7 +47,7 @@ OSV_URL ?= https://api.osv.dev/v1/query
 export RELEASE ?=
 
 .PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
-	release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
+	release sign-release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
 	fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
@@ -123,6 +123,9 @@ deb: $(VENV) ## build the Debian package in build/; ARCHITECTURE=arm64 builds in
 release: $(VENV) ## build the packages, a repository signed with KEY=fingerprint, and the manual in build/release
 	@.ci/setup --release
 	@$(BIN)/python packaging/release.py --key="$(KEY)"
+
+sign-release: ## sign the result of `make release KEY=none` with the key in HAMGR_SIGNING_KEY
+	@python3 packaging/signing.py build/release
 
 test-installation: ## install the package from build/ on this machine, which must be disposable
 	@packaging/check_installation.sh build/hamgr_*.deb

@@ -7,63 +7,29 @@ manual/         the manual as a static site
 SHA256SUMS      the checksums of all these files, with the signature SHA256SUMS.asc
 
 Without --key, the variable HAMGR_SIGNING_KEY must hold a secret key without a passphrase.
+--key=none leaves the signatures and checksums to `make sign-release`.
 """
 
 import csv
 import gzip
-import hashlib
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import nullcontext
 from pathlib import Path
 
 import build_deb
 import click
 import libraries
 from build_deb import ROOT
+from signing import CHECKSUMS, run, sign, signer
 
-CHECKSUMS = "SHA256SUMS"
-CONTENTS = {"apt", "libraries.csv", "manual", CHECKSUMS, f"{CHECKSUMS}.asc"}
-
-
-def run(*argv: str | Path, directory: Path = ROOT, stdin: bytes = b"") -> bytes:
-    """Return the output of a command. Raises ClickException."""
-    result = subprocess.run(argv, cwd=directory, input=stdin, capture_output=True, check=False)
-    if result.returncode:
-        raise click.ClickException(f"{argv[0]} has failed:\n{result.stderr.decode().strip()}")
-    return result.stdout
+UNSIGNED = {"apt", "libraries.csv", "manual"}
+SIGNED = {*UNSIGNED, CHECKSUMS, f"{CHECKSUMS}.asc"}
 
 
-@contextmanager
-def signer(key: str) -> Iterator[list[str]]:
-    """Yield the gpg command that signs with `key`, or else with HAMGR_SIGNING_KEY."""
-    # The build runs code of third parties, which must not inherit the key.
-    secret = os.environ.pop("HAMGR_SIGNING_KEY", "")
-    gpg = ["gpg", "--armor", "--digest-algo=SHA512"]
-    if key:
-        if os.isatty(0):  # Behind pipes, gpg finds no terminal on which to ask for the passphrase.
-            os.environ.setdefault("GPG_TTY", os.ttyname(0))
-        yield [*gpg, f"--local-user={key}"]
-    elif secret:
-        with tempfile.TemporaryDirectory() as home:
-            gpg += ["--batch", f"--homedir={home}"]
-            try:
-                run(*gpg, "--import", stdin=secret.encode())
-                yield gpg
-            finally:
-                run("gpgconf", f"--homedir={home}", "--kill", "all")
-    else:
-        raise click.ClickException(
-            "a release must be signed; choose a key from `gpg --list-secret-keys`, "
-            "and run `make release KEY=FINGERPRINT`"
-        )
-
-
-def add_repository(directory: Path, gpg: list[str]) -> None:
+def add_repository(directory: Path) -> None:
     """Create a flat repository, which serves every distribution; see sources.list(5)."""
     directory.mkdir()
     for architecture in libraries.MACHINES:
@@ -74,7 +40,7 @@ def add_repository(directory: Path, gpg: list[str]) -> None:
     fields = {"Origin": "hamgr", "Label": "hamgr", "Architectures": " ".join(libraries.MACHINES)}
     options = (f"-oAPT::FTPArchive::Release::{name}={value}" for name, value in fields.items())
     index = run("apt-ftparchive", *options, "release", ".", directory=directory)
-    (directory / "InRelease").write_bytes(run(*gpg, "--clearsign", stdin=index))
+    (directory / "Release").write_bytes(index)
 
 
 def add_inventory(file: Path) -> None:
@@ -84,35 +50,29 @@ def add_inventory(file: Path) -> None:
         csv.writer(stream, lineterminator="\n").writerows([("name", "version", "licence"), *rows])
 
 
-def add_checksums(directory: Path, gpg: list[str]) -> None:
-    """Write and sign the checksums of all files, in the format of sha256sum(1)."""
-    sums = "".join(
-        f"{hashlib.sha256(file.read_bytes()).hexdigest()}  {file.relative_to(directory)}\n"
-        for file in build_deb.Tree(directory).files()
-    ).encode()
-    (directory / CHECKSUMS).write_bytes(sums)
-    (directory / f"{CHECKSUMS}.asc").write_bytes(run(*gpg, "--detach-sign", stdin=sums))
-
-
 @click.command(help=__doc__)
 @click.option("--key", default="", help="The fingerprint of a secret key in your keyring.")
 @click.option("--output", type=click.Path(path_type=Path), default=ROOT / "build/release")
 def main(key: str, output: Path) -> None:
     """Build the release in place of an earlier one, and print its path."""
-    if {path.name for path in output.glob("*")} not in (set(), CONTENTS):
+    if {path.name for path in output.glob("*")} not in (set(), UNSIGNED, SIGNED):
         raise click.ClickException(f"{output} has other files than a release; choose another")
     os.umask(0o022)
     output.parent.mkdir(parents=True, exist_ok=True)
-    with signer(key) as gpg, tempfile.TemporaryDirectory(dir=output.parent) as scratch:
-        run(*gpg, "--detach-sign")  # An unusable key should not fail only after the build.
+    with (
+        nullcontext(None) if key == "none" else signer(key) as gpg,
+        tempfile.TemporaryDirectory(dir=output.parent) as scratch,
+    ):
+        if gpg:
+            run(*gpg, "--detach-sign")  # An unusable key should not fail only after the build.
         release = Path(scratch, "release").absolute()
         release.mkdir()
-        add_repository(release / "apt", gpg)
-        public = run(*gpg, "--export-options=export-minimal", "--export", *filter(None, [key]))
-        (release / "apt/hamgr.asc").write_bytes(public)
+        add_repository(release / "apt")
         add_inventory(release / "libraries.csv")
-        run(sys.executable, "-m", "mkdocs", "build", "--strict", f"--site-dir={release}/manual")
-        add_checksums(release, gpg)
+        mkdocs = (sys.executable, "-m", "mkdocs", "build", "--strict")
+        run(*mkdocs, f"--site-dir={release}/manual", directory=ROOT)
+        if gpg:
+            sign(release, gpg, key)
         shutil.rmtree(output, ignore_errors=True)
         release.rename(output)
     click.echo(output)

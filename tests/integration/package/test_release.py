@@ -35,6 +35,12 @@ def release(gpg, tmp_path_factory):
     output = tmp_path_factory.mktemp("release")
     secret = {"HAMGR_SIGNING_KEY": run(*gpg, "--armor", "--export-secret-keys")}
     subprocess.run([*SCRIPT, f"--output={output}"], env=os.environ | secret, check=True)
+    # The workflow signs on another machine, which has no libraries.
+    signing = ["/usr/bin/python3", "-I", f"{images.ROOT}/packaging/signing.py", output]
+    signed = (output / "SHA256SUMS").read_text().splitlines()
+    (output / "apt/InRelease").unlink()
+    subprocess.run(signing, env=os.environ | secret, check=True)
+    assert len((output / "SHA256SUMS").read_text().splitlines()) == len(signed)
     return output
 
 

@@ -52,6 +52,12 @@ def test_workflow_runs_on_a_discarded_machine_and_can_only_read(workflow: dict[A
     assert names <= {"pull_request", "schedule", "workflow_dispatch"}
 
 
+def test_job_with_the_signing_key_builds_nothing(workflow: dict[Any, Any]) -> None:
+    for job in workflow["jobs"].values():
+        if "HAMGR_SIGNING_KEY" in str(job):
+            assert step_values({"jobs": {"": job}}, "run") == ["make sign-release"]
+
+
 def test_actions_are_pinned_to_commits(workflow: dict[Any, Any]) -> None:
     actions = step_values(workflow, "uses")
     assert [each for each in actions if not re.search(r"@[0-9a-f]{40}$", each)] == []
