@@ -130,7 +130,8 @@ class Description(NamedTuple):
 DESCRIPTIONS = {
     ProblemCode.AGENT_UNAVAILABLE: Description(
         "The local agent answers.",
-        "run `systemctl status hamgr`, and start the agent if it is stopped",
+        "run `systemctl status hamgr`, and start the agent if it is stopped; a new machine needs "
+        "`hamgr init` or `hamgr join`",
     ),
     ProblemCode.AGENT_NOT_READY: Description(
         "The local agent has finished starting.",

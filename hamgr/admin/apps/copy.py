@@ -168,7 +168,8 @@ class AppCopy:
         if not app.backup:
             self._make_directory("files", app.user)
             return "hamgr has no backups of the files" if app.profile.directory else ""
-        self.progress("restoring the files")
+        if app.profile.directory:
+            self.progress("restoring the files")
         repository, point = restore.choose_point(
             self.config, app, target, accepts_version=accepts_version
         )

@@ -143,7 +143,7 @@ def run_job(
         last_contact = time.monotonic()
         if current.state in (RunState.FAILED, RunState.CANCELLED):
             raise OperationError(current.text.removeprefix("exit status 1: "))
-        return "" if current.state is RunState.SUCCEEDED else current.text or "beginning"
+        return "" if current.state is RunState.SUCCEEDED else current.text or "waiting for the job"
 
     try:
         run.poll(obstacle, math.inf)

@@ -80,7 +80,7 @@ class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
         if old.version != new.version:
             yield "existing data keeps its version, which only `hamgr database upgrade` changes"
         if old.pg_hba != new.pg_hba:
-            yield "without an end_to_end_check, the trial can miss that pg_hba locks a client out"
+            yield "pg_hba changes; only an end_to_end_check would notice a client that it locks out"
         if old.limits != new.limits:
             yield "run `hamgr database restart` to apply the limits"
         if old.parameters != new.parameters or (old.backup is None) != (new.backup is None):
