@@ -120,7 +120,6 @@ class Node:
                 check=False,
                 env={**os.environ, **node_container.SYSTEMCTL_ENVIRONMENT},
             )
-            systemd.remove_private_socket()
         if self.spec.agents and self.name in self.spec.members:
             self.start_agent()
         self.start_responder()
@@ -141,7 +140,9 @@ class Node:
         """Start the agent unless it is running. The deadman of a killed agent may still run."""
         group = self.cgroup.below(AGENT)
         if not group.runs or self.agent_pid() is None:
-            command = self._with_bind_mounts(self.agent_command())
+            variables = node_container.SYSTEMCTL_ENVIRONMENT.items() if self.spec.systemd else ()
+            prefix = ["env", *map("=".join, variables)]  # Its rehearsals run systemctl.
+            command = self._with_bind_mounts([*prefix, *self.agent_command()])
             group.start(self.namespace, command, self.log(AGENT))
 
     def start_web(self) -> None:

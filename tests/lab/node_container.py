@@ -86,10 +86,6 @@ class NodeSystemd:
             ),
         )
 
-    def remove_private_socket(self) -> None:
-        """Make the agent's children use D-Bus too, which do not inherit SYSTEMCTL_ENVIRONMENT."""
-        (self._directory / "run-systemd/private").unlink(missing_ok=True)
-
     @property
     def is_listening(self) -> bool:
         """Whether the container's D-Bus socket exists, so that systemctl can connect."""

@@ -14,6 +14,7 @@ import pytest
 
 from tests.integration.field.support import active_nodes, cluster_status, field_lab, wait_until
 from tests.lab.lab import Lab
+from tests.lab.node import AGENT
 from tests.lab.spec import CLIENT, address
 
 pytestmark = pytest.mark.nightly
@@ -159,17 +160,13 @@ def test_a_node_that_cannot_reach_the_gateway_gives_up_its_groups(lab: Lab) -> N
 
 
 def workers(lab: Lab, node: str) -> list[int]:
-    """Return the health check workers among the grandchildren of a node's agent."""
-
-    def children(pid: int | str | None) -> list[str]:
-        return Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-
-    pids = [pid for child in children(lab.nodes[node].agent_pid()) for pid in children(child)]
+    """Return the health check workers of a node's agent."""
+    pids = lab.nodes[node].cgroup.below(AGENT).pids()
     commands = {pid: Path(f"/proc/{pid}/cmdline") for pid in pids}
     found = []
     for pid, command in commands.items():
         try:
-            found += [int(pid)] if "ProbeHandler" in command.read_text() else []
+            found += [pid] if "ProbeHandler" in command.read_text() else []
         except OSError:
             continue
     return found

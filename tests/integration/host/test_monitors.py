@@ -96,9 +96,15 @@ def test_servers_without_shared_memory_or_socket_are_restarted(postgresql: Opera
     before = {node: servers(node) for node in (old, replica)}
     removed_shared_memory(postgresql, old)
     replica.run("rm /run/postgresql/.s.PGSQL.5432")
-    postgresql.holder(other_than=old)
     for node, pids in before.items():
         wait_for(lambda: servers(node) != pids, f"a restart on {node}")  # noqa: B023
+    # The third member may lack commits, so the primary can return to its node. Alone, it moves.
+    postgresql.wait_written(client)
+    old.run("hamgr clear --yes")
+    postgresql.wait_healthy()
+    old = postgresql.holder()
+    removed_shared_memory(postgresql, old)
+    postgresql.holder(other_than=old)
     postgresql.assert_nothing_lost(client)
     client.stop()
 

@@ -189,11 +189,10 @@ def test_second_major_version_changes_nothing(postgresql: OperatedCluster) -> No
         replica.run("systemctl restart hamgr")
         postgresql.wait_healthy()
         text = replica.read(FILE)
-        replica.write("wrong.toml", f"{text}version = {version + 1}\n")
-        result = replica.attempt("hamgr config apply wrong.toml --yes --overwrite")
-        assert result.returncode and f"version = {version}" in result.stdout + result.stderr
-        with applied(replica, f"{text}version = {version}\n"):
-            pass
+        with applied(replica, f"{text}version = {version + 1}\n"):  # It is for new nodes.
+            replica.run("systemctl restart hamgr")
+            postgresql.wait_healthy()
+            assert replica.processes(f"^{old}/bin/postgres") and not replica.processes(f"^{new}/")
     finally:
         for node in postgresql.nodes:
             node.run(f"rm -r {new} /etc/postgresql/{version + 1}")
