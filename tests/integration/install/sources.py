@@ -9,7 +9,7 @@ from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import REPOSITORY, Node, Site
 
 
-def provide_sources(site: Site, node: Node, extras: str = "") -> None:
+def provide_sources(site: Site, node: Node, extras: str = "", *others: str) -> None:
     """Give the node a clone, an interpreter, and wheels in place of the package index."""
     clone, python = node.root / "usr/src/hamgr", sys.executable
     for name in ("hamgr", "systemd"):
@@ -25,8 +25,6 @@ def provide_sources(site: Site, node: Node, extras: str = "") -> None:
     options = ["--wheel-dir", f"{site.repository}/wheels", "-c", f"{ROOT}/constraints.txt"]
     # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
     options.append("--use-pep517")
-    subprocess.run(
-        [python, "-m", "pip", "wheel", "-qq", *options, f"{clone}{extras}", "setuptools"],
-        check=True,
-    )
+    wanted = (f"{clone}{extras}", "setuptools", *others)
+    subprocess.run([python, "-m", "pip", "wheel", "-qq", *options, *wanted], check=True)
     node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")

@@ -52,7 +52,7 @@ class Varied(OperatedCluster):
         if node.name != "n2":
             node.run("cd /etc/postgresql/*/main; echo 'ssl = off' > conf.d/tls.conf")
         if node.name == "n3":
-            provide_sources(self.site, node, EXTRAS)
+            provide_sources(self.site, node, EXTRAS, "tomli-w")  # Only 0.3 needs it.
             run("git", "-C", str(images.ROOT), "archive", f"-o{node.file('old.tar')}", VERSION_0_3)
             node.run(f"dpkg --purge hamgr; mv {SOURCES} new; mkdir {SOURCES}")
             node.run(f"tar -C {SOURCES} -xf old.tar")
