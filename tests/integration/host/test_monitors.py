@@ -208,7 +208,9 @@ def test_node_whose_pooler_cannot_reach_the_database_leaves_the_pool(crm: Exampl
 
 def test_pooler_and_proxy_that_fail_new_sessions_are_restarted(crm: ExampleCrm):
     node = crm.nodes[2]
-    pooler, proxy = (node.processes(rf"^\S*/{name} ") for name in ("pgbouncer", "haproxy"))
+    # The instances that Debian's packages have started run too.
+    pooler, proxy = (node.processes(rf"^\S*/{n} .*/run/hamgr/") for n in ("pgbouncer", "haproxy"))
+    assert pooler and proxy
     node.run("find /run/hamgr -name .s.PGSQL.6432 -delete")
     node.signal(proxy, signal.SIGTTOU)  # HAProxy stops listening, but answers on its socket.
     wait_for(lambda: {*pooler, *proxy}.isdisjoint(node.processes(".")), "the restarts")
