@@ -110,7 +110,7 @@ def prepare(node: Node, user_id: int = 880) -> None:
 
 def apply(node: Node, text: str) -> None:
     node.write("/etc/hamgr/hamgr.toml", text)
-    node.run("hamgr config apply --yes --no-rollback")
+    node.run("hamgr config apply --yes --no-rollback --overwrite")
 
 
 def create(site: Site) -> Cluster:
