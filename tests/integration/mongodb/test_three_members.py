@@ -13,6 +13,7 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
 from tests.lab.spec import LabError
 from tests.support.databases.three_members import ThreeMembers, adopted
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.nightly
 
@@ -157,6 +158,41 @@ class TestThreeMembers(ThreeMembers):
         cluster.wait_written()
         cluster.change(after, before)
         wait_for(lambda: len(configuration(cluster)["members"]) == 3, "the return")
+
+    @known_limitation("L37")
+    def test_primary_fails_while_a_new_member_copies(self, cluster: StandaloneMongodb):
+        def is_primary(node: Node):
+            with suppress(LabError):
+                return run(cluster, node, "hello")["isWritablePrimary"]
+
+        primary, (new, other) = cluster.primary(), cluster.replicas()
+        before, after = (
+            f"[group.crm]\nnodes = {json.dumps([node.name for node in nodes])}"
+            for nodes in (cluster.nodes, cluster.others(new))
+        )
+        cluster.change(before, after)
+        wait_for(lambda: len(configuration(cluster)["members"]) == 2, "the removal")
+        new.flush()
+        new.power_off()
+        cluster.erase_data(new)
+        new.power_on()
+        cluster.wait_online()
+        cluster.bulk_load(primary)
+        new.run(
+            "nft 'add table inet test; add chain inet test in { type filter hook input priority "
+            f"0; }}; add rule inet test in iif != lo tcp sport {cluster.product.port} "
+            "ct bytes > 1000000 drop'"  # Only the copy transfers that much.
+        )
+        try:
+            cluster.change(after, before)
+            wait_for(lambda: len(configuration(cluster)["members"]) == 3, "the new member")
+            primary.power_off()
+        finally:
+            new.run("nft delete table inet test")
+        elected = None
+        with suppress(TimeoutError):
+            elected = wait_for(lambda: is_primary(new) or is_primary(other), "an election", 40)
+        expect(elected, "the two other members elect a primary")
 
     def test_switchover_to_a_member_with_priority_0_leaves_the_primary_alone(
         self, cluster: StandaloneMongodb
