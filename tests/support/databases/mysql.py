@@ -1,5 +1,6 @@
 """MySQL for the tests."""
 
+import fcntl
 import shutil
 import socket
 import subprocess
@@ -68,17 +69,22 @@ class Mysql(Product):
         """Copy a database that was initialized once, which saves most of a member's first start."""
         checksum = zlib.crc32(user_script(PASSWORD).encode())
         template = INSTALLED / f"mysql-{self.version}-empty-{checksum:08x}"
-        if not template.exists():
-            with tempfile.TemporaryDirectory(dir=INSTALLED) as name:
-                script, new = Path(name, "script"), Path(name, "data")
-                script.write_text(user_script(PASSWORD))
-                options = arguments({f"loose_{k}": v for k, v in self.parameters.items()})
-                options += ["--initialize-insecure", f"--datadir={new}", f"--init-file={script}"]
-                subprocess.run([self.program, "--no-defaults", "--user=root", *options], check=True)
-                (new / "auto.cnf").unlink()  # It has the server's UUID.
-                new.rename(template)
+        with (INSTALLED / "mysql-empty.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # A cluster prepares all its nodes at once.
+            if not template.exists():
+                self._initialize(template)
         shutil.copytree(template, data)
         subprocess.run(["chown", "-R", SYSTEM_USER, data], check=True)
+
+    def _initialize(self, template: Path) -> None:
+        with tempfile.TemporaryDirectory(dir=INSTALLED) as name:
+            script, new = Path(name, "script"), Path(name, "data")
+            script.write_text(user_script(PASSWORD))
+            options = arguments({f"loose_{k}": v for k, v in self.parameters.items()})
+            options += ["--initialize-insecure", f"--datadir={new}", f"--init-file={script}"]
+            subprocess.run([self.program, "--no-defaults", "--user=root", *options], check=True)
+            (new / "auto.cnf").unlink()  # It has the server's UUID.
+            new.rename(template)
 
     def tls_table(self, directory: str) -> dict[str, str]:
         files = {"ca_file": "ca.pem", "cert_file": "server.pem", "key_file": "server.key"}
