@@ -71,7 +71,10 @@ def restore_files(repository: AppRepository, point: RestorePoint, directory: Pat
     _, size = repository.size(point)
     missing = size + copy_reserve(directory.parent) - shutil.disk_usage(directory.parent).free
     if missing > 0:
-        raise AppError(f"the files do not fit into {directory.parent}; free {format_size(missing)}")
+        raise AppError(
+            f"the files do not fit into {directory.parent}; free {format_size(missing)}, for "
+            "example by deleting the replaced data that `hamgr doctor` lists"
+        )
     repository.restore(point, directory)
 
 

@@ -67,7 +67,14 @@ def installed(
 def app(installed: App) -> App:
     installed.cluster.site.heal()
     installed.cluster.wait_healthy()
+    delete_kept_data(installed)
     return installed
+
+
+def delete_kept_data(app: App) -> None:
+    """Delete what restores have replaced, as the manual says. Seven copies fill a node's disk."""
+    kept = "/var/lib/postgresql/*/*.kept-* /var/lib/mysql*/.hamgr-kept-*"
+    app.cluster.site.each(lambda node: node.run(f"rm -rf {kept}"))
 
 
 def last_drill(app: App) -> dict[str, Any]:
@@ -266,6 +273,7 @@ def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> 
     for at in (end, *random.Random(seed).sample(seconds, 3)):
         node.run(restore_command(at), RESTORE_S)
         ledger.assert_state(app.log_in(), at, INTERVAL_S)
+        delete_kept_data(app)
         print(format_time(int(time.time())), "restored", format_time(at))  # noqa: T201
 
 
