@@ -24,7 +24,6 @@ from hamgr.model.events import (
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.reasons import Reason
 from hamgr.model.records import Recovery
-from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
@@ -324,10 +323,11 @@ class SimulatedAgent:
         """Return the world time at which the last attempt to add a group's VIPs was refused."""
         return self._addresses.refused_at.get(group) if self._addresses is not None else None
 
-    def _configure(self, spec: ClusterSpec, digest: str) -> None:
-        self._world.note(self.host.name, f"APPLIED configuration {digest}")
+    def _configure(self, event: ConfigurationApplied) -> None:
+        verb = "REFUSED" if event.refused else "APPLIED"
+        self._world.note(self.host.name, f"{verb} configuration {event.refused or event.digest}")
         self.report_conditions()
-        self.post(ConfigurationApplied(spec=spec, digest=digest))
+        self.post(event)
 
     def _end_incarnation(self, flush: bool) -> None:
         self.engine = None

@@ -22,7 +22,7 @@ from hamgr.engine.apply import (
     supersedes,
 )
 from hamgr.engine.inspect import config_state
-from hamgr.model.events import RecordRead
+from hamgr.model.events import ConfigurationApplied, RecordRead
 from hamgr.model.records import CONFIG, ConfigRecord
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import MILLISECOND, Duration, Instant, Maintenance
@@ -64,7 +64,7 @@ class AgentProcess(Protocol):
 class ConfigFollower:
     """Applies changes of the configuration record in one agent process."""
 
-    def __init__(self, agent: AgentProcess, enter: Callable[[ClusterSpec, str], None]) -> None:
+    def __init__(self, agent: AgentProcess, enter: Callable[[ConfigurationApplied], None]) -> None:
         self._agent = agent
         self._enter = enter
         self._record: ConfigRecord | None = None
@@ -96,8 +96,13 @@ class ConfigFollower:
             self._check_after(RECHECK_INTERVAL)
         elif saved is not None and not supersedes(record, saved):
             if must_notify_engine(state):
-                self._enter(state.spec, saved.digest)
+                self._enter(ConfigurationApplied(spec=state.spec, digest=saved.digest))
         elif host.disk.full or not self._is_usable(spec_of(record), state):
+            if must_notify_engine(state, record.digest):  # A leader then resigns (rule 15.10).
+                digest = saved.digest if saved is not None else ""
+                self._enter(
+                    ConfigurationApplied(spec=state.spec, digest=digest, refused=record.digest)
+                )
             self._check_after(REFUSAL_RETRY)
         else:
             self._busy = True
@@ -128,5 +133,5 @@ class ConfigFollower:
     def _commit(self, record: ConfigRecord) -> None:
         self._busy = False
         if self._agent.engine is not None:
-            self._enter(spec_of(record), record.digest)
+            self._enter(ConfigurationApplied(spec=spec_of(record), digest=record.digest))
         self._check_after(0)
