@@ -49,6 +49,9 @@ Client = pymongo.MongoClient[Document]
 
 NODE_TAG = "hamgrNode"
 """The tag of the members that hamgr has added, and may therefore remove."""
+_PENDING_TAG = "hamgrVotePending"
+"""The tag of a new member until it gets its vote. An operator may also take a vote away."""
+_SECONDARY = 2
 AUTHENTICATION_FAILED = 18
 LOCK_ERRORS = (24, 107)
 """LockTimeout and LockFailed."""
@@ -276,7 +279,7 @@ class MongodbServer(OnlineJoinServer):
                 ServerPhase.REPLICA,
                 "" if "primary" in hello else "there is no primary",
             )
-            if not problem and hello.get("passive") and self._awaits_vote(hello["me"]):
+            if not problem and _PENDING_TAG in hello.get("tags", {}):
                 phase = ServerPhase.RECOVERING
                 problem = "the new member has no vote yet; wait before you stop another member"
         # An election ID ends with the term.
@@ -296,13 +299,6 @@ class MongodbServer(OnlineJoinServer):
         with suppress(ServerError), _translated("reading the configuration"):
             return _replica_set_id(self._privileged().local["system.replset"].find_one() or {})
         return ""
-
-    def _awaits_vote(self, host: str) -> bool:
-        """Return whether the member is still `newlyAdded`, which replSetGetConfig omits."""
-        query = {"members": {"$elemMatch": {"host": host, "newlyAdded": True}}}
-        with suppress(ServerError), _translated("reading the configuration"):
-            return self._privileged().local["system.replset"].find_one(query) is not None
-        return False  # `compare` uses the same client, and reports its error.
 
     def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison | None:
         """Look for the recorded entry in the oplog."""
@@ -524,6 +520,8 @@ class MongodbServer(OnlineJoinServer):
             arguments.append("--ipv6")
         # Otherwise an empty member could copy an outdated one, and be elected with its vote.
         arguments.append("--setParameter=initialSyncSourceReadPreference=primary")
+        # By default, a copy waits a day for a failed source, and commits may wait for the copy.
+        arguments.append("--setParameter=initialSyncTransientErrorRetryPeriodSeconds=10")
         # Otherwise any local user could create the first account.
         arguments.append("--setParameter=enableLocalhostAuthBypass=false")
         if settings.tls is None:
@@ -611,6 +609,7 @@ class MongodbServer(OnlineJoinServer):
         with self._remote(primary) as client:
             members = command(client, "replSetGetConfig")["config"]["members"]
             own = self._member(max(member["_id"] for member in members) + 1)
+            own |= {"votes": 0, "priority": 0, "tags": {**own["tags"], _PENDING_TAG: "true"}}
             addresses, port = self.config.addresses[self.config.node], self.settings.port
             if not any(is_local(member["host"], addresses, port) for member in members):
                 _change_members(client, add=own)
@@ -657,7 +656,7 @@ class MongodbServer(OnlineJoinServer):
             _step_up(local)
 
     def maintain(self) -> None:
-        """Record an adopted member, create hamgr's account, and remove former members."""
+        """Record an adopted member, create hamgr's account, and update the list of members."""
         if self._origin != _MEMBER:
             with suppress(AuthenticationError):
                 # With a wrong data_directory, the port could belong to another server.
@@ -678,7 +677,10 @@ class MongodbServer(OnlineJoinServer):
             node = member.get("tags", {}).get(NODE_TAG)
             if node not in (None, self.config.node, *self.config.policy.members):
                 _change_members(client, remove=member)
-                break
+                return
+            if member.get("tags", {}).pop(_PENDING_TAG, None) and _may_vote(client, member):
+                _change_members(client, remove=member, add=member | {"votes": 1, "priority": 1})
+                return
 
     def _create_first_account(self) -> None:
         with self._as_member() as client:
@@ -755,10 +757,20 @@ def is_local(host: str, addresses: Collection[str], port: int) -> bool:
     return any(each.is_loopback or each in map(ip_address, addresses) for each in found)
 
 
+def _may_vote(primary: Client, member: Document) -> bool:
+    """Return whether a new member has caught up, or its vote would not raise the majority.
+
+    MongoDB itself would always wait for the copy, so that two voters could not lose one meanwhile.
+    """
+    status = command(primary, "replSetGetStatus")
+    states = {each["_id"]: each["state"] for each in status["members"]}
+    return bool(states.get(member["_id"]) == _SECONDARY or status["votingMembersCount"] % 2 == 0)
+
+
 def _change_members(
     primary: Client, add: Document | None = None, remove: Mapping[str, Any] | None = None
 ) -> None:
-    """Add or remove one member. The version makes a concurrent change fail."""
+    """Add, remove or replace one member. The version makes a concurrent change fail."""
     configuration = command(primary, "replSetGetConfig")["config"]
     members = [m for m in configuration["members"] if not remove or m["host"] != remove["host"]]
     configuration["members"] = [*members, add] if add else members

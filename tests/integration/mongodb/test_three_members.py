@@ -13,7 +13,6 @@ from tests.integration.install.nodes import Node, wait_for
 from tests.integration.mongodb.vendor import StandaloneMongodb
 from tests.lab.spec import LabError
 from tests.support.databases.three_members import ThreeMembers, adopted
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.nightly
 
@@ -159,13 +158,11 @@ class TestThreeMembers(ThreeMembers):
         cluster.change(after, before)
         wait_for(lambda: len(configuration(cluster)["members"]) == 3, "the return")
 
-    @known_limitation("L37")
     def test_primary_fails_while_a_new_member_copies(self, cluster: StandaloneMongodb):
-        def is_primary(node: Node):
-            with suppress(LabError):
-                return run(cluster, node, "hello")["isWritablePrimary"]
+        def status():
+            return run(cluster, primary, "replSetGetStatus")
 
-        primary, (new, other) = cluster.primary(), cluster.replicas()
+        primary, new = cluster.primary(), cluster.replicas()[0]
         before, after = (
             f"[group.crm]\nnodes = {json.dumps([node.name for node in nodes])}"
             for nodes in (cluster.nodes, cluster.others(new))
@@ -185,14 +182,13 @@ class TestThreeMembers(ThreeMembers):
         )
         try:
             cluster.change(after, before)
-            wait_for(lambda: len(configuration(cluster)["members"]) == 3, "the new member")
+            wait_for(lambda: status()["votingMembersCount"] == 3, "the new member's vote")
+            states = [member["stateStr"] for member in status()["members"]]
+            assert states.count("SECONDARY") == 1, "the copy must still be running"
             primary.power_off()
         finally:
             new.run("nft delete table inet test")
-        elected = None
-        with suppress(TimeoutError):
-            elected = wait_for(lambda: is_primary(new) or is_primary(other), "an election", 40)
-        expect(elected, "the two other members elect a primary")
+        cluster.wait_written()
 
     def test_switchover_to_a_member_with_priority_0_leaves_the_primary_alone(
         self, cluster: StandaloneMongodb
