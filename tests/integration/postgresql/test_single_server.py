@@ -551,7 +551,8 @@ from hamgr.databases.postgresql import layout, server, worker
 layout.DEBIAN_CONFIG = Path("{machine.base}")
 server.PostgresServer = lambda found, *rest: print(found.data) or Mock()
 settings = dict(version={DEBIAN_VERSION}, bin_directory="{machine.programs}")
-worker.PostgresqlHandler(print).open_server(SimpleNamespace(settings=settings))
+configure = SimpleNamespace(settings=settings, name="database", state_file="")
+worker.PostgresqlHandler(print).open_server(configure)
 """
     argv = ["setpriv", "--bounding-set=-all,+setuid,+setgid", sys.executable, "-c", script]
     assert subprocess.check_output(argv, text=True).strip() == str(machine.data)
