@@ -173,6 +173,7 @@ class TestThreeMembers(ThreeMembers):
         new.power_off()
         cluster.erase_data(new)
         new.power_on()
+        new.wait_booted()
         cluster.wait_online()
         cluster.bulk_load(primary)
         new.run(
