@@ -4,7 +4,7 @@ import os
 import signal
 import socket
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import permutations
 from select import select
 
@@ -17,6 +17,7 @@ from tests.integration.postgresql.pooled import Pooled
 from tests.integration.postgresql.writer import DATABASE
 from tests.lab.netns import entered
 from tests.soak.run import Run
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1500)]
 
@@ -71,6 +72,28 @@ def test_sessions_survive_an_interruption_of_the_network(run, database, suspende
         for session in (by_vip, direct):
             session.execute("INSERT INTO ledger VALUES ('idle', pg_backend_pid())")
     assert server_and_timeline(run, database, primary) == before
+
+
+@known_limitation("L41")
+def test_sessions_survive_an_interruption_that_zookeeper_outlasts(run, database):
+    primary = database.holder()
+    servers = {node: node.processes("QuorumPeerMain") for node in database.nodes}
+    assert all(servers.values())
+    with database.session(primary.address) as session:
+        for node, pids in servers.items():
+            node.signal(pids, signal.SIGSTOP)
+        try:
+            isolate(database, *database.nodes)
+            wait_for(lambda: not primary.has_address(VIP), "the end of the lease")
+            database.site.partition()
+            wait_for(lambda: accepts_connections(primary), "the end of the hold")
+        finally:
+            for node, pids in servers.items():
+                node.signal(pids, signal.SIGCONT)
+        run.recover()
+        with suppress(psycopg.OperationalError):
+            session.execute("SELECT 1")
+        expect(not session.closed, "the primary resumes without ZooKeeper")
 
 
 def test_isolated_primary_serves_no_stale_read_and_rejoins(run, database):
