@@ -6,9 +6,10 @@ import http.client
 import json
 import re
 import secrets
+import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlencode, urlsplit
@@ -356,6 +357,8 @@ class WordpressSession:
     """Creates posts and media through the API that WordPress's own editor uses."""
 
     _AJAX, _PAGE = "/wp-admin/admin-ajax.php?action=", 100
+    _first_upload: AbstractContextManager[object] = threading.Lock()
+    """On any server, `wp_mkdir_p` fails one of two uploads that create the month's directory."""
 
     def __init__(self, browser: Browser, password: str) -> None:
         self._request = browser.request
@@ -386,9 +389,10 @@ class WordpressSession:
 
     def upload(self, content: bytes) -> str:
         name = f"attachment; filename={secrets.token_hex(8)}.txt"
-        media = self._call(
-            "media&_fields=source_url", content, Content_Type="text/plain", Content_Disposition=name
-        )
+        headers = {"Content_Type": "text/plain", "Content_Disposition": name}
+        with self._first_upload:
+            media = self._call("media&_fields=source_url", content, **headers)
+        self._first_upload = nullcontext()
         return str(urlsplit(media["source_url"]).path)
 
     def download(self, name: str) -> bytes:
