@@ -459,6 +459,11 @@ async def test_damaged_last_file_only_shortens_the_period(machine: BackedUp, key
             await machine.result(TaskKind.LIST, target=machine.insert(number))
         last = max(machine.repository.glob("archive/*/*/*/*.zst"))
         last.write_bytes(last.read_bytes()[:50])
+        # The restore first archives the present commits, which it must not omit silently.
+        assert last.name[:24] in (await machine.task(TaskKind.RESTORE)).error
+        assert machine.rows() == [1, 2]
+        for later in (each for each in last.parent.glob("*.zst") if each > last):
+            later.unlink()
         await machine.result(TaskKind.RESTORE)
         assert machine.rows() == [1]
 

@@ -337,4 +337,6 @@ def _explain(error: BaseException | None) -> str:
             "a tablespace was created between the backup and the target; choose a time before "
             "that, or after the next backup"
         )
+    if "unable to get" in str(error):
+        return f"a WAL file is damaged or unreadable; check it, or choose an earlier time: {error}"
     return f"the recovery has failed: {error}"
