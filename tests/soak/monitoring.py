@@ -18,6 +18,8 @@ DELIVERY = 30 * SECOND
 """How long after an outage its alert may arrive. The fault may have partitioned the receiver."""
 _PAUSE_MAX = SECOND
 """A longer time between two successes of a client is an outage."""
+_SLOW_MAX = 10 * SECOND
+"""Under a CPU quota, a shorter one can be a single slow answer, which hamgr counts as uptime."""
 USERS = "all users"
 """Stands for the summary of the report among the groups."""
 Span = tuple[Instant, Instant]
@@ -104,6 +106,19 @@ def reported_downtime(node: Node, since: Instant) -> dict[str, float]:
     return groups | {USERS: report["summary"]["down_s"]}
 
 
-def agrees(reported_s: float, observed_s: float, faults: int) -> bool:
-    """Whether two downtimes differ by at most 10 %, or one probe interval per fault."""
-    return abs(reported_s - observed_s) <= max(observed_s / 10, max(1, faults) * INTERVAL_S)
+def slow_answers(spans: Iterable[Span], cpu_quotas: Sequence[Span]) -> list[Span]:
+    """Return the short outages that began while a node had a CPU quota."""
+    return [
+        (began, ended)
+        for began, ended in spans
+        if ended - began < _SLOW_MAX and any(start <= began < end for start, end in cpu_quotas)
+    ]
+
+
+def agrees(reported_s: float, observed_s: float, faults: int, slow_s: float = 0) -> bool:
+    """Whether two downtimes differ by at most 10 %, or one probe interval per fault.
+
+    The report may also omit `slow_s` of the observed seconds.
+    """
+    tolerance_s = max(observed_s / 10, max(1, faults) * INTERVAL_S)
+    return -tolerance_s - slow_s <= reported_s - observed_s <= tolerance_s

@@ -82,6 +82,7 @@ class Run:
         self._false_alerts: list[monitoring.Alert] = []
         self._wrong_downtime: list[str] = []
         self._cold_starts: list[monitoring.Span] = []
+        self._cpu_quotas: list[monitoring.Span] = []
         self._started = self._injections = 0
         self._roles = dict(zip(Target, (node.name for node in database.nodes), strict=True))
         self._copies: set[str] = set()
@@ -120,9 +121,10 @@ class Run:
         self._missed_alerts += monitoring.missed(of_users, self._alerts, self._cold_starts)
         for group in (GROUP, monitoring.USERS):
             observed_s = monitoring.seconds(spans[group])
+            slow_s = monitoring.seconds(monitoring.slow_answers(spans[group], self._cpu_quotas))
             for node, down_s in reports.items():
                 lines.append(f"{group}: client {observed_s:.1f} s, {node} {down_s[group]:.1f} s")
-                if not monitoring.agrees(down_s[group], observed_s, self._injections):
+                if not monitoring.agrees(down_s[group], observed_s, self._injections, slow_s):
                     self._wrong_downtime.append(lines[-1])
         return lines
 
@@ -170,6 +172,8 @@ class Run:
         self._injections += 1
         if any(step.kind == "cold-start" for step in fault.steps):
             self._cold_starts.append((began, time.monotonic_ns()))
+        if any(step.kind == "cpu-quota" for step in fault.steps):
+            self._cpu_quotas.append((began, time.monotonic_ns()))
         try:
             if len(self._damaged) > 1:
                 self._decide_if_asked(began)

@@ -3,7 +3,7 @@
 import pytest
 
 from hamgr.model.types import SECOND
-from tests.soak.monitoring import Alert, agrees, missed, outages, seconds
+from tests.soak.monitoring import Alert, agrees, missed, outages, seconds, slow_answers
 
 pytestmark = pytest.mark.quick
 
@@ -23,6 +23,13 @@ def test_long_outage_needs_an_alert_about_it_if_a_node_was_left() -> None:
 def test_downtime_may_differ_by_a_tenth_or_one_interval_per_fault() -> None:
     assert agrees(91, 100, 1) and agrees(5, 10, 3)
     assert not agrees(89, 100, 1)
+
+
+def test_report_may_omit_only_short_pauses_under_a_cpu_quota() -> None:
+    short, long, later = ((a * SECOND, b * SECOND) for a, b in ((1, 5), (6, 20), (40, 42)))
+    assert slow_answers([short, long, later], [(0, 30 * SECOND)]) == [short]
+    assert agrees(71, 100, 1, 20)
+    assert not agrees(69, 100, 1, 20) and not agrees(111, 100, 1, 20)
 
 
 def test_outage_counts_although_the_last_success_precedes_the_start() -> None:
