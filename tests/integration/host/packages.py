@@ -105,8 +105,8 @@ def _open_files(process: Path) -> list[str]:
 
 
 def _versions(name: str) -> list[str]:
-    """Return the versions on this machine's mirrors, the newest first."""
-    lines = run("apt-cache", "madison", name).splitlines()
+    """Return the versions for the nodes' release, the newest first."""
+    lines = run("apt-cache", *images.apt_options(), "madison", name).splitlines()
     return [line.split("|")[1].strip() for line in lines if line.endswith("Packages")]
 
 
@@ -116,7 +116,8 @@ def _download(name: str, version: str = "") -> Path:
     if not file.exists():
         _CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
-            run("env", "-C", scratch, "apt-get", "download", f"{name}={version}")
+            apt = ("apt-get", *images.apt_options())
+            run("env", "-C", scratch, *apt, "download", f"{name}={version}")
             next(Path(scratch).iterdir()).replace(file)
     return file
 

@@ -12,6 +12,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from pathlib import Path
 
 from tests.lab.netns import run
@@ -86,21 +87,33 @@ def private_apt(
     kind = "deb-src" if arguments[0] == "source" else "deb"
     selection = ("Origin: Debian", f"Release: {HOST_RELEASE}")
     mirror = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *selection).split()[0]
+    apt = _private_options(scratch, [f"{kind} {mirror} {release} main"], options or {})
+    return run("env", "-C", str(scratch), "apt-get", *apt, *arguments)
+
+
+@cache
+def apt_options() -> list[str]:
+    """Return the options with which apt sees the packages of RELEASE. Raises LabError."""
+    if RELEASE == HOST_RELEASE:
+        return []
+    return _private_options(CACHE / f"apt-{RELEASE}", _mirrors(), {})
+
+
+def _private_options(scratch: Path, sources: list[str], options: Mapping[str, object]) -> list[str]:
     for directory in ("lists", "archives"):
-        (scratch / directory / "partial").mkdir(parents=True)
-    (scratch / "sources.list").write_text(
-        f"{kind} [signed-by={_KEYRING}] {mirror} {release} main\n"
-    )
+        (scratch / directory / "partial").mkdir(parents=True, exist_ok=True)
+    lines = (line.replace(" ", f" [signed-by={_KEYRING}] ", 1) for line in sources)
+    (scratch / "sources.list").write_text("".join(f"{line}\n" for line in lines))
     settings = {
         "Dir::Etc::SourceList": scratch / "sources.list",
         "Dir::Etc::SourceParts": "/dev/null",
         "Dir::State::Lists": scratch / "lists",
         "Dir::Cache": scratch,
-        **(options or {}),
+        **options,
     }
-    apt = ["env", "-C", str(scratch), "apt-get", *(f"-o{k}={v}" for k, v in settings.items())]
-    run(*apt, "update")
-    return run(*apt, *arguments)
+    arguments = [f"-o{key}={value}" for key, value in settings.items()]
+    run("apt-get", *arguments, "update")
+    return arguments
 
 
 def _cached(names: list[str], build: Callable[[Path], None]) -> Path:
