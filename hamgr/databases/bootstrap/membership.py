@@ -141,6 +141,8 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     """The `server_id` of each server that the group lists, if none of them may join (M1)."""
     fails_logins: bool = False
     """The server works, but keeps failing new sessions for a cause of its own (M14)."""
+    purged: str = ""
+    """The transactions that the server can pass on only in a full copy, as far as that is known."""
 
 
 class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
@@ -340,15 +342,17 @@ def _choose_join(own: BootstrapReport, working: Sequence[BootstrapReport]) -> Ch
     sources = [peer for peer in working if peer.server.transactions]
     if not sources:
         return Choice(problem="waiting for the group's first transaction")
-    source = min(  # Spare the primary.
+    data = own.server.transactions
+    source = min(  # Spare the primary, unless only its log can prevent a full copy.
         sources,
         key=lambda p: (
             bool(p.server.donor_problem),
             _differs(p, working),
+            bool(data and transactions.subtract(p.server.purged, data)),
             p.server.phase is ServerPhase.PRIMARY,
         ),
     )
-    return Choice(BootstrapStep(Action.JOIN if own.server.transactions else Action.COPY, source))
+    return Choice(BootstrapStep(Action.JOIN if data else Action.COPY, source))
 
 
 class SelfElectingMember:

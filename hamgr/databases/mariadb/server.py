@@ -234,6 +234,7 @@ class MariadbServer(SelfElectingServer):
         is_catching_up = self.is_stalled and member.queued > _CAUGHT_UP
         self.is_stalled = not member.is_writable and (has_stopped or is_catching_up)
         is_writer = member.is_writable and not member.is_other(member.claim.member)
+        purged = GaleraPosition(member.history, min(member.first_cached - 1, member.committed))
         seen = BootstrapObservation(
             phase=ServerPhase.PRIMARY if is_writer else ServerPhase.REPLICA,
             transactions=self._transactions(),
@@ -243,6 +244,7 @@ class MariadbServer(SelfElectingServer):
             has_arbitrator=ARBITRATOR_NAME in member.component.values(),
             size_mb=self._usage.table_bytes >> 20,
             is_only_vote=member.votes == 1,
+            purged=purged.transactions,
             client_settings=self._client_settings,
         )
         if self.is_stalled or (self.role.is_blocked and not is_writer):

@@ -21,6 +21,7 @@ _STATUS = (
     *("wsrep_cluster_state_uuid", "wsrep_cluster_status", "wsrep_gcomm_uuid", "wsrep_ready"),
     *("wsrep_last_committed", "wsrep_local_commits", "wsrep_local_recv_queue"),
     *("wsrep_local_state", "wsrep_flow_control_requested", "wsrep_cluster_weight"),
+    "wsrep_local_cached_downto",
 )
 _VIEW = "SELECT cluster_status, cluster_conf_id FROM information_schema.wsrep_status"
 _MEMBERS = "SELECT uuid, name FROM information_schema.wsrep_membership"
@@ -48,6 +49,8 @@ class GaleraState(NamedTuple):
     """The UUID of the sequence of transactions."""
     committed: int = 0
     """The number of the last transaction that this server has committed."""
+    first_cached: int = 0
+    """The number of the oldest transaction in the cache. It is out of range if that is empty."""
     queued: int = 0
     local_commits: int = 0
     votes: int = 0
@@ -90,6 +93,7 @@ def read(session: MariadbSession) -> GaleraState:
         member=status.get("wsrep_gcomm_uuid", ""),
         history=status.get("wsrep_cluster_state_uuid", ""),
         committed=int(status.get("wsrep_last_committed", 0)),
+        first_cached=int(status.get("wsrep_local_cached_downto", 0)),
         queued=int(status.get("wsrep_local_recv_queue", 0)),
         local_commits=int(status.get("wsrep_local_commits", 0)),
         votes=int(status.get("wsrep_cluster_weight", 0)),

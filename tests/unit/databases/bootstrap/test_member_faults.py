@@ -243,3 +243,13 @@ def test_member_joins_only_after_its_expulsion(listed, joins):
     peers = {"n2": report("n2", ServerPhase.PRIMARY, "g:1-2", listed_ids=listed)}
     choice = choose(NODES, own, peers)
     assert bool(choice.step) == joins != bool(choice.problem)
+
+
+@pytest.mark.parametrize(
+    ("has", "donor"), [("g:1-7", "n2"), ("g:1-5", "n1"), ("g:1-4", "n2"), ("", "n2")]
+)
+def test_primary_is_the_donor_only_if_that_prevents_a_full_copy(has, donor):
+    primary = report("n1", ServerPhase.PRIMARY, "g:1-9", purged="g:1-5")
+    replica = report("n2", ServerPhase.REPLICA, "g:1-9", purged="g:1-7")
+    step = member_reports.choice(report("n3", has=has), primary, replica).step
+    assert step.source.node == donor
