@@ -136,8 +136,10 @@ def _higher_than(package: Path, version: str) -> Path:
             tree, control = f"{scratch}/tree", Path(scratch, "tree/DEBIAN/control")
             run("dpkg-deb", "--raw-extract", str(package), tree)
             text = control.read_text().replace(f"\nVersion: {own}\n", f"\nVersion: {higher}\n")
-            # Packages from the same source depend on each other's exact version.
-            control.write_text(re.sub(r"\(= ", "(>= ", text))
+            # Packages from the same source depend on each other's exact version. dpkg accepts
+            # only exact versions in Provides.
+            fields = re.sub(r"(?m)^(?!Provides:).*", lambda m: m[0].replace("(= ", "(>= "), text)
+            control.write_text(fields)
             run("dpkg-deb", "-Znone", "--build", tree, f"{scratch}/new.deb")
             Path(scratch, "new.deb").replace(file)
     return file
