@@ -299,3 +299,18 @@ def test_copy_from_a_snapshot_gets_the_later_files(cluster: Cluster) -> None:
     node.restore_snapshot(disk)
     cluster.site.heal()
     assert_complete(cluster, uploads)
+
+
+def test_copy_from_a_recent_snapshot_is_filled_after_its_deletion(cluster: Cluster) -> None:
+    """This is the workaround of limitation L180."""
+    node, uploads = cluster.site["n3"], Uploads(cluster.site.nodes)
+    disk = DATA if DATA in node.disks else "/"
+    node.run("systemctl disable hamgr")
+    node.flush()
+    node.disks[disk].take_snapshot()
+    uploads.attempt()
+    assert uploads.sums
+    node.restore_snapshot(disk)
+    cluster.site.heal()
+    node.run(f"rm -r {DATA}/*; systemctl enable --now hamgr")
+    assert_complete(cluster, uploads)
