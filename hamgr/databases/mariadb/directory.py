@@ -15,6 +15,8 @@ WORK = ".hamgr-work"
 """The directory for restic's cache and for temporary copies."""
 _NO_HISTORY = "00000000-0000-0000-0000-000000000000"
 _TABLE_FILE = re.compile(r"ibdata\d+|undo\d+|.*\.(ibd|M[AY][DI])")
+_ARIA_DEFINITION = re.compile(rb"\xfe\x01.\x2a", re.DOTALL)
+"""The beginning of a .frm file: its magic number, its version and DB_TYPE_ARIA."""
 
 
 class GaleraPosition(NamedTuple):
@@ -203,6 +205,18 @@ class DataDirectory:
 
     def _cache_files(self) -> list[Path]:
         return [self._path / "galera.cache", *self._path.glob("gcache.page.*")]
+
+    def incomplete_tables(self) -> set[str]:
+        """Return the system tables that have a definition, but lack their rows or indexes.
+
+        mariadb-backup 11.8 has reported success for a state transfer that lacked such files.
+        """
+        return {
+            f"mysql.{path.stem}"
+            for path in self._path.glob("mysql/[!#]*.frm")
+            if not (path.with_suffix(".MAD").exists() and path.with_suffix(".MAI").exists())
+            and _ARIA_DEFINITION.match(path.read_bytes())
+        }
 
     def usage(self) -> Usage:
         """Return the size of the tables, and when a table or a state transfer last changed."""

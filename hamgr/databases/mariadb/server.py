@@ -120,6 +120,8 @@ class MariadbServer(SelfElectingServer):
         self._binary_log = self._upgrade_error = ""
         self._space_error = ""
         """Why the present join cannot make a full copy."""
+        self._incomplete: set[str] = set()
+        """The tables that lacked files at the last join, and still do."""
         self._is_joining = False
         self._needs_copy = False
         """Galera has begun a full copy since the member last worked."""
@@ -227,6 +229,7 @@ class MariadbServer(SelfElectingServer):
             self._directory.finish()
             self._cache_marker.touch()
             self._unreplicated.load()
+            self._incomplete = self._directory.incomplete_tables()
             self._space_error, self._needs_copy, self._is_joining = "", False, False
         self._position = GaleraPosition(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
@@ -573,6 +576,12 @@ class MariadbServer(SelfElectingServer):
                 f"the table {table} does not use InnoDB, so the replicas can lack its rows; "
                 "convert the tables that `hamgr doctor` lists, and then run "
                 "`hamgr database reinit` for each replica"
+            )
+        self._incomplete = self._incomplete and self._directory.incomplete_tables()
+        if self._incomplete:
+            details[WARNING] = (
+                f"the files of the table {min(self._incomplete)} are missing; run "
+                "`hamgr database reinit` for this member"
             )
         if self._upgrade_error:
             details[WARNING] = self._upgrade_error

@@ -213,6 +213,18 @@ def test_rows_of_a_myisam_table_are_reported_and_kept_until_they_are_copied(clus
     cluster.wait_healthy()
 
 
+def test_system_table_without_files_is_reported_until_it_is_copied(cluster: Galera):
+    holder, node = cluster.holder(), cluster.replicas()[0]
+    holder.run(f"hamgr standby {node} --yes")
+    wait_for(lambda: not node.processes(cluster.server_pattern), "the server to stop")
+    node.run(f"rm {cluster.data_volume}/mysql/table_stats.MA?; hamgr resume {node} --yes")
+    wait_for(lambda: "mysql.table_stats" in str(status(holder)["problems"]), "the report")
+    holder.run(f"hamgr database reinit crm {node} --yes")
+    assert not cluster.sql(node, "SELECT * FROM mysql.table_stats WHERE FALSE")
+    node.run(f"rm -rf {cluster.data_volume}/.hamgr-kept-*")
+    cluster.wait_healthy()
+
+
 def test_doctor_names_unsafe_tables_and_accounts(cluster: Galera):
     holder = cluster.holder()
     cluster.sql(

@@ -104,6 +104,9 @@ async def _store_backup(archive: LogArchive, directory: Path, progress: Progress
     (directory / LOGS).mkdir()
     binlog.collect(start.file, end.file, directory / LOGS)
     await run("--prepare")
+    copied, original = DataDirectory(directory / DATA), DataDirectory(archive.data)
+    if omitted := copied.incomplete_tables() - original.incomplete_tables():
+        raise ServerError(f"{_PROGRAM} has omitted the table {min(omitted)}; repeat the backup")
     progress("storing the backup")
     size = await run_blocking(lambda: sum(each.stat().st_size for each in directory.rglob("*")))
     await archive.store(replace(entry, start="", size=size), directory)

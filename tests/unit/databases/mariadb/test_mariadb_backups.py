@@ -132,3 +132,21 @@ def test_interrupted_installation_leaves_all_old_or_all_new_data(tmp_path, monke
     assert {(tmp_path / name).read_text() for name in "ab"} == {"new" if is_new else "old"}
     assert data.has_run_standalone() == bool(data.replaced_transactions()) == is_new
     assert [each.read_text() for each in tmp_path.glob(".kept/*")] == ["old"] * 2 * is_new
+
+
+@pytest.mark.parametrize(
+    ("definition", "suffixes", "is_incomplete"),
+    [
+        (b"\xfe\x01\x0a\x2a", "", True),
+        (b"\xfe\x01\x0a\x2a", "MAD", True),
+        (b"\xfe\x01\x0a\x2a", "MAD MAI", False),
+        (b"\xfe\x01\x0a\x0c", "ibd", False),
+        (b"TYPE=VIEW", "", False),
+    ],
+)
+def test_aria_table_needs_both_of_its_files(tmp_path, definition, suffixes, is_incomplete):
+    (tmp_path / "mysql").mkdir()
+    (tmp_path / "mysql/t.frm").write_bytes(definition)
+    for suffix in suffixes.split():
+        (tmp_path / f"mysql/t.{suffix}").touch()
+    assert DataDirectory(tmp_path).incomplete_tables() == ({"mysql.t"} if is_incomplete else set())
