@@ -15,3 +15,11 @@ def install(prefix: Path, requirement: str) -> None:
     enter = ("nsenter", f"--net={network}") if is_isolated else ()
     create = ("create", "-qy", "-c", "conda-forge", "-p", str(prefix))
     subprocess.run([*enter, "micromamba", *create, requirement], check=True)
+
+
+def python(version: str) -> Path:
+    """Return the prefix of a Python such as "3.13", and install it if necessary."""
+    prefix = Path(f"/opt/hamgr-test/python-{version}")
+    if not prefix.exists():
+        install(prefix, f"python={version}")
+    return prefix

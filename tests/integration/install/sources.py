@@ -4,9 +4,13 @@ import os
 import shutil
 import subprocess
 import sys
+from sysconfig import get_python_version
 
 from tests.integration.install.images import ROOT
 from tests.integration.install.nodes import REPOSITORY, Node, Site
+from tests.support import conda
+
+_VERSION = "import sysconfig; print(sysconfig.get_python_version())"
 
 
 def provide_sources(site: Site, node: Node, extras: str = "", *others: str) -> None:
@@ -22,6 +26,8 @@ def provide_sources(site: Site, node: Node, extras: str = "", *others: str) -> N
         node.write(
             "/usr/local/bin/python3", '#!/bin/sh\nexec /opt/python/bin/python3 "$@"\n', 0o755
         )
+    elif (version := node.run(f"python3 -c '{_VERSION}'").strip()) != get_python_version():
+        python = f"{conda.python(version)}/bin/python3"  # Compiled wheels suit one version.
     options = ["--wheel-dir", f"{site.repository}/wheels", "-c", f"{ROOT}/constraints.txt"]
     # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
     options.append("--use-pep517")

@@ -32,9 +32,7 @@ def unpack(package: Path, root: Path) -> Path:
     "version", ["3.12", "3.13", pytest.param("3.14", marks=pytest.mark.affected)]
 )
 def test_all_modules_load(version, tmp_path):
-    prefix = Path(f"/opt/hamgr-test/python-{version}")
-    if not prefix.exists():
-        conda.install(prefix, f"python={version}")
+    prefix = conda.python(version)
     run(f"{prefix}/bin/python3", "-Im", "pip", "install", *SYSTEM_LIBRARIES[version])
     environment = unpack(images.build_package(), tmp_path)
     settings, python = environment / "pyvenv.cfg", environment / "bin/python3"
