@@ -9,9 +9,11 @@ import os
 import platform
 import re
 import shutil
+import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -123,7 +125,7 @@ def _cached(names: list[str], build: Callable[[Path], None]) -> Path:
         raise LabError(f"only root can create and enter a Debian {RELEASE} system; use sudo")
     tree = CACHE / f"{RELEASE}-{hashlib.sha256(','.join(names).encode()).hexdigest()[:16]}"
     CACHE.mkdir(parents=True, exist_ok=True)
-    with tree.with_suffix(".lock").open("w") as lock:
+    with _timeout_paused(), tree.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not tree.exists():
             unfinished = tree.with_suffix(".unfinished")
@@ -133,6 +135,17 @@ def _cached(names: list[str], build: Callable[[Path], None]) -> Path:
                 (unfinished / name).unlink(missing_ok=True)
             unfinished.rename(tree)
     return tree
+
+
+@contextmanager
+def _timeout_paused() -> Iterator[None]:
+    """Stop the timer of pytest-timeout, because a first build can take most of a test's time."""
+    remaining_s, _ = signal.setitimer(signal.ITIMER_REAL, 0)
+    try:
+        yield
+    finally:
+        if remaining_s:
+            signal.setitimer(signal.ITIMER_REAL, remaining_s)
 
 
 def _bootstrap(tree: Path, names: list[str]) -> None:
