@@ -580,8 +580,8 @@ class MariadbServer(SelfElectingServer):
         self._incomplete = self._incomplete and self._directory.incomplete_tables()
         if self._incomplete:
             details[WARNING] = (
-                f"the files of the table {min(self._incomplete)} are missing; run "
-                "`hamgr database reinit` for this member"
+                f"the files of the table {min(self._incomplete)} are missing; move the group if "
+                "this member is the writer, and run `hamgr database reinit` for the member"
             )
         if self._upgrade_error:
             details[WARNING] = self._upgrade_error

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.quick
 PACKAGE = Path(hamgr.__file__).parent
 REINIT_ADVICE = {
     "databases/bootstrap/membership.py": 4,
-    "databases/mariadb/server.py": 1,
+    "databases/mariadb/server.py": 2,
     "databases/mongodb/server.py": 2,
     "databases/postgresql/backup/monitor.py": 1,
     "databases/postgresql/periodic.py": 1,
