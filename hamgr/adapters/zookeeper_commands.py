@@ -4,6 +4,7 @@ import re
 import socket
 import ssl
 import time
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from ipaddress import ip_address
 
@@ -33,6 +34,12 @@ def parsed(answer: str) -> dict[str, str]:
                 found[key.strip()] = value.strip()
                 break
     return found
+
+
+def pending_after(fields: Mapping[str, str]) -> str:
+    """Return the last transaction in an answer to `srvr` if requests are outstanding, or ""."""
+    outstanding = fields.get("Outstanding", "")
+    return fields.get("Zxid", "") if outstanding.isdecimal() and int(outstanding) else ""
 
 
 class Membership(Struct, frozen=True):

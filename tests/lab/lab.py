@@ -18,6 +18,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from hamgr.adapters.zookeeper_commands import pending_after
+from hamgr.drivers.checks.prober import STALL_SAMPLES
+from hamgr.model.probes import ZOOKEEPER_INTERVAL_S
 from hamgr.model.types import Instant
 from tests.lab import (
     cleanup,
@@ -414,10 +417,15 @@ class Lab:
         self, condition: Callable[[], bool], within_s: float, reason: Callable[[], str]
     ) -> None:
         deadline = time.monotonic() + within_s
+        pending: dict[str, list[str]] = {name: [] for name in self.spec.servers}
+        sample_at = time.monotonic() + ZOOKEEPER_INTERVAL_S
         while True:
             began = time.monotonic()
             if condition():
                 return
+            if began > sample_at:
+                deadline += within_s * self._restart_stalled(pending)
+                sample_at = time.monotonic() + ZOOKEEPER_INTERVAL_S
             if time.monotonic() > deadline:
                 tails = "\n".join(node.tail(AGENT) for node in self.nodes.values())
                 raise LabError(
@@ -426,6 +434,22 @@ class Lab:
             # The status of a large cluster is expensive, and the agents need time for their work.
             pause_s = min(4 * (time.monotonic() - began), _POLL_INTERVAL_MAX_S)
             time.sleep(max(_POLL_INTERVAL_S, pause_s))
+
+    def _restart_stalled(self, pending: dict[str, list[str]]) -> bool:
+        """Restart a ZooKeeper server that completes no request, and return whether there was one.
+
+        An installed agent does this through systemd, which does not run the servers of a lab.
+        `pending` has the samples so far. A restarted server is removed from it.
+        """
+        for name in {*pending} - {*self.faults.off}:
+            last = pending_after(zookeeper.server_status(self.spec, name))
+            pending[name].append(last)
+            if last and pending[name][-STALL_SAMPLES:] == [last] * STALL_SAMPLES:
+                del pending[name]
+                self.zookeeper_down(name)
+                self.zookeeper_up(name)
+                return True
+        return False
 
     def _unsettled(self) -> str:
         """Return the reason why the cluster has not settled, or "" if it has."""

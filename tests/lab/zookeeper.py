@@ -98,18 +98,18 @@ def command(spec: LabSpec, folder: Path) -> Sequence[str]:
 
 def mode(spec: LabSpec, node: str) -> str:
     """Return `leader`, `follower`, or "" if the server does not accept clients."""
-    return _server_status(spec, node).get("Mode", "")
+    return server_status(spec, node).get("Mode", "")
 
 
 def last_transaction(spec: LabSpec, node: str) -> int:
     """Return the id (zxid) of a server's last transaction. Raises LabError."""
-    fields = _server_status(spec, node)
+    fields = server_status(spec, node)
     if "Zxid" not in fields:
         raise LabError(f"the ZooKeeper server on {node} does not respond")
     return int(fields["Zxid"], 16)
 
 
-def _server_status(spec: LabSpec, node: str) -> dict[str, str]:
+def server_status(spec: LabSpec, node: str) -> dict[str, str]:
     """Return the fields of the server's response to `srvr`, or {} if it does not respond."""
     with netns.open_socket(namespace(spec.name, node), socket.AF_INET, socket.SOCK_STREAM) as sock:
         sock.settimeout(_RESPONSE_TIMEOUT_S)

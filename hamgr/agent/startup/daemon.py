@@ -30,6 +30,7 @@ from hamgr.agent.startup.wiring import (
     create_store,
     missing_in_maintenance,
 )
+from hamgr.agent.startup.zookeeper_restart import restart_server
 from hamgr.agent.status import AgentInfo
 from hamgr.agent.tasks import spawn
 from hamgr.config.diff import groups_exempt_from_cleanup
@@ -131,6 +132,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
         if adapters.notifier.managed:
             tasks.append(spawn(maintain_filter()))
+            adapters.prober.on_stalled_server = lambda: spawn(restart_server())
         with closing(adapters.journal), closing(adapters.rehearsals):
             try:
                 return await agent.run()

@@ -28,6 +28,8 @@ FOLLOW_S = 0.25
 """How often the prober looks for groups that have moved."""
 RETRY_S = 1.0
 """The interval of a failing probe, which limits the time until a recovery is noticed."""
+STALL_SAMPLES = 4
+"""A ZooKeeper server is stalled if so many probes in a row find it waiting for one transaction."""
 _VIP_KINDS = (ProbeKind.ARP, ProbeKind.PING)
 
 
@@ -60,6 +62,7 @@ class _Result:
     passed_at: float | None = None
     failing_since: float | None = None
     failures: int = 0
+    pending_samples: int = 0
 
 
 class Prober:
@@ -77,6 +80,8 @@ class Prober:
         self.plan = plan
         """The owner replaces it when the configuration changes."""
         self.topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
+        self.on_stalled_server: Callable[[], object] = lambda: None
+        """Called once when a ZooKeeper server on this node has stopped completing requests."""
         self._placements: dict[GroupName, ProbedGroup] = {}
         self._assigned_for: object = None
         self._follower: asyncio.Task[None] | None = None
@@ -178,6 +183,13 @@ class Prober:
         if not duty.expects_answer and answer.has_failed:
             answer.error = ""
         result = self._results.setdefault(duty, _Result(answer))
+        is_same = answer.pending_after and answer.pending_after == result.answer.pending_after
+        result.pending_samples = result.pending_samples + 1 if is_same else 1
+        if result.pending_samples >= STALL_SAMPLES:
+            answer.error = "it has stopped completing requests, and needs a restart"
+        is_local = duty.target.host in self.plan.rings.get(self._node, ())
+        if result.pending_samples == STALL_SAMPLES and is_local:
+            self.on_stalled_server()
         result.answer, result.at = answer, time.monotonic()
         if answer.has_failed:
             result.failures += 1

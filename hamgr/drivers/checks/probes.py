@@ -17,7 +17,7 @@ from hamgr.adapters.net.icmp import IcmpEcho
 from hamgr.adapters.net.neighbours import known_macs
 from hamgr.adapters.net.probe import probe_address
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
-from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, query
+from hamgr.adapters.zookeeper_commands import FORBIDDEN, membership, parsed, pending_after, query
 from hamgr.drivers.checks.probe_batch import run_batch
 from hamgr.drivers.checks.query import OverdueError, check_query
 from hamgr.drivers.checks.settings import (
@@ -108,28 +108,28 @@ class ProbeHandler(Handler):
 def _ask_server(request: ServerQuery) -> ProbeAnswer:
     """Test that a ZooKeeper server is in a quorum."""
     ca_file, cert_file, key_file = request.tls
-    command = "conf" if request.checks_membership else "srvr"
+    server, command, conf = ZooKeeperAddress.parse(request.target.endpoint), "srvr", b""
     try:
         tls = client_context(ca_file, cert_file, key_file) if ca_file else None
-        reply, _ = query(
-            tls, ZooKeeperAddress.parse(request.target.endpoint), command, SERVER_TIMEOUT_S
-        )
+        reply, _ = query(tls, server, command, SERVER_TIMEOUT_S)
+        fields = parsed(reply.decode(errors="replace"))
+        if request.checks_membership and "Mode" in fields:
+            command = "conf"
+            conf, _ = query(tls, server, command, SERVER_TIMEOUT_S)
     except SecretFileError as error:
         return ProbeAnswer(error=str(error), is_skipped=True)
     except OSError as error:
         return ProbeAnswer(error=error.strerror or str(error) or "it closes the connection")
-    if FORBIDDEN in reply:
+    if FORBIDDEN in reply + conf:
         return ProbeAnswer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
-    if members := membership(reply):
-        has_vote = members.own_id in members.hosts
-        return ProbeAnswer(
-            error="" if has_vote else "it has no vote, because a node change is unfinished"
-        )
-    mode = parsed(reply.decode(errors="replace")).get("Mode")
-    if mode in ("leader", "follower", "observer") or (
+    members, mode = membership(conf), fields.get("Mode")
+    if members and members.own_id not in members.hosts:
+        return ProbeAnswer(error="it has no vote, because a node change is unfinished")
+    is_serving = mode in ("leader", "follower", "observer") or (
         mode == "standalone" and not request.has_peers
-    ):
-        return ProbeAnswer()
+    )
+    if is_serving and (members or not request.checks_membership):
+        return ProbeAnswer(pending_after=pending_after(fields))
     return ProbeAnswer(error="it is not in the quorum" if reply else "it does not answer")
 
 

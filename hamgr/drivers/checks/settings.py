@@ -231,6 +231,8 @@ class ProbeAnswer(Struct, kw_only=True):
     replies: tuple[ProbeReply, ...] = ()
     source: str = ""
     """This node's address in the target's subnet, or ""."""
+    pending_after: str = ""
+    """The last transaction of a ZooKeeper server that has outstanding requests, or ""."""
 
     @property
     def has_failed(self) -> bool:

@@ -1,0 +1,68 @@
+"""The agents repair an ensemble that has stopped committing (ZOOKEEPER-4685)."""
+
+import pytest
+
+from tests.integration.install.cluster import Cluster
+from tests.integration.install.nodes import Node
+
+pytestmark = pytest.mark.nightly
+
+PYTHON = "/usr/lib/hamgr/current/bin/python3"
+ATTEMPTS = 25
+INTERRUPTION = """
+import os, re, subprocess, sys, time
+from kazoo.client import KazooClient
+from hamgr.admin.provision import files
+
+def nft(script):
+    subprocess.run(["nft", script], check=True)
+
+def connect():
+    login = {"username": "hamgr", "password": open(files.PASSWORD).read().strip()}
+    client = KazooClient(
+        f"{sys.argv[1]}:2281", timeout=10, use_ssl=True, ca=files.CA_CERTIFICATE,
+        certfile=files.NODE_IDENTITY, keyfile=files.NODE_IDENTITY,
+        sasl_options={"mechanism": "DIGEST-MD5", **login},
+    )
+    client.start(120)
+    return client
+
+sockets = subprocess.check_output(["ss", "-Htn", "sport = :2888"], text=True)
+followers = re.findall(r":2888\\s+\\S+:(\\d+)", sockets)
+if len(followers) == 2:
+    client = connect()
+    client.ensure_path("/test")
+    nft("add table inet test; add chain inet test out { type filter hook output priority 0; }")
+    for port in followers:
+        time.sleep(0.6)
+        nft(f"add rule inet test out tcp dport {port} drop")
+    for _ in range(300):
+        client.set_async("/test", b"open")
+    time.sleep(4)
+    nft("delete table inet test")
+    connect().set("/test", b"committed")
+os._exit(0)
+"""
+"""On the leader, makes the followers rejoin in turn while transactions are open, and writes."""
+
+
+def invocation(node: Node) -> str:
+    return node.run("systemctl show --property=InvocationID hamgr-zookeeper")
+
+
+@pytest.mark.timeout(1500)
+def test_writes_resume_after_both_followers_have_rejoined(cluster: Cluster):
+    nodes = cluster.site.nodes
+    if "3.8.0" not in nodes[0].run("dpkg-query --show libzookeeper-java"):
+        pytest.skip("this version of ZooKeeper does not have the defect")
+    cluster.wait_online()
+    before = [*map(invocation, nodes)]
+    with cluster.uninterrupted_load():
+        for _ in range(ATTEMPTS):  # The defect is a race between two threads of each follower.
+            for node in nodes:
+                node.write("interruption.py", INTERRUPTION)
+                node.run(f"{PYTHON} interruption.py {node.address}", timeout_s=300)
+            cluster.wait_healthy()
+            if [*map(invocation, nodes)] != before:
+                return
+    pytest.fail("the ensemble has never stopped committing")
