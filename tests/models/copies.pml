@@ -6,7 +6,8 @@
    to notice the snapshot, and each acts on a report of the other that can be outdated.
 
    The assertions are that a brick which no other one blames has the file, and that only a restored
-   copy is dropped. A snapshot counts only if node 1 is two rounds ahead of it (L180). */
+   copy is dropped. After a snapshot that node 1 is not two rounds ahead of, the other bricks run
+   until that of node 2 has started (assumption S15). The round of node 1 serves as its clock. */
 
 #ifndef BUG
 #define BUG none
@@ -17,7 +18,8 @@
 #define UNLESS(bug, condition) (BUG == bug || (condition))
 mtype = {
   none, joined_unrecorded, recorded_by_one, recorded_without_mark, snapshot_ignored,
-  round_skipped, round_published_unstored, one_round_behind_dropped
+  round_skipped, round_published_unstored, one_round_behind_dropped, started_unmarked,
+  round_while_stopped
 };
 
 #define BIT(n) (1 << (n))
@@ -28,7 +30,9 @@ bool is_written, is_damaged, is_restored, is_new, has_joined = true;
 byte recorded;                  /* The nodes that have recorded the new copy of node 2. */
 byte stored[3], published[3], seen[3];  /* `seen` is the other node's round. */
 bool has_snapshot, snapshot_file;
-byte snapshot_round, snapshot_blames;
+byte snapshot_round, snapshot_blames, snapshot_time;
+byte changed_at, stored_time;   /* Times of node 1: of the last change, and as node 2 has stored it. */
+bool is_recent, is_marked;
 
 #define IS_BEHIND(n) (!is_new && seen[n] > stored[n] + (BUG == one_round_behind_dropped -> 0 : 1))
 #define IS_BLAMED(n, by) (HAS(running, by) && HAS(blames[by], n))
@@ -41,6 +45,7 @@ inline replace_copy() {
 
 inline heal(n, sink) {
   IS_SOURCE(n) && HAS(running, sink) && HAS(blames[n], sink) ->
+    changed_at = stored[1];
     has_file = has_file & ~BIT(sink) | HAS(has_file, n) << sink;
     blames[0] = blames[0] & ~(HAS(running, 0) << sink);
     blames[1] = blames[1] & ~(HAS(running, 1) << sink);
@@ -50,8 +55,9 @@ inline heal(n, sink) {
 inline count(n, other) {
   if
   :: seen[n] = published[other]
-  :: stored[n] < ROUNDS && !IS_BEHIND(n) && UNLESS(round_skipped, seen[n] >= stored[n]) ->
-       stored[n]++
+  :: stored[n] < ROUNDS && !IS_BEHIND(n) && UNLESS(round_skipped, seen[n] >= stored[n]) &&
+     UNLESS(round_while_stopped, HAS(running, n)) ->
+       stored[n]++; stored_time = (n == 2 -> seen[2] : stored_time)
   :: published[n] = stored[n] + (BUG == round_published_unstored && stored[n] < ROUNDS)
   fi
 }
@@ -64,13 +70,13 @@ inline record(n) {
 active proctype cluster() {
   do
   :: atomic { !is_written && HAS_QUORUM ->
-       is_written = true; has_file = running;
+       is_written = true; has_file = running; changed_at = stored[1];
        blames[0] = blames[0] | HAS(running, 0) * (7 - running);
        blames[1] = blames[1] | HAS(running, 1) * (7 - running);
        blames[2] = blames[2] | HAS(running, 2) * (7 - running) }
   /* The other nodes fail only after the damage. */
-  :: atomic { is_damaged && has_joined -> running = running ^ 1 }
-  :: atomic { is_damaged && has_joined -> running = running ^ 2 }
+  :: atomic { is_damaged && has_joined && !is_recent -> running = running ^ 1 }
+  :: atomic { is_damaged && has_joined && !is_recent -> running = running ^ 2 }
   :: atomic { running = running & 3 }
   :: atomic { heal(0, 2) }
   :: atomic { heal(1, 2) }
@@ -84,8 +90,9 @@ active proctype cluster() {
   :: atomic { !is_damaged -> is_damaged = true; replace_copy() }
   :: atomic { !has_snapshot && !is_damaged ->
        has_snapshot = true; snapshot_file = HAS(has_file, 2); snapshot_round = stored[2];
-       snapshot_blames = blames[2] }
-  :: atomic { has_snapshot && !is_damaged && published[1] >= snapshot_round + 2 ->
+       snapshot_blames = blames[2]; snapshot_time = stored_time }
+  :: atomic { has_snapshot && !is_damaged ->
+       is_recent = published[1] < snapshot_round + 2; is_marked = false; stored_time = snapshot_time;
        is_damaged = true; is_restored = true; running = running & 3;
        has_file = has_file & 3 | snapshot_file << 2; blames[2] = snapshot_blames;
        stored[2] = snapshot_round; published[2] = snapshot_round; seen[2] = published[1] }
@@ -96,7 +103,14 @@ active proctype cluster() {
   :: atomic { record(1) }
   :: atomic { !has_joined && UNLESS(joined_unrecorded,
        recorded == 3 || BUG == recorded_by_one && recorded) -> has_joined = true }
-  :: atomic { has_joined && UNLESS(snapshot_ignored, !IS_BEHIND(2)) -> running = running | 4 }
+  /* The request and its answer are in the same reports as the rounds. */
+  :: atomic { has_joined && running == 3 && !is_marked -> is_marked = true;
+       seen[1] = published[2]; published[1] = stored[1]; seen[2] = published[1];
+       blames[0] = blames[0] | (is_written && changed_at >= stored_time) << 2;
+       blames[1] = blames[1] | (is_written && changed_at >= stored_time) << 2 }
+  :: atomic { has_joined && UNLESS(snapshot_ignored, !IS_BEHIND(2)) &&
+              UNLESS(started_unmarked, running != 3 || is_marked) ->
+       running = running | 4; is_marked = false; is_recent = false }
 
   :: atomic { is_written && HAS_QUORUM ->
        assert((!IS_SOURCE(0) || HAS(has_file, 0)) && (!IS_SOURCE(1) || HAS(has_file, 1)) &&

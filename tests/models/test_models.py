@@ -83,6 +83,8 @@ BUGS = {
     "round_skipped": "copies",
     "round_published_unstored": "copies",
     "one_round_behind_dropped": "copies",
+    "started_unmarked": "copies",
+    "round_while_stopped": "copies",
 }
 SLOW_BUGS = {
     "old_primary_followed",

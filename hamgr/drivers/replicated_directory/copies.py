@@ -9,7 +9,12 @@ which creates the volume.
 Nothing has recorded what a copy lacks after its disk has returned to a snapshot. So each pair of
 copies counts *rounds*. A copy begins the next round only when the other has reached its own, and
 stores it before publishing it. A copy that is two rounds behind has therefore lost writes, and can
-never catch up. It is dropped. tests/models/copies.pml checks these rules.
+never catch up. It is dropped.
+
+A more recent snapshot looks like a power cut. So before a brick starts, the other two copies mark
+all that has changed since its last round as missing there. If one of them does not run, the brick
+starts at once, because the files are unavailable without it. tests/models/copies.pml checks these
+rules.
 """
 
 from collections.abc import Collection, Mapping
@@ -44,12 +49,21 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     has_backlog: bool = False
     """Its copy has changes that another one lacks."""
     rounds: dict[str, int] = {}
+    reached: tuple[NodeName, ...] = ()
+    """The hosts whose bricks answer its mount."""
+    request: str = ""
+    """A random value while its brick waits for the marks of the other copies."""
+    answered: tuple[str, ...] = ()
+    """The current requests of other nodes for which it has set its marks."""
 
 
 Reports = Mapping[NodeName, CopyReport]
 """The reports of the group's other nodes that are online. A missing attribute is `CopyReport()`."""
 Rounds = Mapping[str, int]
-"""A copy's round with each other copy. The key consists of both IDs, so a new copy begins at 0."""
+"""A copy's round with each other copy. The key consists of both IDs, so a new copy begins at 0.
+
+Under a single ID is the Unix time of a round of that copy, by the clock of its node.
+"""
 
 
 def attribute_name(path: str) -> str:
@@ -62,10 +76,26 @@ def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:
     return {node: each.copy for node, each in reports.items() if node in volume.hosts and each.copy}
 
 
-def next_rounds(own: Copy, rounds: Rounds, reports: Reports) -> dict[str, int]:
+def next_rounds(own: Copy, rounds: Rounds, reports: Reports, now: int) -> dict[str, int]:
     """Return the rounds that a copy may store now. It keeps all, for a former copy may return."""
     leads = _leads(own, rounds, reports)
-    return {**rounds, **{pair: rounds.get(pair, 0) + 1 for pair in leads if leads[pair] in (0, 1)}}
+    begun = {pair: rounds.get(pair, 0) + 1 for pair in leads if leads[pair] in (0, 1)}
+    times = {
+        each.copy.id: each.rounds[each.copy.id]
+        for each in reports.values()
+        if each.copy and each.copy.id in each.rounds
+    }
+    return {**rounds, **begun, **times, own.id: now} if begun else {**rounds}
+
+
+def awaits_marks(request: str, volume: Volume, reports: Reports) -> bool:
+    """Return whether both other copies run, and one of their nodes has yet to answer a request."""
+    others = {*volume.hosts} - {volume.node}
+    if not others <= reports.keys():
+        return False
+    mounted = [reports[node] for node in others if reports[node].reached]
+    are_running = all(others <= {*each.reached} for each in mounted)
+    return are_running and any(request not in each.answered for each in mounted)
 
 
 def is_rolled_back(own: Copy, rounds: Rounds, reports: Reports) -> bool:

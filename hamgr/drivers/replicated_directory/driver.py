@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
@@ -24,6 +25,7 @@ from msgspec.structs import replace
 from hamgr import files
 from hamgr.adapters.attributes.store import INFINITY, Lifetime
 from hamgr.adapters.process import cgroup
+from hamgr.adapters.process.client import CommandResult
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.replicated_directory import copies, repair
 from hamgr.drivers.replicated_directory.copies import CopyReport
@@ -108,6 +110,10 @@ class _Directory:
     """The other copies are current, and their nodes are going to stay."""
     connected: dict[NodeName, bool] = field(default_factory=dict)
     """The copies that the mount knows, and whether it reaches them."""
+    token: str = field(default_factory=lambda: os.urandom(4).hex())
+    """Identifies this agent's request for marks."""
+    markings: dict[str, asyncio.Task[None]] = field(default_factory=dict)
+    """The work for each current request of another node."""
 
 
 class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
@@ -240,9 +246,10 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         request = RepairRequest(
             volume=volume,
             reports={
-                node: replace(each, has_backlog=False, rounds={}) for node, each in reports.items()
+                node: CopyReport(copy=each.copy, hosts=each.hosts) for node, each in reports.items()
             },
             removes=not directory.is_configured and not self._marker(service).exists(),
+            awaits_marks=copies.awaits_marks(directory.token, volume, reports),
         )
         is_due = request != directory.request
         is_due |= bool(directory.warning) and time.monotonic() >= directory.repeat_at
@@ -260,18 +267,48 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         hosts = (
             (*directory.connected,) if directory.request == request and not directory.error else ()
         )
+        self._answer_requests(directory, volume, reports)
+        has_joined = outcome.copy and outcome.copy.has_joined and volume.node in volume.hosts
         report = CopyReport(
             copy=outcome.copy,
             hosts=hosts,
             has_backlog=directory.has_backlog,
             rounds=directory.rounds,
+            reached=tuple(node for node, is_up in directory.connected.items() if is_up),
+            request=directory.token if has_joined and not outcome.is_running else "",
+            answered=tuple(token for token, task in directory.markings.items() if task.done()),
         )
         value = None if request.removes else msgspec.json.encode(report).decode()
         attributes, name = self.context.attributes, _attribute(service)
         if value != attributes.get(volume.node, name, Lifetime.REBOOT):
             attributes.set(volume.node, name, value, Lifetime.REBOOT)
         self._update_warning(directory)
-        return _STEP_S if is_due or outcome.warning or not outcome.may_mount else CHECK_S
+        is_marking = len(report.answered) < len(directory.markings)
+        is_waiting = is_due or is_marking or outcome.warning or not outcome.may_mount
+        return _STEP_S if is_waiting else CHECK_S
+
+    def _answer_requests(
+        self, directory: _Directory, volume: Volume, reports: dict[NodeName, CopyReport]
+    ) -> None:
+        """Begin to set marks for each new request, and forget the requests that have ended."""
+        own = directory.outcome and directory.outcome.copy
+        former, directory.markings = directory.markings, {}
+        for node, report in reports.items():
+            others = {*volume.hosts} - {node}
+            if own and report.request and volume.node in others:
+                if report.request in former:
+                    directory.markings[report.request] = former[report.request]
+                elif all(map(directory.connected.get, others)):
+                    since = report.rounds.get(own.id, 0)
+                    request = RepairRequest(volume=volume, marks=(node, since))
+                    directory.markings[report.request] = self._spawn(self._mark(request))
+
+    async def _mark(self, request: RepairRequest) -> None:
+        """Set the marks. A failure is only logged, because it must not keep a copy stopped."""
+        file = request.volume.run_file("marks.json")
+        # This reads the time of every file, so its duration has no bound.
+        if not (result := await self._run_repair(request, file, timeout_s=math.inf)).ok:
+            log.warning("cannot list the changes of %s: %s", request.volume.path, result.reason)
 
     def _reports(self, service: Service) -> dict[NodeName, CopyReport]:
         """Return the reports of the group's other nodes that are online."""
@@ -301,15 +338,11 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     ) -> None:
         volume = request.volume
         file = volume.run_file("json")
-        files.write_file(
-            file, msgspec.json.encode(replace(request, reports=reports)), durable=False
-        )
-        result = await self._run(
+        result = await self._run_repair(
+            replace(request, reports=reports),
+            file,
             # The fixed name excludes a second repair, also after a restart of the agent.
-            *("/usr/bin/systemd-run", f"--unit={volume.unit('repair')}"),
-            *("--quiet", "--wait", "--pipe", "--collect", "--property=PrivateMounts=yes"),
-            *(f"--property=RuntimeMaxSec={_REPAIR_S}", f"--property=RequiresMountsFor={DATA}"),
-            *(sys.executable, "-I", "-m", repair.__name__, str(file)),
+            *(f"--unit={volume.unit('repair')}", f"--property=RuntimeMaxSec={_REPAIR_S}"),
             timeout_s=_REPAIR_S,
         )
         former, directory.request = directory.request, request
@@ -324,6 +357,17 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             directory.error = ""
             if not directory.outcome.refusal:
                 directory.repeat_at = time.monotonic() + _REPEAT_S
+
+    async def _run_repair(
+        self, request: RepairRequest, file: Path, *options: str, timeout_s: float
+    ) -> CommandResult:
+        files.write_file(file, msgspec.json.encode(request), durable=False)
+        return await self._run(
+            *("/usr/bin/systemd-run", "--quiet", "--wait", "--pipe", "--collect", *options),
+            *("--property=PrivateMounts=yes", f"--property=RequiresMountsFor={DATA}"),
+            *(sys.executable, "-I", "-m", repair.__name__, str(file)),
+            timeout_s=timeout_s,
+        )
 
     async def _connections(self, volume: Volume) -> dict[NodeName, bool]:
         """Return the hosts that the mount knows, and whether it reaches them."""
@@ -347,8 +391,11 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             volume = self._volume(directory.service)
             if directory.outcome and directory.outcome.copy and volume.node in volume.hosts:
                 reports = self._reports(directory.service)
-                rounds = copies.next_rounds(directory.outcome.copy, directory.rounds, reports)
+                own, now = directory.outcome.copy, int(time.time())
+                rounds = copies.next_rounds(own, directory.rounds, reports, now)
                 is_due = rounds != directory.rounds and time.monotonic() >= round_at
+                # The stored times tell the others what to mark, also after another power cut.
+                is_due &= directory.outcome.is_running
                 text = msgspec.json.encode(rounds).decode() if is_due else ""
                 command = ("/bin/sh", "-c", _DISK_TEST, str(volume.directory), text)
                 test = self._spawn(self._run(*command, timeout_s=math.inf))

@@ -7,7 +7,6 @@ be repeated, so a power cut between any two is harmless. The argument names a fi
 
 import os
 import pwd
-import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -21,14 +20,13 @@ from hamgr import files
 from hamgr.drivers.replicated_directory import copies
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports, Rounds
+from hamgr.drivers.replicated_directory.marking import mark_changes, mark_empty, run
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.drivers.systemd import dropin
 from hamgr.model.types import NodeName
 
 _STATE = ".glusterfs/hamgr.json"
 """The location of the `Copy` in its brick. GlusterFS hides this directory from the mounts."""
-_MARKING_CLIENT = -12
-"""GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
 
 
 class RepairRequest(Struct, frozen=True, kw_only=True):
@@ -38,6 +36,10 @@ class RepairRequest(Struct, frozen=True, kw_only=True):
     reports: dict[NodeName, CopyReport] = {}
     removes: bool = False
     """End the volume's processes on this node, and keep its files."""
+    awaits_marks: bool = False
+    """Leave a stopped brick stopped, because other nodes can still mark what it may lack."""
+    marks: tuple[NodeName, int] | None = None
+    """Only mark what has changed since this Unix time as missing on this node."""
 
 
 class RepairOutcome(Struct, frozen=True, kw_only=True):
@@ -46,6 +48,8 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
     copy: Copy | None = None
     rounds: dict[str, int] = {}
     """The stored rounds. Only the agent changes them."""
+    is_running: bool = False
+    """The local brick has been started."""
     may_mount: bool = False
     refusal: str = ""
     """Why the node cannot use the directory until the administrator acts."""
@@ -53,7 +57,7 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
     """Why the local copy does not work yet."""
 
 
-def repair(volume: Volume, reports: Reports) -> RepairOutcome:
+def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
     """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
     account, refusal, warning = pwd.getpwnam(volume.user), _lock_mount_point(volume.path), ""
     own, rounds = _load(volume), _load_rounds(volume)
@@ -71,7 +75,10 @@ def repair(volume: Volume, reports: Reports) -> RepairOutcome:
                 f"user {volume.user} has the ID {account.pw_uid} on {volume.node} and {owner} on "
                 f"{node}; give it one ID on all nodes with `usermod --uid`, and chown its files"
             )
-    if own is not None and is_host:
+    awaits_marks = awaits_marks and is_host and bool(own and own.has_joined) and _is_stopped(volume)
+    if awaits_marks:
+        warning = f"the copy on {volume.node} starts when the others have listed their changes"
+    elif own is not None and is_host:
         own = _record(volume, reports, own)
         if not own.has_joined:
             warning = refusal or copies.join_obstacle(own, volume, reports)
@@ -80,10 +87,15 @@ def repair(volume: Volume, reports: Reports) -> RepairOutcome:
                 own = _save(volume, replace(own, has_joined=True))
                 _start_brick(volume)
     elif volume.node not in volume.hosts:
-        _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+        run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
     exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
     return RepairOutcome(
-        copy=own, rounds=rounds, may_mount=exists and not refusal, refusal=refusal, warning=warning
+        copy=own,
+        rounds=rounds,
+        is_running=not _is_stopped(volume),
+        may_mount=exists and not refusal,
+        refusal=refusal,
+        warning=warning,
     )
 
 
@@ -91,13 +103,13 @@ def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     for unit in map(volume.unit, ("mount", "heal", "brick")):
         if (dropin.DIRECTORY / unit).exists():
-            _run("systemctl", "stop", unit)
+            run("systemctl", "stop", unit)
             (dropin.DIRECTORY / unit).unlink()
     dropin.DropIns(dropin.DIRECTORY).remove(_mount_unit(volume))
-    _run("systemctl", "daemon-reload")
+    run("systemctl", "daemon-reload")
     if not _mounted_source(volume.path) and not mount_point_error(volume.path):
         with suppress(OSError):
-            _run("chattr", "-i", volume.path)
+            run("chattr", "-i", volume.path)
 
 
 def mount_point_error(path: str) -> str:
@@ -121,7 +133,7 @@ def _lock_mount_point(path: str) -> str:
     error = mount_point_error(path)
     if not error and not _mounted_source(path):
         files.make_directory(Path(path), 0o555)
-        _run("chattr", "+i", path)
+        run("chattr", "+i", path)
     return error
 
 
@@ -159,18 +171,18 @@ def _prepare_copy(
         own = copies.with_dropped(own, rounds, volume, reports)
     if own is None or own.id in own.dropped:
         if (dropin.DIRECTORY / volume.unit("brick")).exists():
-            _run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+            run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
         if own is not None:
             brick.rename(volume.directory / time.strftime("outdated-%Y%m%d-%H%M%S"))
         elif brick.exists() and {*os.listdir(brick)} - {".glusterfs"}:
             raise OSError(f"{brick} has files, but no {_STATE}; move that directory away")
         files.make_directory(volume.directory)
         # With this attribute, which new files inherit, the kernel flushes every change at once.
-        _run("chattr", "+S", str(volume.directory))
+        run("chattr", "+S", str(volume.directory))
         for directory in (volume.directory / "indices", brick, (brick / _STATE).parent):
             files.make_directory(directory)
         own = Copy(id=os.urandom(4).hex(), owner=user)
-    if "S" not in _run("lsattr", "-d", str((brick / _STATE).parent)).split()[0]:
+    if "S" not in run("lsattr", "-d", str((brick / _STATE).parent)).split()[0]:
         raise OSError(
             f"{brick} is not written synchronously; it needs ext4 or XFS, and `chattr -Rf +S`"
         )
@@ -184,26 +196,18 @@ def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
         _start_brick(volume)
     for node, identity in copies.unrecorded(own, volume, reports).items():
         if own.has_joined:
-            _mark_empty(volume, node)
+            mark_empty(volume, node)
         own = _save(volume, replace(own, recorded=own.recorded | {node: identity}))
     return own
 
 
-def _mark_empty(volume: Volume, node: NodeName) -> None:
-    """Record in the local brick that a node lacks all files, as `replace-brick` would."""
-    volfile, mount = volume.run_file("marking.vol"), volume.run_file("marking")
-    volfile.write_text(volumes.marking_volfile(volume, node))
-    mount.mkdir(exist_ok=True)
-    options = (f"--volfile={volfile}", f"--client-pid={_MARKING_CLIENT}", "--log-file=/dev/null")
-    _run(volumes.CLIENT, *options, str(mount))
-    try:
-        os.setxattr(mount, "trusted.replace-brick", volumes.client_name(node).encode())
-    finally:
-        _run("umount", "--lazy", str(mount))
+def _is_stopped(volume: Volume) -> bool:
+    state = run("systemctl", "show", "--value", "--property=ActiveState", volume.unit("brick"))
+    return state.strip() in ("inactive", "deactivating", "failed")
 
 
 def _start_brick(volume: Volume) -> None:
-    _run("systemctl", "start", volume.unit("brick"), volume.unit("heal"))
+    run("systemctl", "start", volume.unit("brick"), volume.unit("heal"))
 
 
 def _install(volume: Volume) -> None:
@@ -215,9 +219,9 @@ def _install(volume: Volume) -> None:
     texts = volumes.units(volume)
     changed = [role for role in texts if _write(dropin.DIRECTORY / volume.unit(role), texts[role])]
     if changed:
-        _run("systemctl", "daemon-reload")
+        run("systemctl", "daemon-reload")
     for role in {*changed} - {"mount"}:
-        _run("systemctl", "try-restart", volume.unit(role))
+        run("systemctl", "try-restart", volume.unit(role))
 
 
 def _write(file: Path, text: str) -> bool:
@@ -229,23 +233,20 @@ def _write(file: Path, text: str) -> bool:
 
 
 def _mount_unit(volume: Volume) -> str:
-    return _run("systemd-escape", "--path", "--suffix=mount", volume.path).strip()
-
-
-def _run(*argv: str) -> str:
-    result = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if result.returncode:
-        raise OSError(f"`{' '.join(argv)}` failed: {result.stderr.strip()}")
-    return result.stdout
+    return run("systemd-escape", "--path", "--suffix=mount", volume.path).strip()
 
 
 def main(file: Path) -> None:
     """Execute the request in a file, and replace it with the outcome. Exit with 1 on failure."""
     request = msgspec.json.decode(file.read_bytes(), type=RepairRequest)
     try:
+        outcome = RepairOutcome()
         if request.removes:
             remove(request.volume)
-        outcome = RepairOutcome() if request.removes else repair(request.volume, request.reports)
+        elif request.marks:
+            mark_changes(request.volume, *request.marks)
+        else:
+            outcome = repair(request.volume, request.reports, request.awaits_marks)
         files.write_file(file, msgspec.json.encode(outcome), durable=False)
     except (OSError, KeyError, msgspec.DecodeError) as error:
         sys.exit(str(error))

@@ -289,7 +289,8 @@ def test_copy_from_a_snapshot_gets_the_later_files(cluster: Cluster) -> None:
     disk = DATA if DATA in node.disks else "/"
 
     def rounds() -> list[int]:
-        return [*json.loads(node.read(f"{DATA}/srv-files/rounds.json") or "{}").values()]
+        stored = json.loads(node.read(f"{DATA}/srv-files/rounds.json") or "{}")
+        return [number for key, number in stored.items() if len(key) == 16]  # Two IDs.
 
     node.disks[disk].take_snapshot()
     before = rounds()
@@ -301,16 +302,41 @@ def test_copy_from_a_snapshot_gets_the_later_files(cluster: Cluster) -> None:
     assert_complete(cluster, uploads)
 
 
-def test_copy_from_a_recent_snapshot_is_filled_after_its_deletion(cluster: Cluster) -> None:
-    """This is the workaround of limitation L180."""
-    node, uploads = cluster.site["n3"], Uploads(cluster.site.nodes)
+def test_copy_from_a_snapshot_of_the_last_seconds_gets_every_kind_of_change(
+    cluster: Cluster,
+) -> None:
+    first, _, node = cluster.site.nodes
     disk = DATA if DATA in node.disks else "/"
-    node.run("systemctl disable hamgr")
+    first.run(f"""
+        cd {PATH}; mkdir -p kinds/moved/inner kinds/removed; cd kinds
+        for name in rewritten shortened deleted renamed replaced private moved/inner/file; do
+            echo "old $name" >$name
+        done
+    """)
+    # Until its next boot, the node stores no round that could reveal the snapshot.
+    node.run(f"cd {DATA}/srv-files; touch rounds.json.new; mount --bind /dev/full rounds.json.new")
     node.flush()
     node.disks[disk].take_snapshot()
-    uploads.attempt()
-    assert uploads.sums
+    first.run(f"""
+        cd {PATH}; echo top >created; cd kinds
+        printf new | dd of=rewritten conv=notrunc; echo x >shortened; rm deleted; rmdir removed
+        mv renamed new-name; echo new >new; mv new replaced; chmod 600 private; mv moved ../moved
+        mkdir -p created/inner; echo new >created/inner/file; ln -s rewritten link
+    """)
+    listing = """
+        find created kinds moved -printf '%p %y %m %l\\n' -type f -exec sha256sum {} + | sort
+    """
+    brick = f"{DATA}/srv-files/brick"
+    expected = first.run(f"cd {PATH}\n{listing}")
+    assert node.run(f"cd {brick}\n{listing}") == expected, "the copy must not be marked already"
+    times = f"find {PATH}/kinds -type f -printf '%p %T@ %u\\n' | sort"
+    modified = first.run(times)
+    state = f"{brick}/.glusterfs/hamgr.json"
+    copy = json.loads(node.read(state))["id"]
     node.restore_snapshot(disk)
     cluster.site.heal()
-    node.run(f"rm -r {DATA}/*; systemctl enable --now hamgr")
-    assert_complete(cluster, uploads)
+    cluster.wait_healthy()
+    assert json.loads(node.read(state))["id"] == copy
+    assert node.run(times) == modified
+    for each in cluster.site.nodes:
+        assert each.run(f"cd {brick}\n{listing}") == expected

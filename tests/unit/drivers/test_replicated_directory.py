@@ -1,13 +1,14 @@
 """A new copy joins only when no file can be hidden, in whatever order the nodes act."""
 
 import asyncio
+import itertools
 import random
 import shutil
 import subprocess
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import ANY, AsyncMock, MagicMock
 
 import msgspec
 import pytest
@@ -21,7 +22,6 @@ from hamgr.drivers.replicated_directory import copies, driver, repair, volume
 from hamgr.drivers.replicated_directory.copies import CopyReport
 from hamgr.model.topology import ClusterTopology, Instance
 from tests.support.drivers import driver_context
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.quick
 
@@ -56,17 +56,18 @@ class Nodes:
     def __init__(self, directory, monkeypatch):
         self.directory, self.patch = directory, monkeypatch
         self.group, self.user_ids, self.reports = "abc", {}, {}
-        self.started, self.marks = set(), set()
+        self.started, self.marks, self.clock = set(), set(), itertools.count(1)
         monkeypatch.setattr(repair.files, "_sync", lambda *_: None)
         for name in ("fsync", "chown"):
             monkeypatch.setattr(repair.os, name, lambda *_: None)
-        monkeypatch.setattr(repair, "_run", lambda *_: "S")
+        monkeypatch.setattr(repair, "run", lambda *_: "S")
+        monkeypatch.setattr(repair, "_is_stopped", lambda own: own.node not in self.started)
         monkeypatch.setattr(repair, "_lock_mount_point", lambda path: "")
         monkeypatch.setattr(repair, "_install", lambda own: None)
         monkeypatch.setattr(repair, "_start_brick", lambda own: self.started.add(own.node))
-        monkeypatch.setattr(repair, "_mark_empty", lambda own, n: self.marks.add(own.node + n))
+        monkeypatch.setattr(repair, "mark_empty", lambda own, n: self.marks.add(own.node + n))
 
-    def step(self, node, offline=""):
+    def step(self, node, offline="", awaits_marks=False):
         account = SimpleNamespace(pw_uid=self.user_ids.get(node, 880), pw_gid=880)
         self.patch.setattr(repair.pwd, "getpwnam", lambda name: account)
         self.patch.setattr(volume, "DATA", self.directory / node)
@@ -74,10 +75,10 @@ class Nodes:
         own = volume.Volume(path="/f", user="", port=0, node=node, addresses=addresses, run_dir="")
         others = (each for each in self.group if each not in node + offline)
         reports = {each: self.reports.get(each, CopyReport()) for each in others}
-        outcome = repair.repair(own, reports)
+        outcome = repair.repair(own, reports, awaits_marks)
         rounds = outcome.rounds
         if outcome.copy and node in own.hosts:
-            rounds = copies.next_rounds(outcome.copy, rounds, reports)
+            rounds = copies.next_rounds(outcome.copy, rounds, reports, next(self.clock))
             (own.directory / volume.ROUNDS).write_bytes(msgspec.json.encode(rounds))
         self.reports[node] = CopyReport(copy=outcome.copy, hosts=own.hosts, rounds=rounds)
         return outcome
@@ -144,13 +145,40 @@ def test_snapshot_is_noticed_when_the_only_node_that_knows_returns(nodes):
     assert nodes.set_aside == {"c"}
 
 
-@known_limitation("L180")
-def test_snapshot_of_the_last_seconds_is_noticed(nodes):
+def test_copy_from_a_snapshot_of_the_last_seconds_waits_for_marks_from_that_time_on(nodes):
     nodes.settle()
     nodes.take_snapshot("c")
+    taken_at = next(nodes.clock)
+    nodes.step("a")
     nodes.restore("c")
-    nodes.settle()
-    expect(nodes.set_aside == {"c"}, "the copy is replaced")
+    outcome = nodes.step("c", awaits_marks=True)
+    assert "c" not in nodes.started and not outcome.is_running and outcome.warning
+    for other in "ab":
+        assert taken_at - 10 < outcome.rounds[nodes.reports[other].copy.id] < taken_at
+    assert nodes.step("c").is_running and not nodes.set_aside
+    assert not nodes.step("c", awaits_marks=True).warning
+
+
+@pytest.mark.parametrize(
+    ("reports", "waits"),
+    [
+        pytest.param({"a": ("ab", ""), "b": ("ab", "")}, True, id="unanswered"),
+        pytest.param({"a": ("abc", "x"), "b": ("abc", "x")}, True, id="former request"),
+        pytest.param({"a": ("ab", "r"), "b": ("ab", "")}, True, id="one answer"),
+        pytest.param({"a": ("ab", "r"), "b": ("ab", "r"), "d": ("ab", "")}, False, id="answered"),
+        pytest.param({"a": ("ab", "")}, False, id="node offline"),
+        pytest.param({"a": ("ab", ""), "b": ("a", "")}, False, id="brick down"),
+        pytest.param({"a": ("ab", ""), "b": ("", "")}, True, id="one mount"),
+    ],
+)
+def test_copy_waits_for_marks_only_while_the_files_are_available_without_it(reports, waits):
+    addresses = dict.fromkeys("abcd", "")
+    own = volume.Volume(path="/f", user="", port=0, node="c", addresses=addresses, run_dir="")
+    published = {
+        node: CopyReport(reached=(*reached,), answered=(*answered,))
+        for node, (reached, answered) in reports.items()
+    }
+    assert copies.awaits_marks("r", own, published) == waits
 
 
 def test_newest_of_three_snapshots_is_kept(nodes):
@@ -291,7 +319,9 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
     directory, published, commands = tmp_path / "srv-a", [], []
     (directory / "indices/xattrop").mkdir(parents=True)
     joined = {node: copies.Copy(id=node, owner=1, has_joined=True) for node in "abc"}
-    outcome = repair.RepairOutcome(copy=joined["a"], rounds={"ab": 7, "ac": 3}, may_mount=True)
+    outcome = repair.RepairOutcome(
+        copy=joined["a"], rounds={"ab": 7, "ac": 3}, is_running=True, may_mount=True
+    )
 
     async def run(self, *argv, timeout_s=0):
         commands.append(argv)
@@ -338,7 +368,7 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
         repair.files, "write_file", lambda file, *_, **__: file.parent.mkdir(exist_ok=True)
     )
     asyncio.run(scenario())
-    assert published[0] == ({"ab": 8, "ac": 3},) * 2
+    assert published[0][0] == published[0][1] == {"ab": 8, "ac": 3, "a": ANY}
     assert sum(each[0].endswith("systemd-run") for each in commands) == 1
     assert any("stop" in each for each in commands) != is_other_leaving
 

@@ -1,0 +1,112 @@
+"""Makes GlusterFS record that a stopped brick lacks files, so that it is healed when it starts.
+
+GlusterFS keeps these *marks* in extended attributes of the other bricks. The functions mount the
+volume, so they need a mount namespace of their own.
+"""
+
+import errno
+import os
+import stat
+import struct
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.model.types import NodeName
+
+_MARKING_CLIENT = -12
+"""GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
+_MARGIN_S = 15
+"""Covers the writes in progress. A brick that delays one for longer misses it, and is marked."""
+_COUNTERS = struct.Struct("!3I")
+"""A mark counts the missed changes of the data, the metadata and the directory's entries."""
+
+
+def mark_empty(volume: Volume, node: NodeName) -> None:
+    """Record in the local brick that a node lacks all files, as `replace-brick` would."""
+    with _mounted(volume, "empty", volumes.marking_volfile(volume, node)) as mount:
+        _mark_directory(mount, node)
+
+
+def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
+    """Record that a node lacks what has changed since a Unix time of the local clock.
+
+    The node's brick must be stopped, and the other two must run. Raises OSError.
+    """
+    (third,) = {*volume.hosts} - {volume.node, node}
+    with _mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
+        for handle, is_directory in _changed(volume, since - _MARGIN_S):
+            try:
+                # The third copy judges this itself. A mark could leave no copy unblamed.
+                if any(_marks(handle, third)):
+                    continue
+                # Unlike a path, an ID survives a rename, and a user cannot redirect it.
+                path = mount / ".gfid" / handle.name
+                if is_directory:
+                    _mark_directory(path, node)
+                elif not all(_marks(handle, node)[:2]):
+                    _mark_file(path)
+            except OSError as error:
+                if error.errno not in (errno.ENOENT, errno.ESTALE):  # It has just been deleted.
+                    raise
+
+
+def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
+    """Yield the handle of each changed file or directory, and whether it is a directory.
+
+    A brick has a hard link for each file, and a symbolic link for each directory, named by its ID.
+    """
+    for handle in (volume.directory / "brick/.glusterfs").glob("??/??/????????-*"):
+        try:
+            status = handle.lstat()
+            if stat.S_ISLNK(status.st_mode) and status.st_nlink == 1:
+                status = handle.stat()
+        except OSError:  # It has just been deleted.
+            continue
+        is_directory = stat.S_ISDIR(status.st_mode)
+        if status.st_ctime >= since and (is_directory or stat.S_ISREG(status.st_mode)):
+            yield handle, is_directory
+
+
+def _marks(handle: Path, node: NodeName) -> tuple[int, ...]:
+    with suppress(OSError):
+        return _COUNTERS.unpack(os.getxattr(handle, f"trusted.afr.{volumes.client_name(node)}"))
+    return (0, 0, 0)
+
+
+def _mark_directory(path: Path, node: NodeName) -> None:
+    os.setxattr(path, "trusted.replace-brick", volumes.client_name(node).encode())
+
+
+def _mark_file(path: Path) -> None:
+    """Let the stopped brick miss a write of the data and of the metadata, which changes neither."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+        os.fchown(descriptor, -1, -1)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
+    volfile, mount = volume.run_file(f"{name}.vol"), volume.run_file(name)
+    volfile.write_text(text)
+    mount.mkdir(exist_ok=True)
+    options = (f"--client-pid={_MARKING_CLIENT}", "--aux-gfid-mount", "--log-file=/dev/null")
+    run(volumes.CLIENT, f"--volfile={volfile}", *options, str(mount))
+    try:
+        yield mount
+    finally:
+        run("umount", "--lazy", str(mount))
+
+
+def run(*argv: str) -> str:
+    """Run a command and return its output. Raises OSError."""
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise OSError(f"`{' '.join(argv)}` failed: {result.stderr.strip()}")
+    return result.stdout
