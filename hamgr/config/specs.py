@@ -197,17 +197,17 @@ def service_config(
     """Return a service of the group `name` as its driver sees it."""
     group = config.group[name]
     voters = tuple(node for node, table in config.node.items() if table.voter)
+    # During a change, a group still lists a removed node. A driver would look up its address.
+    nodes = tuple(node for node in group.nodes if node in config.node)
     return ServiceConfig(
         group=name,
         name=service.name,
         driver=service.effective_driver,
         settings=service.settings,
-        nodes=group.nodes,
+        nodes=nodes,
         voters=voters,
         addresses={
-            node: tuple(map(str, config.node[node].addresses))
-            for node in (*group.nodes, *voters)
-            if node in config.node
+            node: tuple(map(str, config.node[node].addresses)) for node in (*nodes, *voters)
         },
         promotable=service.promotable,
         clone=group.mode == "clone",

@@ -13,6 +13,7 @@ from hamgr.config.diff import (
 )
 from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
+from hamgr.config.specs import service_configs
 from hamgr.model.records import Grant, GroupPlan, Plan, StopOrder, Voters
 from hamgr.model.timing import Timing
 from tests.unit.config.files import matches
@@ -470,6 +471,13 @@ def test_merged_config_includes_items_of_the_former_config() -> None:
         ("app", ("/bin/b",)),
     ]
     assert "web" in merged.group
+
+
+def test_drivers_know_the_address_of_each_node_while_one_is_removed() -> None:
+    merged = merge_configs(document(FILE.replace("n3", "n4")), document(FILE))
+    assert "n3" in merged.group["crm"].nodes
+    (service,) = service_configs(merged)
+    assert {*service.nodes} == {*service.addresses} == {"n1", "n2", "n4"}
 
 
 def test_forecast_reports_a_delayed_failback() -> None:
