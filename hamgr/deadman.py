@@ -22,7 +22,8 @@ list, and deletes any VIP that remains on its interface under another prefix (rt
 that list counts as proof of removal. It then sends the group's other prepared requests, which
 remove routes and rules and set a virtual MAC address down. If a group is still armed when its
 services should have stopped, the deadman kills all processes in its control groups (cgroup.kill,
-Linux 5.14).
+Linux 5.14). It then kills the processes that logind has moved from them to a session. Users decide
+how many processes the sessions have, so that search yields to all other work.
 
 The exit status is 0 if all armed VIPs are verified to be gone, 1 if not, and 2 if the deadman could
 not start.
@@ -35,6 +36,7 @@ locale. OPTIONS isolate the interpreter as -I would, but without ignoring that e
 import ctypes
 import errno
 import fcntl
+import itertools
 import mmap
 import os
 import resource
@@ -44,6 +46,10 @@ import socket
 import struct
 import sys
 import time
+
+TYPE_CHECKING = False  # These modules would enlarge the locked memory.
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
 
 PRIORITY = 41
 """The SCHED_FIFO priority. It is above the agent's, so that VIP removal takes precedence."""
@@ -84,6 +90,16 @@ LAST_TRY = 10.0
 ROUNDS = 3
 BATCH_SIZE = 64
 """Requests per send(2). The error replies of a batch must fit into the receive buffer."""
+
+MARKS = "/run/hamgr/marks"
+"""Has a symbolic link from the last component of a control group to its mark (rule 14.8)."""
+SEARCH_ROUNDS = 10
+"""Ends a search of the sessions even if they keep creating processes."""
+SEARCH_STEP_NS = 1_000_000
+"""How long the deadman searches the sessions before it looks for other work."""
+SYS_PIDFD_SEND_SIGNAL = 424
+"""Some builds of Python lack this call. The number differs only on Alpha and MIPS."""
+LIBC = ctypes.CDLL(None, use_errno=True)
 
 RTM_SETLINK, RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 19, 20, 21, 22
 NLMSG_ERROR, NLMSG_DONE, NLM_F_REQUEST, NLM_F_DUMP, NLM_F_DUMP_INTR = 2, 3, 0x1, 0x300, 0x10
@@ -234,6 +250,64 @@ def kill(mount: int, path: str) -> str:
     return path
 
 
+def signal_marked(paths: "Sequence[str]", number: int, directory: str = MARKS) -> "Iterator[int]":
+    """Signal the processes that logind has moved from these control groups to a session.
+
+    Yields the ID of each such process, and 0 for any other, so that the caller can do other work.
+    Any user can mark a process, so the mark never counts for the rest of its session. No file that
+    is read here waits for a lock on a process's memory.
+    """
+    marks = {_mark(f"{directory}/{os.path.basename(path)}") for path in paths} - {""}
+    seen: set[str] = set()
+    for _ in range(SEARCH_ROUNDS if marks else 0):
+        known = len(seen)
+        for pid in _session_members(paths[0]):
+            yield int(pid) if pid not in seen and _signal_if_marked(pid, marks, number) else 0
+            seen.add(pid)
+        # Otherwise one of the new processes may have forked after its session was listed.
+        if len(seen) == known:
+            return
+
+
+def _mark(link: str) -> str:
+    return os.readlink(link) if os.path.islink(link) else ""
+
+
+def _session_members(path: str) -> "Iterator[str]":
+    """Yield the processes in the sessions of the systemd that manages a control group."""
+    root = os.path.dirname(path)
+    while root.strip("/") and not os.path.exists(f"{root}/init.scope"):
+        root = os.path.dirname(root)
+    for user in _entries(f"{root}/user.slice", "user-"):
+        for session in _entries(user, "session-"):
+            try:
+                with open(f"{session}/cgroup.procs", "rb") as members:
+                    yield from members.read().decode().split()
+            except OSError:  # The session has ended.
+                continue
+
+
+def _entries(directory: str, prefix: str) -> list[str]:
+    try:
+        return [f"{directory}/{name}" for name in os.listdir(directory) if name.startswith(prefix)]
+    except OSError:
+        return []
+
+
+def _signal_if_marked(pid: str, marks: set[str], number: int) -> bool:
+    """Use one descriptor for the test and the signal, because the ID may be used again."""
+    try:
+        process = os.open(f"/proc/{pid}", os.O_RDONLY)
+        try:
+            with open(os.open("timerslack_ns", os.O_RDONLY, dir_fd=process), "rb") as slack:
+                is_marked = slack.read().decode().strip() in marks
+            return is_marked and not LIBC.syscall(SYS_PIDFD_SEND_SIGNAL, process, number, None, 0)
+        finally:
+            os.close(process)
+    except OSError:  # The process has ended.
+        return False
+
+
 def _describe_delay(deadline: int, done: int) -> str:
     """Say how long after the deadline a removal ended. A single node's lease never ends."""
     if done < deadline:
@@ -254,6 +328,10 @@ class Deadman:
         self._groups: dict[int, GuardedGroup] = {}
         self._buffer = memoryview(bytearray(LARGEST))
         self._killed: dict[int, int] = {}
+        self._searched: dict[int, int] = {}
+        """For each slot, the last expiry after which the sessions were searched."""
+        self._search: Iterator[None] = iter(())
+        """The remaining steps of the searches in progress."""
         self._withdrawn: set[int] = set()
         """The slots of the last removal that have not been disarmed or loaded again."""
         self._agent_alive = True
@@ -286,6 +364,9 @@ class Deadman:
                 self._sleep((repeat_at - now) / 1e9)
                 continue
             remaining, to_kill_s = self._act() if due else ("", 0.0)
+            if self._continue_search(bool(due)):
+                repeat_at = 0
+                continue
             ending = self._signal or not (self._agent_alive or to_kill_s)
             if ending and not remaining and (due or not self._armed()):
                 return 0
@@ -392,22 +473,46 @@ class Deadman:
 
     def _kill(self, slots: list[int], now: int) -> float:
         """Kill overdue groups. Return the seconds until the next one is due, or 0 if none is."""
-        ahead, expired_at = [], self._page[EXPIRED_AT]
+        ahead, overdue, expired_at = [], [], self._page[EXPIRED_AT]
         for slot in slots:
             group = self._groups[slot]
             name, after, paths = group.name, group.after, group.paths
             at_once = self._signal == signal.SIGTERM and not self._agent_alive
             if now < expired_at + after and paths and not at_once:
                 ahead.append((expired_at + after - now) / 1e9)
-            elif (
-                self._killed.get(slot) != expired_at
-                and self._signal != signal.SIGUSR1
-                and (ended := list(filter(None, [kill(self._mount, path) for path in paths])))
-            ):
-                # Kill only once per expiry, because later processes belong to a new lease.
-                self._killed[slot] = expired_at
-                self.report("killed", name, f"{(now - expired_at) / 1e9:.2f} s", ", ".join(ended))
+            elif self._killed.get(slot) != expired_at and self._signal != signal.SIGUSR1:
+                if ended := ", ".join(filter(None, [kill(self._mount, path) for path in paths])):
+                    # Kill only once per expiry, because later processes belong to a new lease.
+                    self._killed[slot] = expired_at
+                    self.report("killed", name, f"{(now - expired_at) / 1e9:.2f} s", ended)
+                # systemd removes a control group whose processes have all moved to a session.
+                if ended or self._searched.get(slot) != expired_at:
+                    self._searched[slot] = expired_at
+                    overdue.append(group)
+        if overdue:
+            search = self._kill_marked(overdue, f"{(now - expired_at) / 1e9:.2f} s")
+            self._search = itertools.chain(self._search, search)
         return min(ahead, default=0.0)
+
+    def _kill_marked(self, groups: list[GuardedGroup], delay: str) -> "Iterator[None]":
+        """Kill, step by step, the processes of these groups that are in login sessions."""
+        paths = [f"/proc/self/fd/{self._mount}/{path}" for each in groups for path in each.paths]
+        count = 0
+        for pid in signal_marked(paths, signal.SIGKILL):
+            count += bool(pid)
+            yield
+        if count:
+            names = " or ".join(each.name for each in groups[:100])
+            self.report("killed", names, delay, f"{count} processes in login sessions")
+
+    def _continue_search(self, is_due: bool) -> bool:
+        """Search the sessions for a short time. Return whether steps may remain."""
+        until = time.monotonic_ns() + SEARCH_STEP_NS
+        # Under a new lease, a marked process may belong to a new start.
+        if is_due and any(time.monotonic_ns() >= until for _ in self._search):
+            return True
+        self._search = iter(())
+        return False
 
     def _withdraw(self, slots: list[int]) -> str:
         groups = [self._groups[slot] for slot in slots]
@@ -464,9 +569,8 @@ def take_priority() -> str:
 
 def lock_memory() -> str:
     """Lock all current and future pages (mlockall(2)). Return a description of the result."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.malloc_trim(0)
-    if libc.mlockall(MCL_CURRENT | MCL_FUTURE):
+    LIBC.malloc_trim(0)
+    if LIBC.mlockall(MCL_CURRENT | MCL_FUTURE):
         return f"not locked ({os.strerror(ctypes.get_errno())})"
     return "locked"
 

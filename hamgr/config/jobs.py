@@ -69,10 +69,9 @@ def _check_safety(name: str, job: Job, path: KeyPath, issues: Issues) -> None:
         )
     command = " ".join(job.command)
     if words := escapes.container_escape(command) or escapes.other_manager(command):
-        remedy = "set `user` instead" if words in ("sudo", "env") else escapes.REMEDY
         issues.refuse(
             (*path, "command"),
-            f"hamgr cannot end `{words}`, so {name} could run on two nodes; {remedy}",
+            f"hamgr cannot end `{words}`, so {name} could run on two nodes; {escapes.REMEDY}",
         )
 
 

@@ -11,10 +11,9 @@ _CONTAINER = re.compile(
     rf"(?: +(?:compose|container|pod|kube){_OPTIONS})? +(run|start|restart|exec|up|play)\b"
 )
 _OTHER_MANAGER = re.compile(
-    r"(?<![\w.-])(systemd-run|lxc-start|(?:sudo|env)(?= (?:.*[ /])?su )"
+    r"(?<![\w.-])(systemd-run|lxc-start"
     rf"|(?:systemctl|machinectl|virsh|lxc|incus)(?={_OPTIONS} +(?:re)?start\b))(?![^\s;])"
 )
-"""sudo and env can remove `cgroup.NO_SESSION`, without which su leaves the control group."""
 _COMMAND_START = re.compile(r"(?:^|[;&|]|\b(?:exec|then|else|do)\s)\s*(?:/\S*/)?")
 _STAYS = re.compile(r"--cgroups[= ](disabled|split)\b")
 

@@ -16,6 +16,7 @@ class Capability(IntEnum):
     CAP_SETUID = 7
     CAP_NET_BIND_SERVICE = 10
     CAP_SYS_ADMIN = 21
+    CAP_SYS_NICE = 23
 
 
 SWITCH_USER = frozenset(

@@ -88,15 +88,16 @@ def systemd_root(systemd: Path) -> str:
     return "/".join(manager.parent.parts)
 
 
-def has_escaped(pid: int) -> bool:
+def has_escaped(pid: int, is_marked: bool) -> bool:
     """Return whether a process has left this one's control group, or waits for another manager.
 
-    This can wait for a disk on which that process is blocked. Raises OSError if it has ended.
+    A marked process in a session has not escaped (rule 14.8). This can wait for a disk on which the
+    process is blocked. Raises OSError if it has ended.
     """
     is_outside = not f"{_cgroup_of(str(pid))}/".startswith(f"{_cgroup_of('self')}/")
     line = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").replace("\0", " ")
     # A process that is exiting has no command line, and may show another control group.
-    return bool(line and (is_outside or WAITING_CLIENT.match(line)))
+    return bool(line and ((is_outside and not is_marked) or WAITING_CLIENT.match(line)))
 
 
 def _listener(path: Path) -> int:

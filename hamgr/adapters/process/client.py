@@ -19,7 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from hamgr.adapters.process import progress, runner
+from hamgr.adapters.process import marks, progress, runner
+from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.model.reasons import CUT_MARK
 from hamgr.model.types import GroupName
 
@@ -199,6 +200,7 @@ class CommandRunner:
         longest_s = timeout_s * (progress.PATIENCE if is_patient else 1)
         number = self._last_number = self._last_number + 1
         loop, parent = asyncio.get_running_loop(), self.cgroup_parent
+        is_marked = group and parent and parent.name == AGENT_UNIT
         request = {
             "run": number,
             "argv": argv,
@@ -210,6 +212,7 @@ class CommandRunner:
             "is_patient": is_patient,
             "worker_modules": self.worker_modules,
             "cgroup": str(parent / cgroup_name(group)) if parent and group else "",
+            "mark": marks.assign(cgroup_name(group)) if is_marked else 0,
         }
 
         def submit(repeat: Callable[[], None] | None) -> None:

@@ -18,7 +18,9 @@ from pathlib import Path
 
 from msgspec import Struct, json
 
+from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.cgroup import WAITING_CLIENT
+from hamgr.deadman import MARKS, signal_marked
 from hamgr.model.restarts import Change, Escaped, Outdated
 
 PACKAGE_STATUS = Path("/var/lib/dpkg/status")
@@ -72,9 +74,9 @@ class SearchResult(Struct, frozen=True):
 def examine(query: Query) -> SearchResult:
     """Examine all processes. Raises OSError."""
     system = platform.freedesktop_os_release().get("VERSION_ID", "").partition(".")[0]
-    outdated, escaped = {}, {}
+    outdated, escaped, marked = {}, {}, _marked()
     for name, watched in query.watched.items():
-        if watched.unit and (process := _escaped(watched)):
+        if watched.unit and (process := _escaped(watched, marked)):
             escaped[name] = process
         if found := _most_important(watched):
             if query.system not in ("", system):
@@ -91,7 +93,13 @@ def _members(watched: Watched) -> set[int]:
     return {int(pid) for file in files for pid in _read(file).split()} - {0}
 
 
-def _escaped(watched: Watched) -> Escaped | None:
+def _marked() -> set[int]:
+    """Return the processes in sessions that hamgr would kill with their service (rule 14.8)."""
+    units = Path(cgroup.mount_point() or "/", cgroup.current()).parent
+    return set(signal_marked([str(units / each.name) for each in Path(MARKS).glob("*")], 0)) - {0}
+
+
+def _escaped(watched: Watched, marked: set[int]) -> Escaped | None:
     """Return a process which shows that a kill of its control groups would not end a service."""
     members = _members(watched)
     for process in _PROCESSES.glob("[0-9]*"):
@@ -99,18 +107,21 @@ def _escaped(watched: Watched) -> Escaped | None:
             name, _, rest = (process / "stat").read_text(errors="replace").rpartition(")")
             found = Escaped(int(process.name), name.partition("(")[2])
             group = _read(process / "cgroup").rpartition("0::")[2]  # The line of cgroup v2.
-            if found.pid in members:
-                if WAITING_CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
+            if found.pid in members or found.pid in marked:
+                if not WAITING_CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
+                    continue
+                if found.pid in members:
                     return found
             # A process that is exiting has no command line, and may show another control group.
-            elif watched.unit not in group and _read(process / "cmdline"):
+            if watched.unit not in group and _read(process / "cmdline"):
                 environment = {*_read(process / "environ").split("\0")}
                 parent = int(rest.split()[1])
                 if parent in members or any(m <= environment for m in watched.marks):
                     return found
                 # Nothing tells which service has started such a daemon, so it counts for each.
-                has_owner = parent != 1 or any(e.startswith("INVOCATION_ID=") for e in environment)
-                if not has_owner and _is_in_session_of_service(process, group):
+                has_unit = any(each.startswith("INVOCATION_ID=") for each in environment)
+                is_orphan = (parent == 1 or parent in marked) and not has_unit
+                if is_orphan and _is_in_session_of_service(process, group):
                     return found
     return None
 

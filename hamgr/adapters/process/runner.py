@@ -8,7 +8,7 @@ Each packet is one JSON object. `CommandRunner.start` and `CommandResult` descri
 
     request  {"run": 7, "argv": ["/bin/x"], "env": {}, "timeout": 5.0, "reported_timeout": 5.0,
               "stdin": "", "kill_children": false, "is_patient": false, "cgroup": "",
-              "worker_modules": []}
+              "mark": 0, "worker_modules": []}
     request  {"cancel": 7}
     reply    {"run": 7, "pid": 4711}
     reply    {"run": 7, "code": 3, "abort_reason": "", "output": "no such table"}
@@ -193,6 +193,8 @@ class RunnerProcess:
         pid = os.fork()
         if pid == 0:
             _join_cgroup(request["cgroup"])
+            with contextlib.suppress(OSError):  # The status reports a daemon that has no mark.
+                syscalls.set_timer_slack(request["mark"])
             env = {**_inherited_environment(), **request["env"]}
             _exec(request["argv"], env, stdin, theirs, bool(modules))
         os.close(theirs)

@@ -12,6 +12,7 @@ import signal
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
+_PR_SET_TIMERSLACK = 29
 
 
 def memfd_create(name: str) -> int:
@@ -39,6 +40,11 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 def setns(descriptor: int) -> None:
     """Move the calling thread to the namespace of an open file in /proc/PID/ns."""
     _call("setns", descriptor, 0)
+
+
+def set_timer_slack(nanoseconds: int) -> None:
+    """Set the timer slack of this thread and of its future children. 0 is the default."""
+    _call("prctl", _PR_SET_TIMERSLACK, nanoseconds, 0, 0, 0)
 
 
 def _call(function: str, *arguments: int | bytes) -> int:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, marks
 from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.agent.jobs import supervisor
 from hamgr.agent.jobs.supervisor import PERMIT, REPORT, SPEC, STOP_S
@@ -89,6 +89,7 @@ class JobExecution:
         self._stopped: tuple[RunState, str] | None = None
         self._is_output_public = job.is_from_driver
         self._kill_at = float("inf")
+        self._killing: asyncio.Task[None] | None = None
         self._touched = 0, time.monotonic()
         """The modification time of the report, and when that was first seen."""
         with suppress(OSError):  # `_start` then fails.
@@ -132,6 +133,11 @@ class JobExecution:
             return replace(run, state=RunState.RUNNING)
         elif error := self._starting.result():
             self.stop(RunState.FAILED, error)
+        if self._unit.cgroup and not (run := self._reported()).is_finished:
+            # The supervisor has been killed before it could end its descendants.
+            self._killing = self._killing or asyncio.create_task(marks.kill([self._unit.cgroup]))
+            if not self._killing.done():
+                return run
         result = self._result()
         shutil.rmtree(self._directory, ignore_errors=True)
         return result
@@ -173,6 +179,8 @@ class JobExecution:
                 "stdin": job.stdin,
                 # hamgr's restore drill starts its copy as units, which may run on several nodes.
                 "is_confined": not job.is_from_driver,
+                "cgroup": self._unit.cgroup,
+                "mark": marks.assign(self._unit.name) if self._unit.cgroup else 0,
                 "environment": {**job.environment, **variables},
                 "secrets": list(secrets.values()),
             }

@@ -19,9 +19,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
+from hamgr.adapters.process import syscalls
 from hamgr.adapters.process.cgroup import has_escaped
 from hamgr.adapters.process.masking import masked
-from hamgr.deadman import lock_memory
+from hamgr.deadman import lock_memory, signal_marked
 from hamgr.options.permissions import unsafe_arguments
 
 SPEC, PERMIT, REPORT = "spec", "permit", "report"
@@ -35,7 +36,7 @@ _EXIT_S = 1.0
 _SEARCH_S = 1.0
 _ESCAPED = (
     "the command has ended, but ran a program outside its control group, which could run on two "
-    "nodes; do not use sudo su, systemd-run or Docker"
+    "nodes; do not use systemd-run or Docker"
 )
 _VALUE = re.compile(r"hamgr-value (\w+)=(.*)")
 _PR_SET_CHILD_SUBREAPER = 36
@@ -139,9 +140,10 @@ class Supervisor:
         while not self._has_escaped:
             time.sleep(_SEARCH_S)
             former, found = found, set()
+            marked = set(signal_marked([self._spec["cgroup"]], 0))
             for pid in _descendants():
                 with suppress(OSError):
-                    found |= {pid} if has_escaped(pid) else set()
+                    found |= {pid} if has_escaped(pid, pid in marked) else set()
             self._has_escaped = bool(former & found)
 
     def _spawn(self) -> "subprocess.Popen[bytes] | None":
@@ -160,6 +162,7 @@ class Supervisor:
             stdin.seek(0)
             if not self._is_permitted():
                 return None
+            syscalls.set_timer_slack(spec["mark"])
             return subprocess.Popen(
                 spec["command"],
                 stdin=stdin,

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import signal
 import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ from hamgr.adapters.attributes.store import SCORE_PREFIX, Attributes, Lifetime
 from hamgr.adapters.process import capabilities, cgroup
 from hamgr.adapters.process.client import STARTING_ACTIONS, CommandRunner
 from hamgr.control import Attribute, AttributesCommand
+from hamgr.deadman import signal_marked
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.manager import CheckManager
@@ -382,8 +384,9 @@ class DriverManager:
         """Kill all processes of a group's services."""
         if self._cgroup_mount is None:
             return
-        for path in self.control_groups(group):
-            kill_file = self._cgroup_mount / path / "cgroup.kill"
+        paths = [str(self._cgroup_mount / path) for path in self.control_groups(group)]
+        for path in paths:
+            kill_file = Path(path, "cgroup.kill")
             if kill_file.exists():
                 log.warning(
                     "group %s did not stop in time; killing all processes in %s",
@@ -391,6 +394,8 @@ class DriverManager:
                     kill_file.parent,
                 )
                 kill_file.write_text("1")
+        for pid in filter(None, signal_marked(paths, signal.SIGKILL)):
+            log.warning("group %s did not stop in time; killed process %d in a session", group, pid)
 
     async def close(self) -> None:
         """Abort all actions in progress and write the attributes to disk."""

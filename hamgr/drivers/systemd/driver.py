@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from hamgr.adapters.process import cgroup
+from hamgr.adapters.process import cgroup, marks
 from hamgr.adapters.process.cgroup import AGENT_UNIT
+from hamgr.deadman import MARKS
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
 from hamgr.drivers.installation import POLL_INTERVAL_S, InstallationWatch
 from hamgr.drivers.protocols import ChangeTest
@@ -147,8 +148,10 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         super().__init__(context)
         self._address = address
         self._units: dict[str, WatchedUnit] = {}
-        self._dropins = DropIns(directory)
-        self._triggered_dropins = DropIns(directory, TRIGGERED_FILE)
+        self._marks = str(directory.parent.parent / Path(MARKS).relative_to("/run"))
+        self._dropins = DropIns(directory, self._marks)
+        self._triggered_dropins = DropIns(directory, self._marks, TRIGGERED_FILE)
+        self._cgroup_mount = cgroup.mount_point()
         self._dropins_removed = False
         self._installation = InstallationWatch(self._installation_error, self.report_score)
         self._client: SystemdClient | None = None
@@ -323,6 +326,7 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
             await self._systemd.subscribe_jobs(name, on=False)
         if running := await self._running_triggered(unit):
             return ActionResult(False, ObservedState.FAILED, f"{running[0]} is still running")
+        await marks.kill(self._marked_paths(unit), self._marks)
         return ActionResult(True, ObservedState.STOPPED)
 
     async def _monitor(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
@@ -341,6 +345,9 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
             return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
         if status.is_idle and (running := await self._running_triggered(unit)):
             return ActionResult(True, ObservedState.FAILED, f"{running[0]} is still running")
+        if status.is_idle and (found := await marks.find(self._marked_paths(unit), self._marks)):
+            reason = f"the unit has left process {found[0]} running in a login session"
+            return ActionResult(True, ObservedState.FAILED, reason)
         state = states.service_state(status.active)
         return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
 
@@ -350,6 +357,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         """Return the state that systemd has last signalled."""
         unit = self._units[self.services[service].settings.unit]
         return unit.state if unit.known else ObservedState.UNKNOWN
+
+    def _marked_paths(self, unit: WatchedUnit) -> list[str]:
+        """Name the marks of a unit. Its slice does not matter, and is unknown without its file."""
+        root = Path(self._cgroup_mount or "/", self._cgroup_root or "")
+        return [str(root / each.name) for each in (unit, *unit.triggered)]
 
     async def _installation_error(self, key: ServiceKey) -> str | None:
         """Return why systemd cannot start a unit that is not running, or None."""
@@ -488,14 +500,16 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
                     log.warning("cannot watch unit %s: %s", unit.name, error)
 
     async def _install_dropins(self, units: list[str], dropins: DropIns) -> None:
-        """Write drop-ins, and reload systemd if it has loaded a unit without its drop-in.
+        """Write drop-ins, and reload systemd if it has loaded a unit without their text.
 
         NeedDaemonReload cannot be used, because systemd 252 overlooks a new drop-in directory.
         """
         installed = [unit for unit in units if dropins.install(unit)]
-        if any([await self._dropin_loaded(unit, dropins.file) is False for unit in installed]):
+        loaded = [await self._dropin_loaded(unit, dropins.file) for unit in installed]
+        if False in loaded or dropins.has_changed:
             try:
                 await self._systemd.reload()
+                dropins.has_changed = False
             except CallFailedError as error:
                 log.warning("systemd refused to reload, so hamgr's drop-ins are unused: %s", error)
 

@@ -2,8 +2,9 @@
 
 Like Pacemaker's 50-pacemaker.conf, each drop-in has two settings. `Restart=no` leaves recovery to
 hamgr. `Before=hamgr.service` makes systemd keep the unit running at shutdown until the agent has
-handed it over and stopped it. A variable also keeps `su` in the unit's control group (rule 14.7).
-A service that a managed unit triggers gets only that variable.
+handed it over and stopped it. A variable also keeps `su` in the unit's control group (rule 14.7),
+and a mark identifies the processes that leave it anyway (rule 14.8). A service that a managed unit
+triggers gets only these two.
 
 The ordering can deadlock: while systemd stops the agent, it delays the unit's stop job until the
 agent has exited, but the agent waits for that job (observed with systemd 252). If only the agent is
@@ -19,6 +20,7 @@ import logging
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.adapters.process import marks
 from hamgr.adapters.process.cgroup import AGENT_UNIT, NO_SESSION
 
 log = logging.getLogger(__name__)
@@ -30,9 +32,11 @@ FILE, TRIGGERED_FILE = "50-hamgr.conf", "50-hamgr-triggered.conf"
 class DropIns:
     """Writes and removes the drop-ins of managed units."""
 
-    def __init__(self, directory: Path, file: str = FILE) -> None:
+    def __init__(self, directory: Path, marks_directory: str, file: str = FILE) -> None:
         """`directory` is systemd's runtime unit directory, and `file` FILE or TRIGGERED_FILE."""
-        self._directory, self.file = directory, file
+        self._directory, self._marks, self.file = directory, marks_directory, file
+        self.has_changed = False
+        """Whether a file that systemd may have loaded was replaced, as after an upgrade."""
 
     def path(self, unit: str) -> Path:
         """Return the path of a unit's drop-in."""
@@ -40,9 +44,10 @@ class DropIns:
 
     def install(self, unit: str) -> bool:
         """Write a unit's drop-in unless it is up to date. Return False if writing failed."""
-        path, text = self.path(unit), _text(unit, self.file)
+        path, text = self.path(unit), _text(unit, self.file, marks.assign(unit, self._marks))
         try:
             if not path.exists() or path.read_text() != text:
+                self.has_changed |= path.exists()
                 path.parent.mkdir(mode=0o755, exist_ok=True)
                 # systemd warns about unit files that are not world-readable
                 path.parent.chmod(0o755)
@@ -73,8 +78,10 @@ class DropIns:
         return True
 
 
-def _text(unit: str, file: str) -> str:
+def _text(unit: str, file: str, mark: int) -> str:
     service = f"[Service]\nEnvironment={NO_SESSION}\n"
+    if mark:
+        service += f"TimerSlackNSec={mark}\n"
     if file == TRIGGERED_FILE:
         return f"# hamgr stops this unit\n{service}"
     text = f"# hamgr starts and stops this unit\n[Unit]\nBefore={AGENT_UNIT}\n"

@@ -42,8 +42,6 @@ REPOSITORY = Path("/srv/repository")
 """Where the nodes see the package repository."""
 STORAGE = Path("/srv/storage")
 """A directory that all nodes can write to, like that of a file server. It is kept in memory."""
-CONTAINER_DROP_IN = "[Service]\nCapabilityBoundingSet=CAP_SYS_NICE\n"
-"""The only change to the shipped units; see "Containers" in docs/reference/systemd-units.md."""
 TIMEOUT_S = 180.0
 
 _ENVIRONMENT = (
@@ -620,8 +618,6 @@ class Site:
             node.write("/root/.ssh/authorized_keys", public)
             node.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\n")
             node.write("/etc/apt/sources.list", f"deb [trusted=yes] file:{REPOSITORY} ./\n")
-            for unit in ("hamgr.service", "hamgr-deadman@.service"):
-                node.write(f"/etc/systemd/system/{unit}.d/container.conf", CONTAINER_DROP_IN)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.install import images
 from tests.integration.install.cluster import install_package, status
-from tests.integration.install.nodes import CLIENT_ADDRESS, CONTAINER_DROP_IN, fresh_nodes, wait_for
+from tests.integration.install.nodes import CLIENT_ADDRESS, fresh_nodes, wait_for
 from tests.lab import netns
 from tests.unit.web.monitoring.receivers import webhook
 
@@ -48,10 +48,6 @@ def test_lintian_finds_no_errors_or_warnings():
     command = ["lintian", "--allow-root", "--fail-on=error,warning", images.build_package()]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-
-
-def test_container_drop_in_is_documented():
-    assert CONTAINER_DROP_IN in (images.ROOT / "docs/reference/systemd-units.md").read_text()
 
 
 def test_installation_sets_up_the_system_and_starts_nothing(node):

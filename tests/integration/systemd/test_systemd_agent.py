@@ -4,12 +4,15 @@ The cluster has a single node, so that node forms a quorum by itself.
 """
 
 import json
+import shlex
 
 import pytest
 
 from hamgr.adapters.process.cgroup import NO_SESSION
 from tests.integration.agent.machine import zookeeper
+from tests.integration.systemd.sessions import Sessions, detach
 from tests.integration.systemd.systemd_node import SystemdNode
+from tests.integration.systemd.units import install
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.nightly
@@ -116,8 +119,8 @@ def test_hook_has_no_notify_socket_and_no_extra_capabilities(node):
     assert "HAMGR_GROUP=crm" in promoted
     assert NO_SESSION in promoted.splitlines()
     assert "NOTIFY_SOCKET" not in promoted
-    # KILL, SETGID, SETUID, NET_BIND_SERVICE, NET_ADMIN and NET_RAW, as in hamgr.service.
-    allowed = sum(1 << number for number in (5, 6, 7, 10, 12, 13))
+    # KILL, SETGID, SETUID, NET_BIND_SERVICE, NET_ADMIN, NET_RAW and SYS_NICE, as in hamgr.service.
+    allowed = sum(1 << number for number in (5, 6, 7, 10, 12, 13, 23))
     assert f"CapBnd:\t{allowed:016x}" in promoted
 
 
@@ -253,6 +256,96 @@ def test_services_of_killed_agent_are_stopped_cleanly(daemon):
     wait_for_new_agent(node, before)
     assert node.do("cat", "/run/stops").startswith("stopped"), "the stop hook must have run"
     wait_until_active(node)
+
+
+UNIT, HOOK, JOB, OTHER_GROUP, LOGIN = range(2001, 2006)
+"""The arguments of sleep(1) that identify the daemons."""
+
+
+@pytest.fixture
+def sessions(booted, request):
+    """A node whose services have each left a daemon in a session (rule 14.8).
+
+    The hook's stop command fails while its daemon runs. The group `other` is never killed.
+    """
+    command = shlex.join(detach(f"sleep {UNIT}"))
+    install(booted, {"app": f"Type=oneshot\nRemainAfterExit=yes\nExecStart={command}"})
+    job = ["/bin/sh", "-c", f"{shlex.join(detach(f'sleep {JOB}'))}; sleep $0"]
+    stop_within = getattr(request, "param", "10s")
+    (booted.root / "etc/hamgr/hamgr.toml").write_text(
+        CONFIG.replace("vips =", f'stop_within = "{stop_within}"\nvips =')
+        + f"""
+[[group.crm.service]]
+name = "unit"
+driver = "systemd"
+unit = "app.service"
+
+[[group.crm.service]]
+name = "hook"
+start = {json.dumps(detach(f"sleep {HOOK}"))}
+stop = ["/bin/sh", "-c", "! pgrep -f '^sleep {HOOK}'"]
+
+[[group.crm.job]]
+name = "job"
+user = "root"
+command = {json.dumps(job)}
+
+[group.other]
+nodes = ["node"]
+stop_within = "0s"
+
+[[group.other.service]]
+name = "hook"
+start = {json.dumps(detach(f"sleep {OTHER_GROUP}"))}
+stop = ["/bin/true"]
+"""
+    )
+    # Without the watchdog, a frozen agent gets no cleanup, and only the deadman acts.
+    (booted.root / "etc/systemd/system/hamgr.service.d/z.conf").write_text(
+        "[Service]\nWatchdogSec=0\nRestart=no\n"
+    )
+    booted.do("systemctl", "daemon-reload")
+    booted.do("systemctl", "start", "hamgr.service")
+    made = Sessions(booted)
+    made.log_in(f"setsid --fork sleep {LOGIN}")
+    for number in (UNIT, HOOK, OTHER_GROUP, LOGIN):
+        made.wait_for(number)
+    wait_until_active(booted)
+    return made
+
+
+def run_job(node, seconds: str, *options: str) -> None:
+    node.do("/opt/hamgr/bin/hamgr", "job", "run", "crm/job", *options, "--", seconds)
+
+
+def test_deadman_of_frozen_agent_kills_daemons_in_sessions(booted, sessions):
+    run_job(booted, "infinity", "--no-wait")
+    sessions.wait_for(JOB)
+    # The job's supervisor would otherwise end the daemon itself.
+    booted.do("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "hamgr-job-*")
+    booted.do("systemctl", "kill", "--kill-whom=main", "--signal=STOP", "hamgr.service")
+    eventually(lambda: not any(map(sessions.daemons, (UNIT, HOOK, JOB))), within_s=BOOT_S)
+    eventually(lambda: "in login sessions" in log(booted, "-u", "hamgr-deadman@*"))
+    assert sessions.daemons(OTHER_GROUP) and sessions.daemons(LOGIN)
+
+
+@pytest.mark.parametrize("sessions", ["10m"], indirect=True)
+def test_cleanup_of_killed_agent_ends_daemons_in_sessions(booted, sessions):
+    """The long `stop_within` keeps the deadman from killing them."""
+    booted.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr.service")
+    eventually(lambda: show(booted, "ActiveState") == "failed", within_s=BOOT_S)
+    assert not sessions.daemons(UNIT) and not sessions.daemons(HOOK)
+    assert sessions.daemons(OTHER_GROUP) and sessions.daemons(LOGIN)
+
+
+def test_job_may_use_a_session_and_its_daemon_ends_without_its_supervisor(booted, sessions):
+    run_job(booted, "4")  # The supervisor searches for escaped processes every second.
+    assert not sessions.daemons(JOB)
+    run_job(booted, "infinity", "--no-wait")
+    sessions.wait_for(JOB)
+    booted.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr-job-*")
+    eventually(lambda: not sessions.daemons(JOB), within_s=BOOT_S)
+    assert all(map(sessions.daemons, (UNIT, HOOK, OTHER_GROUP, LOGIN)))
 
 
 def test_status_shows_recent_journal_entries_of_killed_agent(node):

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shlex
 import sys
 from pathlib import Path
 
@@ -9,10 +10,10 @@ import pytest
 
 from hamgr.adapters.process import cgroup, outdated
 from hamgr.model.types import MILLISECOND, ObservedState
+from tests.integration.systemd.sessions import AS_NOBODY, Sessions, detach
 from tests.integration.systemd.systemd_node import ROOT
-from tests.integration.systemd.units import SHORT, Driver, booted, driven, install
+from tests.integration.systemd.units import SHORT, Driver, booted, driven, drop_in, install
 from tests.support.drivers import systemd_services
-from tests.support.limitations import expect, known_limitation
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.affected
@@ -211,36 +212,6 @@ def test_daemon_of_su_stays_in_its_unit(node, unit):
     assert not [*node.inside.glob("run/systemd/system/session.*")]
 
 
-@pytest.mark.nightly
-@known_limitation("L215")
-def test_daemon_of_su_without_the_environment_ends_with_its_unit(node):
-    def daemons() -> list[str]:
-        return node.do("pgrep", "-f", "^sleep 1003", check=False).split()
-
-    def reported() -> list[str]:
-        query = {"watched": {"s": {"cgroups": [], "unit": "nested.service"}}}
-        (file := node.inside / "run/query.json").write_text(json.dumps(query))
-        search = (sys.executable, "-m", outdated.__name__, "/run/query.json")
-        node.do("systemd-run", "--wait", "--pipe", f"--setenv=PYTHONPATH={ROOT}", *search)
-        return [str(each["pid"]) for each in json.loads(file.read_text())["escaped"].values()]
-
-    async def scenario(harness: Driver) -> None:
-        assert (await harness.run("start", "nested")).ok
-        await asyncio.to_thread(eventually, daemons)
-        assert (await harness.run("stop", "nested")).ok
-
-    daemon = "su - nobody -s /bin/sh -c 'setsid --fork sleep 1003'"
-    install(
-        node, {"nested": f'Type=oneshot\nRemainAfterExit=yes\nExecStart=/bin/su - -c "{daemon}"'}
-    )
-    node.do("systemctl", "daemon-reload")
-    driven(node, scenario, "nested")
-    survivors, found = daemons(), reported()
-    node.do("systemctl", "stop", "session-*.scope")
-    assert found == survivors
-    expect(not survivors, "the stop ends the daemon")
-
-
 @pytest.mark.parametrize("action", ["promote", "demote"])
 def test_unit_cannot_be_promoted(node, action):
     async def scenario(harness: Driver) -> None:
@@ -248,6 +219,120 @@ def test_unit_cannot_be_promoted(node, action):
         assert not result.ok and f"does not support the action {action}" in result.reason
 
     driven(node, scenario, "simple")
+
+
+# ---- Processes in login sessions (rule 14.8)
+
+
+@pytest.fixture
+def sessions(node):
+    """The node's sessions, which end after the test."""
+    (node.inside / "run/hamgr").mkdir(exist_ok=True)  # The agent's unit would create it.
+    yield Sessions(node)
+    node.do("systemctl", "kill", "--signal=KILL", "session-*.scope", check=False)
+    eventually(lambda: not node.do("pgrep", "-f", "^sleep 20", check=False))
+
+
+def install_detaching(node, **programs: str) -> None:
+    """Install units that each leave a program running in a session."""
+    text = "Type=oneshot\nRemainAfterExit=yes\nExecStart={}"
+    install(node, {name: text.format(shlex.join(detach(each))) for name, each in programs.items()})
+    node.do("systemctl", "daemon-reload")
+
+
+def reported(node, unit: str) -> list[str]:
+    """Return the process that the status would report for a unit."""
+    query = {"watched": {"s": {"cgroups": [], "unit": unit}}}
+    (file := node.inside / "run/query.json").write_text(json.dumps(query))
+    search = (sys.executable, "-m", outdated.__name__, "/run/query.json")
+    node.do("systemd-run", "--wait", "--pipe", f"--setenv=PYTHONPATH={ROOT}", *search)
+    return [str(each["pid"]) for each in json.loads(file.read_text())["escaped"].values()]
+
+
+@pytest.mark.parametrize("unit", ["nested.service", "nested.timer"])
+def test_daemon_of_su_without_the_environment_ends_with_its_unit(node, sessions, unit):
+    async def scenario(harness: Driver) -> None:
+        harness.units.configure(systemd_services({("g", "s"): unit}))
+        await harness.units.start()
+        assert (await harness.run("start", "s")).ok
+        await asyncio.to_thread(sessions.wait_for, 2001)
+        assert not await asyncio.to_thread(reported, node, unit)
+        assert (await harness.run("stop", "s")).ok
+        assert not sessions.daemons(2001)
+
+    timer = "[Timer]\nOnActiveSec=1ms\nAccuracySec=1ms\n"
+    (node.root / "etc/systemd/system/nested.timer").write_text(timer)
+    install_detaching(node, nested="sleep 2001")
+    driven(node, scenario, "simple")
+
+
+def test_stop_spares_other_units_and_the_session_of_a_user_who_copies_the_mark(node, sessions):
+    async def scenario(harness: Driver) -> None:
+        for unit, number in (("first", 2001), ("second", 2002)):
+            assert (await harness.run("start", unit)).ok
+            await asyncio.to_thread(sessions.wait_for, number)
+        forged = f"echo {sessions.mark(2001)} >/proc/self/timerslack_ns; exec sleep 2004"
+        sessions.log_in(f"setsid --fork sleep 2003; {AS_NOBODY} setsid --fork sh -c '{forged}'")
+        assert sessions.wait_for(2003) == sessions.wait_for(2004)
+        assert (await harness.run("stop", "first")).ok
+        assert not sessions.daemons(2001) and not sessions.daemons(2004)
+        assert sessions.daemons(2002) and sessions.daemons(2003)
+        assert (await harness.run("stop", "second")).ok
+
+    install_detaching(node, first="sleep 2001", second="sleep 2002")
+    driven(node, scenario, "first", "second")
+
+
+def test_probe_finds_the_daemon_of_an_inactive_unit(node, sessions):
+    """Otherwise the cleanup would omit the stop. In maintenance, a probe must kill nothing."""
+
+    async def start(harness: Driver) -> None:
+        assert (await harness.run("start", "nested")).ok
+        await asyncio.to_thread(sessions.wait_for, 2001)
+        assert (await harness.run("probe", "nested")).found is ObservedState.STARTED
+
+    async def clean_up(harness: Driver) -> None:
+        assert (await harness.run("probe", "nested")).found is ObservedState.FAILED
+        assert sessions.daemons(2001)
+        assert (await harness.run("stop", "nested")).ok
+        assert (await harness.run("probe", "nested")).found is ObservedState.STOPPED
+
+    install_detaching(node, nested="sleep 2001")
+    driven(node, start, "nested")
+    node.do("systemctl", "stop", "nested.service")
+    driven(node, clean_up, "nested")
+
+
+def test_daemon_from_before_an_upgrade_is_reported_and_the_next_one_is_killed(node, sessions):
+    async def scenario(harness: Driver) -> None:
+        unmarked = sessions.daemons(2001)
+        assert (await harness.run("stop", "older")).ok
+        assert await asyncio.to_thread(reported, node, "older.service") == unmarked
+        assert (await harness.run("start", "older")).ok
+        await asyncio.to_thread(eventually, lambda: len(sessions.daemons(2001)) == 2)
+        assert (await harness.run("stop", "older")).ok
+        assert sessions.daemons(2001) == unmarked
+
+    drop_in(node, "older").parent.mkdir()
+    drop_in(node, "older").write_text("[Service]\nRestart=no\n")
+    install_detaching(node, older="sleep 2001")
+    node.do("systemctl", "start", "older.service")
+    sessions.wait_for(2001)
+    driven(node, scenario, "older")
+
+
+def test_process_that_drops_the_mark_of_its_parent_is_reported(node, sessions):
+    async def scenario(harness: Driver) -> None:
+        assert (await harness.run("start", "drops")).ok
+        await asyncio.to_thread(sessions.wait_for, 2001)
+        assert await asyncio.to_thread(reported, node, "drops.service") == sessions.daemons(2001)
+        assert (await harness.run("stop", "drops")).ok
+
+    (node.inside / "run/drops").write_text(
+        "(echo 1 >/proc/self/timerslack_ns; exec sleep 2001) &\nwait\n"
+    )
+    install_detaching(node, drops="sh /run/drops")
+    driven(node, scenario, "drops")
 
 
 # ---- Timeouts and cancellation

@@ -22,10 +22,10 @@ ESCAPING = [
     "/bin/sh -c exec docker run app",
     "/usr/bin/systemd-run --wait /bin/app",
     "/bin/systemctl --wait start app",
-    "/usr/bin/sudo su - app -c /bin/app",
-    "/usr/bin/env -i /bin/su app -c /bin/app",
 ]
 STAYING = [
+    "/usr/bin/sudo su - app -c /bin/app",
+    "/usr/bin/env -i /bin/su app -c /bin/app",
     "/bin/su - app -c /bin/app",
     "/sbin/runuser -l app -c /bin/app",
     "/usr/bin/sudo -u app /bin/app",
@@ -75,12 +75,12 @@ def test_other_ways_out_of_a_unit(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("line", "escapes"),
     [
-        ('sudo su - odoo -c "/opt/odoo/odoo-bin"', True),
+        ('sudo su - odoo -c "/opt/odoo/odoo-bin"', False),
         ('su - odoo -c "/opt/odoo/odoo-bin"', False),
-        ("  start) cd /opt && exec /bin/sudo su app -c app;;", True),
+        ("  start) cd /opt && exec /bin/systemd-run app;;", True),
         ("systemd-run \\\n app", True),
         ("exec runuser -u app app", False),
-        ("# sudo su app", False),
+        ("# systemd-run app", False),
         ('echo "run su or systemctl start app"', False),
     ],
 )

@@ -21,6 +21,8 @@ def start(directory, script, permit_s=600, **changes):
         "user": pwd.getpwuid(os.geteuid()).pw_name,
         "stdin": "input",
         "is_confined": True,
+        "cgroup": "",
+        "mark": 0,
         "environment": {"KEY": "hunter2"},
         "secrets": ["hunter2"],
     }
