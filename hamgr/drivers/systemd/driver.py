@@ -149,8 +149,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         self._address = address
         self._units: dict[str, WatchedUnit] = {}
         self._marks = str(directory.parent.parent / Path(MARKS).relative_to("/run"))
-        self._dropins = DropIns(directory, self._marks)
-        self._triggered_dropins = DropIns(directory, self._marks, TRIGGERED_FILE)
+        self._dropins = DropIns(directory, FILE, self._marks)
+        self._triggered_dropins = DropIns(directory, TRIGGERED_FILE, self._marks)
         self._cgroup_mount = cgroup.mount_point()
         self._dropins_removed = False
         self._installation = InstallationWatch(self._installation_error, self.report_score)

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from hamgr.adapters.process import marks
 from hamgr.adapters.process.cgroup import AGENT_UNIT, NO_SESSION
+from hamgr.deadman import MARKS
 
 log = logging.getLogger(__name__)
 
@@ -32,9 +33,9 @@ FILE, TRIGGERED_FILE = "50-hamgr.conf", "50-hamgr-triggered.conf"
 class DropIns:
     """Writes and removes the drop-ins of managed units."""
 
-    def __init__(self, directory: Path, marks_directory: str, file: str = FILE) -> None:
+    def __init__(self, directory: Path, file: str = FILE, marks_directory: str = MARKS) -> None:
         """`directory` is systemd's runtime unit directory, and `file` FILE or TRIGGERED_FILE."""
-        self._directory, self._marks, self.file = directory, marks_directory, file
+        self._directory, self.file, self._marks = directory, file, marks_directory
         self.has_changed = False
         """Whether a file that systemd may have loaded was replaced, as after an upgrade."""
 
@@ -44,7 +45,8 @@ class DropIns:
 
     def install(self, unit: str) -> bool:
         """Write a unit's drop-in unless it is up to date. Return False if writing failed."""
-        path, text = self.path(unit), _text(unit, self.file, marks.assign(unit, self._marks))
+        mark = marks.assign(unit, self._marks) if unit.endswith(".service") else 0
+        path, text = self.path(unit), _text(unit, self.file, mark)
         try:
             if not path.exists() or path.read_text() != text:
                 self.has_changed |= path.exists()
