@@ -18,9 +18,8 @@ from pathlib import Path
 
 from msgspec import Struct, json
 
-from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.cgroup import WAITING_CLIENT
-from hamgr.deadman import MARKS, signal_marked
+from hamgr.deadman import MARKS
 from hamgr.model.restarts import Change, Escaped, Outdated
 
 PACKAGE_STATUS = Path("/var/lib/dpkg/status")
@@ -74,9 +73,10 @@ class SearchResult(Struct, frozen=True):
 def examine(query: Query) -> SearchResult:
     """Examine all processes. Raises OSError."""
     system = platform.freedesktop_os_release().get("VERSION_ID", "").partition(".")[0]
-    outdated, escaped, marked = {}, {}, _marked()
+    outdated, escaped = {}, {}
+    slacks = {_link(each) for each in Path(MARKS).glob("*")}
     for name, watched in query.watched.items():
-        if watched.unit and (process := _escaped(watched, marked)):
+        if watched.unit and (process := _escaped(watched, slacks)):
             escaped[name] = process
         if found := _most_important(watched):
             if query.system not in ("", system):
@@ -93,13 +93,14 @@ def _members(watched: Watched) -> set[int]:
     return {int(pid) for file in files for pid in _read(file).split()} - {0}
 
 
-def _marked() -> set[int]:
-    """Return the processes in sessions that hamgr would kill with their service (rule 14.8)."""
-    units = Path(cgroup.mount_point() or "/", cgroup.current()).parent
-    return set(signal_marked([str(units / each.name) for each in Path(MARKS).glob("*")], 0)) - {0}
+def _is_marked(pid: int, slacks: set[str]) -> bool:
+    """Return whether a process is in a session, and would end with its service (rule 14.8)."""
+    process = _PROCESSES / str(pid)
+    is_candidate = bool(slacks) and ".slice/session-" in _read(process / "cgroup")
+    return is_candidate and _read(process / "timerslack_ns").strip() in slacks
 
 
-def _escaped(watched: Watched, marked: set[int]) -> Escaped | None:
+def _escaped(watched: Watched, slacks: set[str]) -> Escaped | None:
     """Return a process which shows that a kill of its control groups would not end a service."""
     members = _members(watched)
     for process in _PROCESSES.glob("[0-9]*"):
@@ -107,7 +108,7 @@ def _escaped(watched: Watched, marked: set[int]) -> Escaped | None:
             name, _, rest = (process / "stat").read_text(errors="replace").rpartition(")")
             found = Escaped(int(process.name), name.partition("(")[2])
             group = _read(process / "cgroup").rpartition("0::")[2]  # The line of cgroup v2.
-            if found.pid in members or found.pid in marked:
+            if found.pid in members or _is_marked(found.pid, slacks):
                 if not WAITING_CLIENT.match(_read(process / "cmdline").replace("\0", " ")):
                     continue
                 if found.pid in members:
@@ -120,7 +121,7 @@ def _escaped(watched: Watched, marked: set[int]) -> Escaped | None:
                     return found
                 # Nothing tells which service has started such a daemon, so it counts for each.
                 has_unit = any(each.startswith("INVOCATION_ID=") for each in environment)
-                is_orphan = (parent == 1 or parent in marked) and not has_unit
+                is_orphan = (parent == 1 or _is_marked(parent, slacks)) and not has_unit
                 if is_orphan and _is_in_session_of_service(process, group):
                     return found
     return None
