@@ -37,7 +37,7 @@ def assign(name: str, directory: str = MARKS) -> int:
             # The status does not report a marked process, so this agent must be able to find it.
             if capabilities.missing([capabilities.Capability.CAP_SYS_NICE]):
                 return 0
-            link.parent.mkdir(exist_ok=True)
+            link.parent.mkdir(parents=True, exist_ok=True)
             link.symlink_to(str(FIRST + len(os.listdir(directory))))
         return int(os.readlink(link))
     except OSError as error:

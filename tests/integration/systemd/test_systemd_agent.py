@@ -1,6 +1,6 @@
 """Tests of the real agent with the shipped units, a real systemd and a real ZooKeeper server.
 
-The cluster has a single node, so that node forms a quorum by itself.
+The cluster usually has a single node, so that node forms a quorum by itself.
 """
 
 import json
@@ -266,12 +266,13 @@ UNIT, HOOK, JOB, OTHER_GROUP, LOGIN = range(2001, 2006)
 def sessions(booted, request):
     """A node whose services have each left a daemon in a session (rule 14.8).
 
-    The hook's stop command fails while its daemon runs. The group `other` is never killed.
+    The hook's stop command fails while its daemon runs. The group `other` is never killed. The
+    absent voter makes the agent depend on a ZooKeeper lease, because a single node's never expires.
     """
     command = shlex.join(detach(f"sleep {UNIT}"))
     install(booted, {"app": f"Type=oneshot\nRemainAfterExit=yes\nExecStart={command}"})
     job = ["/bin/sh", "-c", f"{shlex.join(detach(f'sleep {JOB}'))}; sleep $0"]
-    stop_within = getattr(request, "param", "10s")
+    stop_within = getattr(request, "param", "3s")
     (booted.root / "etc/hamgr/hamgr.toml").write_text(
         CONFIG.replace("vips =", f'stop_within = "{stop_within}"\nvips =')
         + f"""
@@ -289,6 +290,12 @@ stop = ["/bin/sh", "-c", "! pgrep -f '^sleep {HOOK}'"]
 name = "job"
 user = "root"
 command = {json.dumps(job)}
+
+[node.absent]
+addresses = ["10.0.0.99"]
+
+[heartbeat]
+failure_timeout = "2s"
 
 [group.other]
 nodes = ["node"]

@@ -227,7 +227,6 @@ def test_unit_cannot_be_promoted(node, action):
 @pytest.fixture
 def sessions(node):
     """The node's sessions, which end after the test."""
-    (node.inside / "run/hamgr").mkdir(exist_ok=True)  # The agent's unit would create it.
     yield Sessions(node)
     node.do("systemctl", "kill", "--signal=KILL", "session-*.scope", check=False)
     eventually(lambda: not node.do("pgrep", "-f", "^sleep 20", check=False))
