@@ -28,7 +28,7 @@ how many processes the sessions have, so that search yields to all other work.
 The exit status is 0 if all armed VIPs are verified to be gone, 1 if not, and 2 if the deadman could
 not start.
 
-Memory. All of the process is locked: 13.9 MiB with Debian's Python 3.11. ENVIRONMENT selects
+Memory. All of the process is locked: 14.7 MiB with Debian's Python 3.11. ENVIRONMENT selects
 malloc(3), which can return the 1 to 2 MiB left over from compiling this file, and avoids loading a
 locale. OPTIONS isolate the interpreter as -I would, but without ignoring that environment.
 """
@@ -46,10 +46,7 @@ import socket
 import struct
 import sys
 import time
-
-TYPE_CHECKING = False  # These modules would enlarge the locked memory.
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 PRIORITY = 41
 """The SCHED_FIFO priority. It is above the agent's, so that VIP removal takes precedence."""
@@ -250,7 +247,7 @@ def kill(mount: int, path: str) -> str:
     return path
 
 
-def signal_marked(paths: "Sequence[str]", number: int, directory: str = MARKS) -> "Iterator[int]":
+def signal_marked(paths: Sequence[str], number: int, directory: str = MARKS) -> Iterator[int]:
     """Signal the processes that logind has moved from these control groups to a session.
 
     Yields the ID of each such process, and 0 for any other, so that the caller can do other work.
@@ -273,7 +270,7 @@ def _mark(link: str) -> str:
     return os.readlink(link) if os.path.islink(link) else ""
 
 
-def _session_members(path: str) -> "Iterator[str]":
+def _session_members(path: str) -> Iterator[str]:
     """Yield the processes in the sessions of the systemd that manages a control group."""
     root = os.path.dirname(path)
     while root.strip("/") and not os.path.exists(f"{root}/init.scope"):
@@ -494,7 +491,7 @@ class Deadman:
             self._search = itertools.chain(self._search, search)
         return min(ahead, default=0.0)
 
-    def _kill_marked(self, groups: list[GuardedGroup], delay: str) -> "Iterator[None]":
+    def _kill_marked(self, groups: list[GuardedGroup], delay: str) -> Iterator[None]:
         """Kill, step by step, the processes of these groups that are in login sessions."""
         paths = [f"/proc/self/fd/{self._mount}/{path}" for each in groups for path in each.paths]
         count = 0

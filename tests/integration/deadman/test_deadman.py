@@ -400,7 +400,7 @@ def test_memory_and_environment_with_unit_command(unit_deadman):
     process, ready = unit_deadman
     assert ready.endswith("\tlocked"), "the deadman could not lock its memory"
     assert status_kib(process, "VmLck") > 8 * 1024
-    assert status_kib(process, "VmRSS") <= 14.5 * 1024
+    assert status_kib(process, "VmRSS") <= 15 * 1024
     environment = dict(
         line.split("=", 1)
         for line in Path(f"/proc/{process}/environ").read_text().split("\0")

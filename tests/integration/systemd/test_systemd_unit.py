@@ -88,8 +88,9 @@ def test_agent_and_deadman_have_minimal_capabilities(node):
         for name, pid in pids.items()
     }
     kill, setgid, setuid, net_admin, net_raw = (1 << number for number in (5, 6, 7, 12, 13))
-    agent = net_admin | net_raw | setuid | setgid | kill | 1 << 10  # CAP_NET_BIND_SERVICE
-    assert capabilities == {"agent": agent, "deadman": net_admin}
+    deadman = net_admin | kill | 1 << 23  # CAP_SYS_NICE
+    agent = deadman | net_raw | setuid | setgid | 1 << 10  # CAP_NET_BIND_SERVICE
+    assert capabilities == {"agent": agent, "deadman": deadman}
 
 
 @pytest.mark.parametrize("whom", ["main", pytest.param("all", marks=pytest.mark.ci)])

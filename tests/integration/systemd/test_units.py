@@ -314,8 +314,10 @@ def test_daemon_from_before_an_upgrade_is_reported_and_the_next_one_is_killed(no
 
     drop_in(node, "older").parent.mkdir()
     drop_in(node, "older").write_text("[Service]\nRestart=no\n")
+    # systemd would otherwise unload the stopped unit, and read its drop-in again.
+    install(node, {"keeps": "ExecStart=/bin/sleep 1000\n[Unit]\nWants=older.service"})
     install_detaching(node, older="sleep 2001")
-    node.do("systemctl", "start", "older.service")
+    node.do("systemctl", "start", "keeps.service", "older.service")
     sessions.wait_for(2001)
     driven(node, scenario, "older")
 
