@@ -185,22 +185,21 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         if self._cgroup_root is None:
             return []
         paths = (
-            unit.control_group
+            path
             for service in self.services.values()
             if service.group == group
             for own in [self._units[service.settings.unit]]
             for unit in (own, *own.triggered)
+            for path in unit.control_groups
         )
-        return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths if path]
+        return [f"{self._cgroup_root}/{path}".lstrip("/") for path in paths]
 
     def service_control_groups(self, group: GroupName, service: str) -> list[str]:
         """Return the control group of one unit, if it is known."""
-        own = self._units[self.services[group, service].settings.unit].control_group
-        return (
-            []
-            if self._cgroup_root is None or not own
-            else [f"{self._cgroup_root}/{own}".lstrip("/")]
-        )
+        own = self._units[self.services[group, service].settings.unit].control_groups
+        if self._cgroup_root is None:
+            return []
+        return [f"{self._cgroup_root}/{path}".lstrip("/") for path in own[:1]]
 
     @classmethod
     def preload(cls) -> None:

@@ -93,6 +93,7 @@ class SystemdClient:
             )
             wanted |= dict.fromkeys(COMMAND_PROPERTIES, SERVICE)
         return {
+            "Id": status.name,
             "ActiveState": status.active,
             "SubState": status.sub,
             "Job": (status.job, ""),

@@ -26,6 +26,7 @@ class WatchedUnit:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self._primary_name = name
         self.path = ""
         """D-Bus object path of the unit, or "" until the driver has subscribed to it."""
         self.signals = 0
@@ -59,14 +60,16 @@ class WatchedUnit:
         self._reported_restarts = 0
 
     @property
-    def control_group(self) -> str:
-        """The unit's control group relative to systemd's root, or "" if it has none.
+    def control_groups(self) -> list[str]:
+        """The unit's control group relative to systemd's root, if it has one.
 
+        systemd names it by the primary name. An alias adds a path that names the unit's mark.
         Dashes in a slice name denote nesting: a-b.slice is inside a.slice (systemd.slice(5)).
         """
         parts = [part for part in self.slice.removesuffix(".slice").split("-") if part]
         slices = [f"{'-'.join(parts[:length])}.slice" for length in range(1, len(parts) + 1)]
-        return "/".join((*slices, self.name)) if self.slice else ""
+        names = dict.fromkeys((self._primary_name, self.name)) if self.slice else ()
+        return ["/".join((*slices, name)) for name in names]
 
     @property
     def known(self) -> bool:
@@ -100,6 +103,7 @@ class WatchedUnit:
         self._sub = properties.get("SubState", self._sub)
         self.invocation = bytes(properties.get("InvocationID", self.invocation))
         self.condition_met = properties.get("ConditionResult", self.condition_met)
+        self._primary_name = properties.get("Id", self._primary_name)
         self.slice = properties.get("Slice", self.slice)
         for name in properties.keys() & COMMAND_PROPERTIES:
             self.commands[name] = "\n".join(" ".join(each[1]) for each in properties[name])

@@ -73,6 +73,22 @@ def test_control_groups_are_known_before_the_units_run(node):
     driven(node, scenario, "simple", "many@a")
 
 
+def test_control_group_of_an_alias_is_that_of_its_unit(node):
+    """Otherwise the deadman would kill nothing for a name such as mysql.service."""
+
+    async def scenario(harness: Driver) -> None:
+        mount, paths = Path(str(cgroup.mount_point())), harness.units.control_groups("g")
+        assert (await harness.run("start", "alias")).ok
+        assert [path for path in paths if cgroup.is_populated(mount / path)] == paths[:1]
+        assert harness.units.service_control_groups("g", "alias") == paths[:1]
+        assert (await harness.run("stop", "alias")).ok
+
+    install(node, {"primary": "ExecStart=/bin/sleep 1000"})
+    (node.root / "etc/systemd/system/alias.service").symlink_to("primary.service")
+    node.do("systemctl", "daemon-reload")
+    driven(node, scenario, "alias")
+
+
 def test_start_completes_when_the_unit_reports_readiness(node):
     async def scenario(harness: Driver) -> None:
         harness.begin("start", "slow")
