@@ -43,8 +43,8 @@ def restore(name: str, copy: bool, port: int | None, hostname: str, **options: A
     """Return the database and the files to a time. The configuration and passwords stay.
 
     Users are served until both have been restored beside the present data, and then get a
-    maintenance page until that has been replaced. The replaced data is kept. After an interruption,
-    repeat the command.
+    maintenance page until that has been replaced, and a replica has copied the database. The
+    replaced data is kept. After an interruption, repeat the command.
 
     A copy has no network and runs no scheduler, so it reaches neither production nor a mail server.
     """
@@ -83,7 +83,10 @@ def _confirm(
             warnings.append(f"this node cannot tell whether files will be missing: {error}")
     for warning in filter(None, warnings):
         screen.echo(f"warning: {warning}", err=True)
-    text = f"{app.name} will return to {description}. All later work will be discarded."
+    text = (
+        f"{app.name} will return to {description}. All later work will be discarded. Users get a "
+        "maintenance page until a replica has copied the restored database."
+    )
     screen.confirm(text, as_json=as_json, retype=app.name)
 
 

@@ -204,7 +204,7 @@ def restore(group: str, into: Path | None, port: int | None, **options: Any) -> 
         if not options["yes"]:
             screen.confirm(
                 f"{target} will return to {description}. All later commits will be discarded, and "
-                "clients will be disconnected.",
+                "clients will be disconnected. New commits wait for the first replica's copy.",
                 as_json=as_json,
                 retype=target.group,
             )

@@ -135,8 +135,9 @@ def restart(group: str, node: str, pending: bool, **options: Any) -> None:
 def upgrade(group: str, to: int, rehearse: bool, **options: Any) -> None:
     """Rehearse on each member, run pg_upgrade on the primary, and rebuild the replicas.
 
-    Install the new version on all nodes first. Writes pause during pg_upgrade, and a failure or
-    cancellation until then leaves the old version. GROUP can be omitted if there is one database.
+    Install the new version on all nodes first. Writes pause during pg_upgrade, and until a replica
+    has copied the result. A failure or cancellation during pg_upgrade leaves the old version. GROUP
+    can be omitted if there is one database.
     """
     with reported_errors():
         target = DatabaseClient.find(options["run_dir"], group)

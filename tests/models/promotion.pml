@@ -33,6 +33,9 @@
 #ifndef UPGRADE
 #define UPGRADE false   /* The restores are upgrades, which must keep every commit. */
 #endif
+#ifndef ABSENT
+#define ABSENT true     /* After a restore, the primary may take all replicas for absent. */
+#endif
 #ifndef SETUP
 #define SETUP false     /* Node 0 has just set up the database, and only it has a record. */
 #endif
@@ -46,7 +49,8 @@ mtype = {
   none, old_primary_followed, read_from_minority, too_few_positions, promoted_before_commit,
   barrier_skipped, setting_before_commit, empty_voter_counted, first_record_from_candidate,
   first_record_from_minority, followed_without_record, two_voters_changed, replaced_data_counted,
-  installed_without_mark, members_before_voters, replaced_primary_upgraded
+  installed_without_mark, members_before_voters, replaced_primary_upgraded, commit_before_copy,
+  wait_ended_before_commit, former_data_returns_late
 };
 mtype = { replica, reading, writing, primary, restoring, installing };
 
@@ -57,7 +61,8 @@ mtype = { replica, reading, writing, primary, restoring, installing };
 #define IS_SUBSET(set, all) (((set) & ~(all)) == 0)
 #define ALL_MEMBERS (BIT(MEMBERS) - 1)
 
-typedef Record { byte ballot, version, author, members, voters, origin };  /* Ballot 0: none. */
+/* Ballot 0: none. `former` has the members before an upgrade, whose data has origin 0. */
+typedef Record { byte ballot, version, author, members, voters, origin, former; bool awaits_copy };
 #define ORDER(r) (r.ballot * 8 + r.version)
 #define POSITION(ballot, writes) ((ballot) * 4 + COUNT(writes))
 
@@ -76,27 +81,30 @@ byte final[3];          /* The members that have reported a final position. */
 byte best_log[3], best_wrote[3];
 byte stored[3];         /* The nodes that have stored this node's record. */
 byte setting[3];        /* The synchronous replicas. With none, the primary commits alone. */
+bool waits[3];          /* Commits wait although `setting` is empty (R14). */
 
 /* The history of the run, by ballot. No node reads it. */
 byte acknowledged[BALLOTS + 1], began_with[BALLOTS + 1], began_from[BALLOTS + 1];
-byte promoted = BIT(1), ballots = 1, writes, restores;
-bool has_lost_state;
+byte promoted = BIT(1), has_committed, ballots = 1, writes, restores;
+bool has_lost_state, is_replicated;
 hidden byte i;
 
 #define IS_COMMITTED(n) IS_MAJORITY(stored[n], record[n].voters)
 #define REPLICAS(n) (record[n].members & ~BIT(n))
 #define MAY_CHANGE(n) (role[n] == primary && IS_COMMITTED(n) && record[n].version < VERSIONS)
 /* R7: after a setup, the voters come first. A change that one disk has stored is lost with it. */
-#define MAY_CHANGE_MEMBERS(n) (MAY_CHANGE(n) && \
+#define MAY_CHANGE_MEMBERS(n) (MAY_CHANGE(n) && !record[n].awaits_copy && \
   UNLESS(members_before_voters, !SETUP || COUNT(record[n].voters) > 1))
 
 inline copy(to, from) {
   to.ballot = from.ballot; to.version = from.version; to.author = from.author;
-  to.members = from.members; to.voters = from.voters; to.origin = from.origin
+  to.members = from.members; to.voters = from.voters; to.origin = from.origin;
+  to.former = from.former; to.awaits_copy = from.awaits_copy
 }
 
 inline clear(r) {
-  r.ballot = 0; r.version = 0; r.author = 0; r.members = 0; r.voters = 0; r.origin = 0
+  r.ballot = 0; r.version = 0; r.author = 0; r.members = 0; r.voters = 0; r.origin = 0;
+  r.former = 0; r.awaits_copy = false
 }
 
 inline forget_positions(n) { final[n] = 0; best_log[n] = 0; best_wrote[n] = 0 }
@@ -105,11 +113,11 @@ inline forget_reports(n) { clear(newest[n]); informed[n] = 0; heard[n] = 0; forg
 
 /* R1, R2: a node that promises a higher ballot detaches, and ends its own attempt or term. */
 inline promise(n, b) {
-  promised[n] = b; role[n] = replica; stored[n] = 0; setting[n] = 0;
+  promised[n] = b; role[n] = replica; stored[n] = 0; setting[n] = 0; waits[n] = false;
   if :: record[n].ballot -> forget_reports(n) :: else fi
 }
 
-inline read_record(n, p) {
+inline read_record(n, p) { d_step {
   if
   /* R4: a node without a record may have lost a newer one, so it is no part of a majority. */
   :: UNLESS(empty_voter_counted, record[p].ballot) -> informed[n] = informed[n] | BIT(p)
@@ -117,11 +125,18 @@ inline read_record(n, p) {
   fi;
   if
   :: ORDER(record[p]) > ORDER(newest[n]) ->
-       if :: record[p].origin != newest[n].origin -> forget_positions(n) :: else fi;
-       copy(newest[n], record[p])
+       i = newest[n].origin; copy(newest[n], record[p]);
+       /* R15: until the upgraded data may have a commit, the former data still has them all. */
+       if
+       :: role[n] == reading && newest[n].former && origin[n] == 0 ->
+            newest[n].members = newest[n].former; newest[n].origin = 0;
+            newest[n].former = 0; newest[n].awaits_copy = false
+       :: else
+       fi;
+       if :: i != newest[n].origin -> forget_positions(n) :: else fi
   :: else
   fi
-}
+} }
 
 /* R14: data of another origin has none of the commits that the record describes. */
 #define HAS_POSITION(n, p) (wrote[p] && UNLESS(replaced_data_counted, origin[p] == newest[n].origin))
@@ -157,25 +172,36 @@ inline read_position(n, p) {
 inline write_record(n, new_members, new_origin) {
   record[n].ballot = promised[n]; record[n].version = 0; record[n].author = n;
   record[n].members = new_members; record[n].voters = newest[n].voters;
-  record[n].origin = new_origin; forget_reports(n)
+  record[n].origin = new_origin; record[n].former = newest[n].former;
+  record[n].awaits_copy = newest[n].awaits_copy; forget_reports(n)
 }
 
 inline next_version(n) { record[n].version++; stored[n] = BIT(n) }
 
+inline end_wait(n) {
+  record[n].awaits_copy = false; next_version(n);
+  record[n].former = (BUG == former_data_returns_late -> record[n].former : 0)
+}
+
 /* A new primary has every commit of the earlier ones, unless a restore has discarded it. No
-   primary returns to the data that a restore has replaced. */
+   primary returns to the data that a restore has replaced, or an upgrade that has a commit. */
 inline promote(n) {
+  waits[n] = record[n].awaits_copy && BUG != commit_before_copy;
   role[n] = primary; setting[n] = REPLICAS(n); wrote[n] = promised[n];
   promoted = promoted | BIT(promised[n]);
   began_with[promised[n]] = log[n]; began_from[promised[n]] = origin[n];
   for (i : 1 .. promised[n] - 1) {
     assert(!UPGRADE && began_from[i] < origin[n] ||
-           began_from[i] <= origin[n] && IS_SUBSET(acknowledged[i], log[n]))
+           (began_from[i] <= origin[n] || UPGRADE && !HAS(has_committed, i)) &&
+           IS_SUBSET(acknowledged[i], log[n]))
   }
 }
 
-/* A replaced primary acknowledges nothing that a later one lacks. */
+/* A replaced primary acknowledges nothing that a later one lacks. Restored data gets its first
+   commit only when a majority has stored that a second member has had it. */
 inline acknowledge(n, commits) {
+  assert(ABSENT || !origin[n] || is_replicated);
+  has_committed = has_committed | (origin[n] -> BIT(promised[n]) : 0);
   acknowledged[promised[n]] = acknowledged[promised[n]] | commits;
   for (i : promised[n] + 1 .. BALLOTS) {
     assert(!HAS(promoted, i) || !UPGRADE && began_from[i] > origin[n] ||
@@ -220,7 +246,9 @@ inline receive(n, p) {
   :: role[n] == restoring && promised[p] == promised[n] -> read_record(n, p)
   /* A report with a higher promise ends the attempt or term instead (R1). */
   :: (role[n] == writing || role[n] == primary) && promised[p] == promised[n] &&
-     ORDER(record[p]) == ORDER(record[n]) -> stored[n] = stored[n] | BIT(p)
+     ORDER(record[p]) == ORDER(record[n]) ->
+       stored[n] = stored[n] | BIT(p);
+       is_replicated = is_replicated || !ABSENT && origin[n] && !record[n].awaits_copy && IS_COMMITTED(n)
 
   /* R1: a member that has reported its final position must acknowledge no further commit.
      R4: without a record, it may have forgotten that it did so. */
@@ -236,6 +264,9 @@ inline receive(n, p) {
   :: MAY_CHANGE_MEMBERS(n) && setting[n] == BIT(p) && COUNT(record[n].members) != 2 &&
      UNLESS(barrier_skipped, wrote[p] == promised[n] && IS_SUBSET(log[n], log[p])) ->
        record[n].members = BIT(n) | BIT(p); next_version(n)
+  /* R14: record, commit, setting. No barrier is needed, because all commits have waited. */
+  :: MAY_CHANGE(n) && record[n].awaits_copy && p < MEMBERS && wrote[p] == promised[n] ->
+       record[n].members = BIT(n) | BIT(p); end_wait(n)
   fi
 }
 
@@ -255,20 +286,23 @@ inline decide(n) {
        log[n] = best_log[n]; wrote[n] = best_wrote[n]; role[n] = writing; stored[n] = BIT(n);
        if
        :: write_record(n, BIT(n), newest[n].origin)
-       :: write_record(n, newest[n].members | BIT(n), newest[n].origin)
+       :: !newest[n].awaits_copy -> write_record(n, newest[n].members | BIT(n), newest[n].origin)
        fi
   /* R4: the next candidate must find the record that says where the new commits are. */
   :: role[n] == writing && UNLESS(promoted_before_commit, IS_COMMITTED(n)) -> promote(n)
 
   :: role[n] == primary && writes < WRITES -> log[n] = log[n] | BIT(writes); writes++
-  :: role[n] == primary && !setting[n] -> acknowledge(n, log[n])
+  :: role[n] == primary && !setting[n] && !waits[n] -> acknowledge(n, log[n])
 
   /* R7: record, commit, setting. A candidate must not rely on the former, stricter record. */
   :: MAY_CHANGE_MEMBERS(n) && REPLICAS(n) && setting[n] == REPLICAS(n) ->
        record[n].members = BIT(n); next_version(n)
   :: MAY_CHANGE_MEMBERS(n) && REPLICAS(n) && setting[n] == REPLICAS(n) && record[n].members != ALL_MEMBERS ->
        record[n].members = ALL_MEMBERS; next_version(n)
-  :: role[n] == primary && UNLESS(setting_before_commit, IS_COMMITTED(n)) -> setting[n] = REPLICAS(n)
+  :: role[n] == primary && UNLESS(setting_before_commit, IS_COMMITTED(n)) ->
+       setting[n] = REPLICAS(n); waits[n] = waits[n] && record[n].awaits_copy
+  :: ABSENT && MAY_CHANGE(n) && record[n].awaits_copy ->
+       end_wait(n); waits[n] = BUG != wait_ended_before_commit
 
   :: change_voter(n, 0)
   :: change_voter(n, 1)
@@ -287,6 +321,7 @@ inline decide(n) {
        wrote[n] = (BUG == installed_without_mark -> wrote[n] : 0)
   :: role[n] == installing ->
        role[n] = replica; wrote[n] = promised[n]; origin[n] = promised[n];
+       newest[n].awaits_copy = true; newest[n].former = (UPGRADE -> newest[n].members : 0);
        write_record(n, BIT(n), promised[n])
 
   :: HAS(FORGETFUL, n) && !has_lost_state -> lose_state(n)

@@ -23,6 +23,7 @@ SMALL = [
     "promotion FORGETFUL=4 VERSIONS=1",
     "promotion RESTORES=1 VERSIONS=0",
     "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=0",
+    "promotion RESTORES=1 VERSIONS=1 ABSENT=false",
 ]
 LARGE = [
     "promotion VOTERS_MIN=1 BALLOTS=2",
@@ -37,6 +38,7 @@ LARGE = [
     "promotion RESTORES=1 BALLOTS=4 VERSIONS=0 FORGETFUL=4",
     "promotion RESTORES=1 MEMBERS=3 VERSIONS=0",
     "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=1",
+    "promotion RESTORES=1 BALLOTS=4 VERSIONS=1 ABSENT=false",
 ]
 BUGS = {
     "lease_too_long": "lease",
@@ -71,6 +73,9 @@ BUGS = {
     "replaced_data_counted": "promotion RESTORES=1 BALLOTS=4 VERSIONS=0",
     "installed_without_mark": "promotion RESTORES=1 VERSIONS=0",
     "replaced_primary_upgraded": "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=0",
+    "commit_before_copy": "promotion RESTORES=1 VERSIONS=1 ABSENT=false",
+    "wait_ended_before_commit": "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=1",
+    "former_data_returns_late": "promotion RESTORES=1 UPGRADE=true BALLOTS=4 VERSIONS=1",
     "restored_without_founding": "galera",
     "last_component_ignored": "galera",
     "restore_not_counted": "galera",
@@ -95,6 +100,8 @@ SLOW_BUGS = {
     "replaced_data_counted",
     "installed_without_mark",
     "replaced_primary_upgraded",
+    "wait_ended_before_commit",
+    "former_data_returns_late",
 }
 
 

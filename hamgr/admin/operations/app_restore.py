@@ -32,7 +32,7 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 
 PLANNED_S = 600.0
-"""Users wait only for a stop, a promotion and a start, however much data there is."""
+"""Users wait for a stop, a promotion, one replica's copy of the database, and a start."""
 ATTEMPTS = 3
 ARCHIVE_S = 180.0
 _REPLACING = "replacing"
@@ -42,7 +42,7 @@ _UNFINISHED = "unfinished"
 
 
 class RestoreApp(Procedure, frozen=True):
-    """Restores an application. The replicas and the next backup follow by themselves.
+    """Restores an application. Further replicas and the next backup follow by themselves.
 
     Another procedure can call `prepare`, and then `replace` during its own `Downtime`.
     """
@@ -136,11 +136,11 @@ class RestoreApp(Procedure, frozen=True):
     def replace(self, run: OperationAttempt) -> str:
         """Run the steps that replace the data of a stopped application. Describe the result."""
         run.remember(_REPLACING, lambda: "")
-        notes = ""
+        notes = alone = ""
 
         def install(database: RestoreDatabase) -> None:
-            nonlocal notes
-            database.install(run)
+            nonlocal notes, alone
+            alone = database.install(run)
             action = "log-in" if self.database_only else "replace"
             text = "setting the password" if self.database_only else "replacing the files"
             notes = run.step(text, lambda: self._job(run, action))
@@ -150,7 +150,7 @@ class RestoreApp(Procedure, frozen=True):
         self._attempt(run, install)
         run.remember("replaced", lambda: "")
         point = "the last archived commit" if self.target is None else format_time(self.target)
-        return "; ".join(filter(None, (f"{self.app} is at {point}", notes)))
+        return "; ".join(filter(None, (f"{self.app} is at {point}", notes))) + alone
 
     def discard(self, run: OperationAttempt) -> bool:
         """Run the steps that remove what `prepare` has left. Return whether nothing has changed."""

@@ -2,6 +2,7 @@
 
 import math
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -19,8 +20,8 @@ from hamgr.model.database.state import State
 from hamgr.model.database.summary import LOGICAL_SLOTS
 from hamgr.status.inputs import StatusInputs
 
-RESTART_S = 3
-"""The time that the stop and the promotion add to the conversion."""
+RESTART_S = 6
+"""The time that the stop, the promotion and a replica's start add to the conversion and copy."""
 WAIT_MAX_S = 20
 """For a longer pause, an application's users get the maintenance page instead of waiting."""
 RENEWAL_S = 5.0
@@ -58,7 +59,7 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
             return ""
         return (
             f"{self.group}/{self.service} will be upgraded to version {self.version}. Writes will "
-            "pause meanwhile; --rehearse predicts for how long."
+            "pause until a replica has copied the result; --rehearse predicts for how long."
         )
 
     def run(self, run: OperationAttempt) -> str:
@@ -74,16 +75,18 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         )
         if self.is_rehearsal and pause_s:
             return f"{name} can be upgraded; writes would pause for about {pause_s} s"
+        alone = ""
         if pause_s:
             run.step("checking again, and writing a checkpoint", lambda: self._prepare(run))
             text = f"running pg_upgrade on {self.node}; writes pause for about {pause_s} s"
             run.step(text, lambda: self._convert(run, pause_s))
+            alone = self.await_copy(run, self._holding_clients(run))
             run.remember("promoted", lambda: self.require_replaced(run))
             self._admit_clients(run)
         if not self.is_rehearsal:
             run.step("changing the version in the configuration", lambda: self._record(run))
-        absent = self.await_members(run, self._has_backups(run.inputs()))
-        return f"{name} has version {self.version}; `hamgr doctor` lists the old data{absent}"
+        notes = self.await_members(run, self._has_backups(run.inputs())) + alone
+        return f"{name} has version {self.version}; `hamgr doctor` lists the old data{notes}"
 
     def undo(self, run: OperationAttempt) -> str:
         """End the conversion, admit the clients, and say which version is in use."""
@@ -99,7 +102,7 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         if not is_upgraded:
             return "the database runs with its former version and all commits"
         self._record(run)
-        return f"the database has version {self.version}; the replicas and backups follow"
+        return f"the database has version {self.version}; commits wait until a replica has it"
 
     def _task(self, *, is_held: bool) -> Task:
         return replace(super()._task(is_held=is_held), kind=TaskKind.UPGRADE, version=self.version)
@@ -127,6 +130,9 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         closed = (f"{self.app}-app",) if self.app and pause_s > WAIT_MAX_S else ()
         planned_until = run.checkpoint.planned_until or int(time.time()) + 2 * pause_s + 60
         run.save(closed=closed, planned_until=planned_until)
+        self._restore(run, self._task(is_held=False), self._holding_clients(run))
+
+    def _holding_clients(self, run: OperationAttempt) -> Callable[[StatusInputs], None]:
         due = 0.0
 
         def hold_clients(inputs: StatusInputs) -> None:
@@ -137,9 +143,9 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
             if time.monotonic() >= due:
                 self._order_poolers(run, "pause-poolers")
                 # Requests that waited for minutes would make the servers fail their checks.
-                due = math.inf if closed else time.monotonic() + RENEWAL_S
+                due = math.inf if run.checkpoint.closed else time.monotonic() + RENEWAL_S
 
-        self._restore(run, self._task(is_held=False), hold_clients)
+        return hold_clients
 
     def _admit_clients(self, run: OperationAttempt) -> None:
         self._order_poolers(run, "resume-poolers")

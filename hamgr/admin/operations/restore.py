@@ -13,7 +13,7 @@ from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.database.backups import BACKUP_JOB, Task, TaskKind, TaskState
 from hamgr.model.database.details import Details
 from hamgr.model.database.state import NO_BALLOT, Ballot, State
-from hamgr.model.database.summary import MemberSummary
+from hamgr.model.database.summary import BLOCKED, MemberSummary
 from hamgr.model.jobs import Run, RunState
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.times import format_time
@@ -64,12 +64,12 @@ class RestoreDatabase(Procedure, frozen=True):
     def run(self, run: OperationAttempt) -> str:
         """Restore the database."""
         run.remember("unchanged", lambda: self._require_unchanged(run))
-        self.install(run, f"restoring on {self.node}, beside the present data")
+        alone = self.install(run, f"restoring on {self.node}, beside the present data")
         absent = self.await_members(run)
         self.require_replaced(run)  # The first check may have asked an outdated primary.
         point = "the last archived commit" if self.target is None else format_time(self.target)
         name = f"{self.group}/{self.service}"
-        return f"{name} is at {point}; `hamgr doctor` lists the replaced data{absent}"
+        return f"{name} is at {point}; `hamgr doctor` lists the replaced data{absent}{alone}"
 
     def await_members(self, run: OperationAttempt, has_backups: bool = True) -> str:
         """Run the steps that follow `install`. Return a clause about absent members, or ""."""
@@ -107,10 +107,37 @@ class RestoreDatabase(Procedure, frozen=True):
         text = f"recovering the database on {self.node}"
         run.step(text, lambda: self._restore(run, self._task(is_held=True)))
 
-    def install(self, run: OperationAttempt, text: str = "replacing the database") -> None:
-        """Run the steps that replace the data, and wait for a primary. `stage` is optional."""
+    def install(self, run: OperationAttempt, text: str = "replacing the database") -> str:
+        """Run the steps that replace the data, and `await_copy`. `stage` is optional."""
         run.step(text, lambda: self._restore(run, self._task(is_held=False)))
         run.step("promoting the restored database", lambda: self.require_replaced(run))
+        return self.await_copy(run)
+
+    def await_copy(self, run: OperationAttempt, meanwhile: _Poll = _ignore) -> str:
+        """Run a step that waits until clients can commit (rule R14). Return a warning, or ""."""
+        last_contact = time.monotonic()
+
+        def obstacle(inputs: StatusInputs) -> str:
+            nonlocal last_contact
+            meanwhile(inputs)
+            if (primary := self._primary(inputs)) is None:
+                if time.monotonic() - last_contact >= SILENCE_S:
+                    raise OperationError("the primary has failed before a replica had its data")
+                return "the database has no primary"
+            last_contact = time.monotonic()
+            missing = "" if self._has_copy(inputs) else self._missing_replica(inputs)
+            blocked = BLOCKED in primary.details and (primary.problem or "commits wait")
+            return "; ".join(filter(None, (blocked, missing)))
+
+        def wait() -> str:
+            self._wait(run, obstacle)
+            if len(self._members(inputs := run.inputs())) == 1 or self._has_copy(inputs):
+                return ""
+            return (
+                "; warning: no replica runs, so there is no failover, and commits are on one disk"
+            )
+
+        return run.step("waiting for the first replica's copy", wait)
 
     def cancel(self, run: OperationAttempt) -> Ballot | None:
         """Wait for the end of the task. Return the origin then, or None if the member is silent."""
@@ -201,13 +228,17 @@ class RestoreDatabase(Procedure, frozen=True):
                 raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
             seen.add(remaining)
 
+    def _has_copy(self, inputs: StatusInputs) -> bool:
+        return any(member.state is State.STREAMING for member in self._members(inputs))
+
     def _missing_replica(self, inputs: StatusInputs) -> str:
+        missing = []
         for member in self._members(inputs):
             is_done = member.state in (None, State.PRIMARY, State.STREAMING)
             if not is_done and member.node not in standby_nodes(inputs):
                 detail = member.parsed.copy_progress or member.problem
-                return f"{member.node} is {member.state}: {detail}".removesuffix(": ")
-        return ""
+                missing.append(f"{member.node} is {member.state}: {detail}".removesuffix(": "))
+        return "; ".join(missing)
 
     def _missing_backup(self, inputs: StatusInputs) -> str:
         details = primary.parsed if (primary := self._primary(inputs)) else Details()

@@ -17,7 +17,7 @@ from hamgr.databases.postgresql.login import log_in
 from hamgr.databases.postgresql.programs import LIMITS, format_lsn
 from hamgr.databases.postgresql.session import CONNECT_TIMEOUT_S, READ_WRITE, PostgresqlSession, Row
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS, SAFE_COMMIT_LEVELS, replica_name
-from hamgr.databases.promotion.model import CommitMode, PromotionObservation
+from hamgr.databases.promotion.model import CommitMode, PromotionObservation, SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.summary import LOGIN_FAILS, LOGIN_REFUSED
 from hamgr.model.types import NodeName
@@ -195,6 +195,8 @@ class PeriodicWork:
             "FROM pg_control_checkpoint()"
         )
         # The first commit waits for a replica. The checkpoint's writes would prolong that outage.
+        # After a restore, no replica is named yet, and its copy waits for the checkpoint.
+        awaits_replica &= self._configuration.role.sync_replicas != SyncReplicas(())
         self._checkpoint_rounds += 1
         if awaits_replica and self._checkpoint_rounds <= CHECKPOINT_DELAY_ROUNDS:
             return

@@ -10,6 +10,8 @@ Replicas apply them to all current reports, to predict the outcome for their pro
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from hamgr.databases.promotion.history import Relation, relation
 from hamgr.databases.promotion.model import (
     NO_POSITION,
@@ -53,6 +55,14 @@ def is_replaced(origin: Ballot | None, record: SyncSet | None) -> bool:
     # Data of another origin has none of the commits that the record describes, however long its log
     # is.
     return record is not None and origin not in (None, record.origin)
+
+
+def record_for(origin: Ballot | None, record: SyncSet | None) -> SyncSet | None:
+    """Return the record by which data with this origin is judged (rule R15)."""
+    if record is None or record.former is None or origin != record.former.origin:
+        return record
+    # The upgraded data has no commit of its own yet, so the former record is still true.
+    return replace(record.former, voters=record.voters)
 
 
 def has_majority(record: SyncSet, reports: Iterable[PromotionReport]) -> bool:
@@ -118,7 +128,7 @@ def relies_on_restarted_member(record: SyncSet, reports: Sequence[PromotionRepor
 
 def awaited_members(own: PromotionReport, peers: Sequence[PromotionReport]) -> list[NodeName]:
     """Return the starting members whose positions may show that another has lost data (R5)."""
-    record = newest_sync_set((own, *peers))
+    record = record_for(own.origin, newest_sync_set((own, *peers)))
     # A member that was stopped may have been restored from a snapshot. If it were promoted while
     # the others start, the commits since the snapshot would be lost.
     if record and relies_on_restarted_member(record, (own, *peers)):
@@ -159,7 +169,7 @@ def evaluate(
     accepted the loss of commits. The node has failed to receive the log of those in `unusable`.
     """
     reports = [own, *peers]
-    record = newest_sync_set(reports)
+    record = record_for(own.origin, newest_sync_set(reports))
     if record is None:
         return (
             Evaluation(loss=CommitLoss.ACCEPTED) if forced else _evaluate_setup(policy, own, peers)

@@ -80,7 +80,7 @@ class Follower:
                 "start the node that has the new data, or repeat {}",
                 is_served=local.primary(now) is not None
                 or any(record and peer.origin == record.origin for peer in local.peers(now)),
-                otherwise="it gets a copy of the new data",
+                otherwise=self.error or "it gets a copy of the new data",
             )
             return f"{election.REPLACED}; {remedy}"
         if not seen.system:

@@ -199,7 +199,7 @@ class LocalState:
         A replica that is opened without a promotion stays on the primary's timeline. The last
         primary only extends its own branch.
         """
-        record = self.stored.sync_set
+        record = self._record
         return (
             self.seen.may_have_been_opened
             and self.stored.data is Data.VALID
@@ -237,7 +237,7 @@ class LocalState:
 
     def system(self, now: Instant) -> str:
         """Return the system identifier of the cluster's database, or "" if there is none yet."""
-        record = self.stored.sync_set or election.newest_sync_set(self.peers(now))
+        record = self._record or election.newest_sync_set(self.peers(now))
         return record.system if record is not None else ""
 
     @property
@@ -266,9 +266,13 @@ class LocalState:
         return None if self.stored.data is Data.NEW else self.stored.origin
 
     @property
+    def _record(self) -> SyncSet | None:
+        return election.record_for(self.origin, self.stored.sync_set)
+
+    @property
     def is_replaced(self) -> bool:
         """Whether the data has another origin than the database (rule R14)."""
-        return election.is_replaced(self.origin, self.stored.sync_set)
+        return election.is_replaced(self.origin, self._record)
 
     @property
     def is_described(self) -> bool:
@@ -302,13 +306,13 @@ class LocalState:
 
     @property
     def _end(self) -> Position | None:
-        stored, seen = self.stored, self.seen
+        stored, seen, record = self.stored, self.seen, self._record
         # Data that is being rebuilt, or has not streamed since, can lack commits that this member
         # has acknowledged. A candidate would count it as a copy of them.
-        if stored.data is not Data.VALID or not stored.sync_set or self.is_replaced:
+        if stored.data is not Data.VALID or not record or self.is_replaced:
             return None
         end = seen.end if self.is_replaying else None
-        if seen.system != stored.sync_set.system or not (seen.ready or self.final or end):
+        if seen.system != record.system or not (seen.ready or self.final or end):
             return None
         return history.position(stored.history, seen.timeline, end or seen.offset)
 

@@ -245,8 +245,8 @@ class Member:
             not problem and self.goal is not Goal.STOPPED and self.recovery.is_under_way(now)
         )
         report = self.local.report(self.state(), problem, is_recovering=is_recovering)
-        if self.goal is Goal.STOPPED:
-            report = replace(report, is_leaving=True)
+        if self.goal in (Goal.STOPPED, Goal.UNKNOWN):
+            report = replace(report, is_leaving=self.goal is Goal.STOPPED, is_idle=True)
         # A candidate must not expect a server that is about to stop to acknowledge its commits.
         if self._is_held and not self.is_primary:
             report = replace(report, position=None)
@@ -265,7 +265,9 @@ class Member:
     @property
     def is_ready_to_commit(self) -> bool:
         """Whether the server answers, and commits do not wait for a missing replica."""
-        return self.local.seen.ready and not (self._manager and self._manager.is_waiting)
+        record, manager = self.stored.sync_set, self._manager
+        is_waiting = manager and (manager.is_waiting or (record and record.awaits_copy))
+        return self.local.seen.ready and not is_waiting
 
     def problem(self, now: Instant) -> str | None:
         """Return the local fault that an operator should know of, or None."""
@@ -686,7 +688,7 @@ class Member:
         if (
             self.flush.is_suspect
             and policy.mode is CommitMode.SYNCHRONOUS
-            and len(record.members) > 1
+            and (len(record.members) > 1 or record.awaits_copy)
         ):
             # Alone in the sync set, this primary could neither commit nor be replaced (rule R12).
             policy = replace(policy, mode=CommitMode.STRICT)

@@ -90,6 +90,10 @@ class SyncSet(Struct, frozen=True, array_like=True):
     voters: tuple[NodeName, ...]
     origin: Ballot = NO_BALLOT
     """The ballot of the last restore from a backup. Only data with this origin counts (R14)."""
+    awaits_copy: bool = False
+    """No commit is acknowledged with this origin yet. The author is the only member (R14)."""
+    former: "SyncSet | None" = None
+    """With `awaits_copy` after an upgrade, the record of the data that it has replaced (R15)."""
 
     @property
     def order(self) -> tuple[Ballot, int]:
@@ -233,6 +237,8 @@ class PromotionReport(Struct, frozen=True, kw_only=True, array_like=True):
     archive: dict[str, int] = {}
     is_leaving: bool = False
     """The engine has ordered the server to stop."""
+    is_idle: bool = False
+    """The engine has not ordered the server to run, so the member copies no primary."""
 
 
 class SyncReplicas(NamedTuple):

@@ -76,7 +76,7 @@ class Promotion:
         local.store(history=history.extend(local.stored.history, branch), is_protected=False)
         local.detached = local.final = False
         self.is_complete = True
-        return Promote(sync_replicas_for(local.policy, local.node, record.members))
+        return Promote(sync_replicas_for(local.policy, record, record.members))
 
     def _is_catching_up(self, goal: PromotionReport, now: Instant) -> bool:
         offset = self._local.seen.offset
@@ -129,7 +129,8 @@ class Promotion:
         )
         if may_gain_replica and not self._loss and now - self._elected_at < REPLAY_WAIT:
             return None
-        if own.position is None:  # The data is adopted, so its past is unknown.
+        # Such data is adopted, so its past is unknown, unless it is the copy of restored data.
+        if own.position is None and not (record.awaits_copy and own.history):
             local.store(history=(Branch(NO_BALLOT, 0, own.timeline),))
         local.store(sync_set=record, data=Data.VALID, origin=record.origin)
         return self.decide(now, forced)
@@ -138,9 +139,11 @@ class Promotion:
         self, own: PromotionReport, promised: list[PromotionReport], peers: list[PromotionReport]
     ) -> SyncSet:
         policy, alone = self._local.policy, (own.node,)
-        previous = election.newest_sync_set((own, *promised))
+        previous = election.record_for(own.origin, election.newest_sync_set((own, *promised)))
         origin = previous.origin if previous else NO_BALLOT
         record = SyncSet(self.ballot, 0, own.node, own.system, alone, alone, origin)
+        if previous and previous.awaits_copy:
+            record = replace(record, awaits_copy=True, former=previous.former)
         if previous is None or self._loss is CommitLoss.ACCEPTED:
             # A voter without a record could not commit this one (rule R4). It joins by rule R7.
             present = (own.node, *(peer.node for peer in promised if peer.sync_set is not None))
@@ -151,7 +154,11 @@ class Promotion:
         alive = [peer for peer in peers if peer in promised or peer.node != previous.primary]
         able = [peer for peer in alive if not (peer.is_replaying or peer.is_lagging)]
         has_replica = any(peer.node in previous.members and peer.position for peer in able)
-        if self._loss or not (has_replica or policy.mode is CommitMode.STRICT):
+        if (
+            self._loss
+            or record.awaits_copy
+            or not (has_replica or policy.mode is CommitMode.STRICT)
+        ):
             return replace(record, voters=previous.voters)
         members = tuple(sorted({*previous.members, own.node}))
         return replace(record, members=members, voters=previous.voters)

@@ -4,6 +4,8 @@ Invariant: the restored data has no position until it is stored with its own ori
 interrupted restore never passes for a copy of the earlier commits.
 """
 
+from msgspec.structs import replace
+
 from hamgr.databases.promotion import election
 from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.model import (
@@ -78,12 +80,14 @@ class Restore:
         if seen.running:
             return Stop(clean=True)
         if self.is_installed and self._previous is not None:
-            node, voters = local.node, self._previous.voters
+            node, old = local.node, self._previous
             if not (seen.system and seen.timeline):
                 self.failure = seen.problem or "the restored data has disappeared"
                 return None
+            record = SyncSet(ballot, 0, node, seen.system, (node,), old.voters, ballot)
+            former = replace(old, former=None) if self.is_upgrade else None
             local.store(
-                sync_set=SyncSet(ballot, 0, node, seen.system, (node,), voters, ballot),
+                sync_set=replace(record, awaits_copy=True, former=former),
                 history=restored_history(ballot, seen.timeline),
                 data=Data.VALID,
                 origin=ballot,

@@ -67,7 +67,11 @@ def summarize(
         for report in (reports.get(node),)
     )
     ready = [report for report in reports.values() if report.ready or report.state is State.WAITING]
-    ready = [report for report in ready if not election.is_replaced(report.origin, record)]
+    ready = [
+        r
+        for r in ready
+        if not election.is_replaced(r.origin, election.record_for(r.origin, record))
+    ]
     obstacles = {
         report.node: election.evaluate(
             policy, report, [peer for peer in reports.values() if peer is not report], final=False
@@ -85,6 +89,8 @@ def summarize(
         return Summary(members=members, is_strict=policy.mode is CommitMode.STRICT)
     # A holder that has lost data is stopped after each refused promotion, but keeps its position.
     known = [r for r in reports.values() if r in ready or (r.has_lost_data and r.final)]
+    # A copy of upgraded data has every commit, even before it has a position (rule R15).
+    known = [r for r in known if not election.is_replaced(r.origin, record)] or known
     newest = max(known, key=lambda each: (_end(each), not each.unused, each.timeline, each.offset))
     unknown = {*policy.members} - {report.node for report in known}
     return Summary(

@@ -32,11 +32,13 @@ def is_committed(record: SyncSet, reports: Iterable[PromotionReport]) -> bool:
 
 
 def sync_replicas_for(
-    policy: Policy, primary: NodeName, members: Collection[NodeName]
+    policy: Policy, record: SyncSet, members: Collection[NodeName]
 ) -> SyncReplicas:
-    """Return the primary's setting for a sync set with these members."""
-    names = tuple(sorted(member for member in members if member != primary))
-    return SyncReplicas(names, required=bool(names) or policy.mode is CommitMode.STRICT)
+    """Return the setting of the record's author for a sync set with these members."""
+    names = tuple(sorted(member for member in members if member != record.primary))
+    return SyncReplicas(
+        names, bool(names) or record.awaits_copy or policy.mode is CommitMode.STRICT
+    )
 
 
 def needs_barrier(current: Collection[NodeName], target: Collection[NodeName]) -> bool:
@@ -85,6 +87,8 @@ class SyncSetManager:
         """Since when no replica that commits wait for has been streaming."""
         self._replaying: list[NodeName] = []
         """The members that must finish their replay before they can stream."""
+        self._expected_until: Instant = 0
+        """Until then, a replica counts as running, so that it may copy restored data (R14)."""
 
     @property
     def is_waiting(self) -> bool:
@@ -109,6 +113,13 @@ class SyncSetManager:
                 otherwise="",
             )
         )
+        if record.awaits_copy:
+            if policy.mode is not CommitMode.STRICT:
+                remedy = "run `hamgr standby` for each, to commit without a second copy"
+            return (
+                f"commits wait until {' or '.join(replicas)} has copied the restored or upgraded "
+                f"data; if none can, repair one, or {remedy}"
+            )
         if replaying := " or ".join(node for node in replicas if node in self._replaying):
             return f"commits wait until {replaying} has replayed its log; wait, or {remedy}"
         return (
@@ -130,7 +141,7 @@ class SyncSetManager:
         """
         target = self._target(policy, record, seen, reports, now)
         self._replaying = [node for node, report in reports.items() if report.is_replaying]
-        setting = self.sync_replicas or sync_replicas_for(policy, record.primary, record.members)
+        setting = self.sync_replicas or sync_replicas_for(policy, record, record.members)
         if not setting.required or any(name in seen.flushed for name in setting.names):
             self._waiting_since = None
         elif self._waiting_since is None:
@@ -143,8 +154,9 @@ class SyncSetManager:
         current = set(record.members)
         if len(current) > 1 and target - current:
             target |= current  # Members are added before others are removed.
-        with_barrier = needs_barrier(current, target)
-        wanted = sync_replicas_for(policy, record.primary, target if with_barrier else current)
+        # After a restore, the first commit must wait until its replica could also be promoted.
+        with_barrier = needs_barrier(current, target) and not record.awaits_copy
+        wanted = sync_replicas_for(policy, record, target if with_barrier else current)
         if wanted != self.sync_replicas:
             self.sync_replicas = self._barrier = None
             return SetSyncReplicas(wanted)
@@ -152,13 +164,15 @@ class SyncSetManager:
         # and would lose it with its disk (rule R4).
         if changed := _change_voters(policy, record, reports):
             return changed
-        if target == current:
+        may_wait = policy.mode is CommitMode.STRICT or now < self._expected_until
+        if target == current and (may_wait or not record.awaits_copy):
             self._barrier = None
             return None
         # The setting covers only later commits. Before the barrier, the replicas of the new record
         # can lack earlier ones, and one of them could be promoted.
         if with_barrier and not self._has_passed_barrier(wanted, seen):
             return None
+        record = replace(record, awaits_copy=False, former=None)
         return replace(record, version=record.version + 1, members=tuple(sorted(target)))
 
     def _has_passed_barrier(self, sync_replicas: SyncReplicas, seen: PromotionObservation) -> bool:
@@ -176,7 +190,7 @@ class SyncSetManager:
         now: Instant,
     ) -> set[NodeName]:
         """Return the members that the sync set should have."""
-        if policy.mode is CommitMode.ASYNCHRONOUS:
+        if policy.mode is CommitMode.ASYNCHRONOUS and not record.awaits_copy:
             return {record.primary}
         working = set()
         replicas = {*policy.members} - {record.primary, *policy.never_promote}
@@ -186,6 +200,9 @@ class SyncSetManager:
             if report is not None and report.is_leaving and len(replicas) == 1:
                 continue
             follows = report is not None and report.state is State.STREAMING and report.position
+            # A copy can take hours, and one that fails is repeated, so its progress is ignored.
+            if node not in self._progress or (report is not None and not report.is_idle):
+                self._expected_until = now + policy.replica_timeout
             if node not in self._progress:
                 self._progress[node] = _Progress(now)
             progress = self._progress[node]

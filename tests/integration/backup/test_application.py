@@ -152,6 +152,24 @@ def test_restore_returns_rows_and_files_soon_and_behind_a_maintenance_page(app: 
         pytest.xfail(f"benchmarks.md: hamgr added {excess_s:.1f} s to the restore")
 
 
+@pytest.mark.parametrize("installed", ["notes"], indirect=True)
+def test_first_work_after_a_restore_survives_the_loss_of_the_primary(app: App) -> None:
+    (_, at), primary, ledger = lose_attachment(app), app.holder("db"), Ledger()
+    primary.run(restore_command(at), RESTORE_S)
+    session = app.log_in()
+    ledger.write(session)
+    ledger.upload(session)
+    primary.power_off()
+
+    def is_verified() -> bool:
+        with suppress(*ERRORS):
+            ledger.assert_state(app.log_in(), time.time())
+            return True
+        return False
+
+    wait_for(is_verified, "a served user", RESTORE_S)
+
+
 def server_started(node: Node) -> float:
     """Return when systemd last began to start the server. The nodes have this machine's clock."""
     show = "systemctl show --value -p InactiveExitTimestampMonotonic hamgr-app-crm.web.service"

@@ -12,8 +12,9 @@ from hamgr.model.database.backups import LAST_PROVEN_RESTORE, RECOVERABLE_FROM
 from hamgr.options.times import format_time
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import wait_for
-from tests.integration.postgresql.writer import Writer
-from tests.soak.backups import WithRepositoryHost, wrong_commits
+from tests.integration.postgresql.first_copy import assert_no_commit, awaits_copy, copies_failing
+from tests.integration.postgresql.writer import Commit, Writer
+from tests.soak.backups import RESTORE_S, WithRepositoryHost, wrong_commits
 from tests.soak.database import running
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
@@ -113,6 +114,51 @@ def test_restore_without_a_member_and_a_second_restore_that_undoes_it(
     restore(cluster, late)
     assert not wrong_commits(cluster.current_rows(), commits, late)
     cluster.wait_healthy()
+
+
+@pytest.mark.parametrize("event", ["first commit", "end of the operation"])
+def test_primary_is_lost_right_after_a_restore(
+    cluster: WithRepositoryHost, writer: Writer, event: str
+) -> None:
+    primary, target = cluster.holder(), moment(cluster, writer)
+    timeline = writer.commits()[-1].timeline
+
+    def new_commits() -> list[Commit]:
+        return [each for each in writer.commits() if each.timeline > timeline]
+
+    restore(cluster, target, "--no-wait" if event == "first commit" else "")
+    wait_for(new_commits, "a commit on the restored data", RESTORE_S)
+    primary.power_off()
+    successor = cluster.holder(other_than=primary)
+    cluster.wait_written(writer)
+    commits = new_commits()
+    assert cluster.missing(successor, commits) == []
+    cluster.site.heal()
+    successor.attempt("hamgr operation wait", RESTORE_S)
+
+
+@pytest.mark.parametrize("way_on", ["repetition", "standby"])
+def test_restored_data_commits_nothing_while_the_copies_fail(
+    cluster: WithRepositoryHost, writer: Writer, way_on: str
+) -> None:
+    primary, target, commits = cluster.holder(), moment(cluster, writer), writer.commits()
+    with copies_failing(replicas := cluster.others(primary)):
+        restore(cluster, target, "--no-wait")
+        wait_for(lambda: awaits_copy(cluster, primary), "the restored primary", RESTORE_S)
+        assert_no_commit(writer)
+        if way_on == "standby":
+            for node in replicas:
+                primary.run(f"hamgr standby {node.name} --yes")
+            assert "warning" in primary.run("hamgr operation wait", RESTORE_S)
+        else:
+            primary.power_off()
+            assert replicas[0].attempt("hamgr operation wait", RESTORE_S).returncode == 1
+    if way_on == "repetition":
+        restore(cluster, target)
+    cluster.wait_written(writer)
+    assert not wrong_commits(cluster.current_rows(), commits, target)
+    for node in replicas if way_on == "standby" else ():
+        primary.run(f"hamgr resume {node.name}")
 
 
 def test_gap_of_a_lost_primary_is_closed_from_a_replica(

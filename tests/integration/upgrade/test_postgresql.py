@@ -13,6 +13,7 @@ import pytest
 
 from tests.integration.install import images
 from tests.integration.install.nodes import Node, wait_for
+from tests.integration.postgresql.first_copy import assert_no_commit, awaits_copy, copies_failing
 from tests.integration.postgresql.pooled import POOLER_PORT
 from tests.integration.postgresql.writer import DATABASE, Writer
 from tests.integration.upgrade import newer_postgresql
@@ -113,6 +114,19 @@ def test_power_cut_of_the_primary_fails_over_to_the_old_version(cluster, writer)
     successor = cluster.holder(other_than=primary)
     cluster.wait_written(writer)
     assert successor.attempt("hamgr operation wait").returncode == 1
+    cluster.site.heal()
+    cluster.wait_replicated(writer.commits(), OLD)
+
+
+def test_power_cut_before_the_first_copy_fails_over_to_the_old_version(cluster, writer):
+    primary = begin_conversion(cluster)
+    with copies_failing(replicas := cluster.others(primary)):
+        wait_for(lambda: awaits_copy(cluster, primary), "the upgraded primary", OPERATION_S)
+        assert_no_commit(writer)
+        primary.power_off()
+        cluster.holder(other_than=primary)
+        cluster.assert_nothing_lost(writer)
+    assert replicas[0].attempt("hamgr operation wait").returncode == 1
     cluster.site.heal()
     cluster.wait_replicated(writer.commits(), OLD)
 

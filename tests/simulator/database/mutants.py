@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from hamgr.databases.promotion import election, history, restore, suspension, sync_set
+from hamgr.databases.promotion import election, history, promotion, restore, suspension, sync_set
 from hamgr.databases.promotion.follower import Follower
 from hamgr.databases.promotion.local import LocalState
 from hamgr.databases.promotion.member import Member
@@ -290,6 +290,26 @@ def positions_kept_after_restore(stack: ExitStack) -> None:
     stack.enter_context(patch.object(restore, "restored_history", mutated))
 
 
+def commit_before_copy(stack: ExitStack) -> None:
+    """A primary commits alone although its record says that no commit has been acknowledged."""
+    setting = sync_set.sync_replicas_for
+
+    def mutated(policy: Any, record: SyncSet, members: Collection[NodeName]) -> object:
+        return setting(policy, replace(record, awaits_copy=False), members)
+
+    stack.enter_context(patch.object(sync_set, "sync_replicas_for", mutated))
+    stack.enter_context(patch.object(promotion, "sync_replicas_for", mutated))
+
+
+def former_data_returns_late(stack: ExitStack) -> None:
+    """The record still names the data from before an upgrade when the new data commits."""
+
+    def mutated(record: SyncSet, **changes: Any) -> SyncSet:
+        return replace(record, **(changes | {"former": record.former}))
+
+    stack.enter_context(patch.object(sync_set, "replace", mutated))
+
+
 MUTANTS: dict[str, Callable[[ExitStack], None]] = {
     mutant.__name__.replace("_", "-"): mutant
     for mutant in (
@@ -329,5 +349,7 @@ MUTANTS: dict[str, Callable[[ExitStack], None]] = {
         superseded_primary_found,
         replaced_data_counted,
         positions_kept_after_restore,
+        commit_before_copy,
+        former_data_returns_late,
     )
 }

@@ -31,6 +31,7 @@ from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
 from hamgr.databases.postgresql.programs import FIRST_USER_OID, WAL_FILE, wal_file_offset
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
+from hamgr.databases.promotion.model import SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
 
@@ -115,6 +116,9 @@ class BackupMonitor(ArchiveMonitor):
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
         if self._begins_history(catalog, primary):
+            # While no commit is possible, the former version can return and need the stanza (R15).
+            while files.role.sync_replicas == SyncReplicas(()):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
             await execute(*repository.command, "stanza-upgrade")
             self._catalog = None
             catalog = await self._read_catalog(repository)

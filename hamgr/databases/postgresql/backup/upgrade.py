@@ -68,20 +68,24 @@ class Conversion:
             raise ServerError(f"correct the settings for the new version: {error}") from None
 
     async def rehearse(self) -> float:
-        """Convert a backup of the running server, and discard it. Return the time in seconds."""
+        """Convert a backup of the running server, and discard it. Predict the pause in seconds."""
         files, layout, began = self._files, self._layout, time.monotonic()
+        copy_s = 0.0
 
         async def work() -> None:
+            nonlocal copy_s
             files.write_passfile()
             source = files.conninfo(files.service.node, "hamgr copy")
             await rebuild.fetch(layout, source, True, lambda at: self._progress(f"copying: {at}"))
+            copy_s = time.monotonic() - began
             self._new.rename(self._old)
             await self._convert(timeline=2)
 
         try:
             reserve = await run_blocking(lambda: copy_reserve(layout.data))
             await keeping_free(reserve, [layout.data], work())
-            took_s = time.monotonic() - began
+            # Commits also wait for the first replica, which copies the data once more (rule R14).
+            took_s = time.monotonic() - began + copy_s * (len(files.service.policy.members) > 1)
             if files.settings.backup is not None:
                 await self._check_pgbackrest()
             return took_s

@@ -14,7 +14,7 @@ from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.client import agent
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot, State
-from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.database.summary import BLOCKED, MemberSummary, Summary
 from hamgr.model.jobs import JobReply, Run, RunState, Trigger
 from hamgr.model.probes import Expectations, ExpectedApplication
 from hamgr.model.types import CheckState
@@ -43,6 +43,7 @@ class Site:
         self.cluster, self.primary = cluster, "n1"
         self.database, self.files, self.failing = 0, 0, ""
         self._installed, self.options = set(), []
+        self.replicas, self.details = (), {}
         cluster.amend_status = self._amend
         monkeypatch.setattr(agent, "run", self._command)
 
@@ -51,7 +52,8 @@ class Site:
         return any(group == "crm-app" for _, group, _ in self.cluster.running())
 
     def _amend(self, status):
-        summary = Summary(members=(MemberSummary(node=self.primary, state=State.PRIMARY),))
+        primary = MemberSummary(node=self.primary, state=State.PRIMARY, details=self.details)
+        summary = Summary(members=(primary, *self.replicas))
         now = datetime.now(UTC).isoformat()
         return replace(
             status, databases={"crm-db": {"db": summary}}, expected=EXPECTED, wall_clock=now
@@ -96,6 +98,28 @@ def test_restore_finishes_once_although_its_worker_keeps_dying(site):
     site.cluster.on_save = lambda: next(saves) % 5 == 4
     done(site.cluster, RestoreApp("crm"))
     assert site.database == 1 and site.files and site.is_served
+
+
+@pytest.mark.parametrize(
+    ("state", "details"), [(State.COPYING, {}), (State.STREAMING, {BLOCKED: "yes"})]
+)
+def test_application_stays_stopped_until_a_replica_could_take_over(site, state, details):
+    site.replicas, site.details = (MemberSummary(node="n2", state=state),), details
+    assert site.cluster.operate(RestoreApp("crm")).state == "failed"
+    assert site.database and not site.is_served
+    site.replicas = (
+        MemberSummary(node="n2", state=State.STREAMING),
+        MemberSummary(node="n3", state=State.COPYING),
+    )
+    site.details = {}
+    done(site.cluster, RestoreApp("crm"))
+    assert site.is_served
+
+
+def test_restore_without_a_running_replica_succeeds_with_a_warning(site):
+    site.replicas = (MemberSummary(node="n2", state=None),)
+    report = site.cluster.operate(RestoreApp("crm"))
+    assert report.state == "done" and "warning" in report.reason and site.is_served
 
 
 def test_restore_continues_on_the_next_primary(site):

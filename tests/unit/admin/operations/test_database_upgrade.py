@@ -10,8 +10,9 @@ from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.client import agent
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot, State
-from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.database.summary import BLOCKED, MemberSummary, Summary
 from hamgr.model.records import ConfigRecord
+from hamgr.model.types import SECOND
 from tests.unit.config.applications import TABLE, stored_text
 
 pytestmark = pytest.mark.quick
@@ -24,6 +25,8 @@ HELD = ["pause-poolers", "resume-poolers"]
     ("event", "expected", "orders", "is_recorded"),
     [
         ("success", "done", HELD, True),
+        ("slow copy", "done", HELD, True),
+        ("failover before the copy", "failed", HELD, False),
         ("rehearsal only", "done", [], False),
         ("version in use", "done", [], True),
         ("refusal of a replica", "failed", [], False),
@@ -35,10 +38,17 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
     cluster, sent = start(), []
     config = SimpleNamespace(applied=ConfigRecord(revision=1, document=stored_text(TABLE)))
     group, origin, primary = cluster.spec.groups[0].name, OLD, "n1"
+    copied_at = 0
 
     def amend(status):
+        nonlocal origin, primary
+        if event == "failover before the copy" and 0 < copied_at <= cluster.now:
+            origin, primary = OLD, "n2"
+        details = {BLOCKED: "yes"} if cluster.now < copied_at else {}
         members = (
-            MemberSummary(node=node, state=State.PRIMARY if node == primary else State.STREAMING)
+            MemberSummary(node=node, state=State.PRIMARY, details=details)
+            if node == primary
+            else MemberSummary(node=node, state=State.STREAMING)
             for node in ("n1", "n2")
         )
         process = replace(status.process, config_digest=config.applied.digest)
@@ -46,7 +56,7 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
         return replace(status, process=process, databases=databases)
 
     def answer(task: Task, node: str) -> TaskState:
-        nonlocal origin, primary
+        nonlocal origin, primary, copied_at
         if task.kind is TaskKind.REHEARSE and (event, node) != ("refusal of a replica", "n2"):
             return TaskState(result=TaskResult(pause_s=0 if event == "version in use" else 4))
         if task.kind is not TaskKind.UPGRADE:
@@ -56,7 +66,8 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
         if event == "failover":
             primary = "n2"
             return TaskState()
-        origin = NEW if event == "success" else OLD
+        copied_at = cluster.now + 8 * SECOND if "copy" in event else 0
+        origin = OLD if event == "error" else NEW
         return TaskState(result=TaskResult()) if origin == NEW else TaskState(error="no")
 
     def command(run_dir, request, *rest):
@@ -67,6 +78,7 @@ def test_outcome(start, monkeypatch, event, expected, orders, is_recorded):
         if request["do"] != "database":
             return cluster.command(run_dir, request, *rest)
         if request["operation"] in HELD:
+            assert request["operation"] == HELD[0] or cluster.now >= copied_at
             sent.append(request["operation"])
             return ""
         state = answer(json.decode(request["operation"], type=Task), request["node"])

@@ -1,69 +1,17 @@
 """Documented faults of the replication protocol. Each test states the correct behaviour."""
 
 import pytest
-from msgspec.structs import replace
 
 from hamgr.databases.promotion import scoring
-from hamgr.databases.promotion.model import CommitMode
 from hamgr.engine.inspect import snapshot
 from hamgr.model.database.state import State
 from hamgr.model.types import MILLISECOND, SECOND
-from tests.simulator.database.adversary import Adversary
-from tests.simulator.database.server import Data
 from tests.simulator.database.world import GROUP, DatabaseWorld
 from tests.simulator.scenario import Fault, Scenario
 from tests.support.limitations import expect, known_limitation
-from tests.unit.databases.promotion.situations import THREE, commits_during, member, started
+from tests.unit.databases.promotion.situations import commits_during, member, started
 
 pytestmark = pytest.mark.ci
-
-
-def restore_on_primary(run: Adversary) -> Data:
-    """Restore a backup on n1, and return that backup as soon as n1 is the primary again."""
-    backup = run.site.snapshot("n1").data
-    run.wait(3)
-    assert run.restore_backup("n1", backup) == ""
-    before = run.site.ledger.promotions
-    while run.site.ledger.promotions == before or not member(run, "n1").is_primary:
-        assert run.now < 60 * SECOND
-        run.tick()
-    return backup
-
-
-@pytest.mark.parametrize("waited_s", [20, pytest.param(0, marks=known_limitation("L280"))])
-def test_failover_after_a_restore(waited_s: int) -> None:
-    restore_on_primary(run := started())
-    run.wait(waited_s)
-    run.switch_off("n1")
-    run.wait(3)
-    run.promote("n2")
-    expect(commits_during(run, 20), "another member takes over")
-
-
-def test_restore_can_be_repeated_elsewhere_if_its_primary_fails_before_a_copy() -> None:
-    backup = restore_on_primary(run := started())
-    run.switch_off("n1")
-    run.wait(3)
-    run.promote("n2")
-    assert not commits_during(run, 5)
-    assert run.restore_backup("n2", backup) == ""
-    run.wait(3)
-    run.promote("n2")
-    assert commits_during(run, 20)
-
-
-@pytest.mark.parametrize(
-    ("mode", "commits"), [(CommitMode.SYNCHRONOUS, True), (CommitMode.STRICT, False)]
-)
-def test_strict_mode_does_not_commit_before_a_restore_is_copied(
-    mode: CommitMode, commits: bool
-) -> None:
-    restore_on_primary(run := started(replace(THREE, mode=mode)))
-    for name in ("n2", "n3"):
-        run.cut("log", "n1", name)
-    assert bool(commits_during(run, 20)) is commits
-    run.heal()
-    assert commits_during(run, 20)
 
 
 @pytest.mark.parametrize("opens", [True, pytest.param(False, marks=known_limitation("L38"))])

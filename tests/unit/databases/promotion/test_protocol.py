@@ -998,6 +998,23 @@ def test_upgrade_is_refused_while_only_the_primary_has_the_commits() -> None:
     assert member(run, "n1").upgrade(run.now)
 
 
+def lose_upgraded_primary_beside_former_data(*, is_alone: bool) -> None:
+    """No replica can copy. With `is_alone`, they are stopped, so that the primary commits."""
+    run = converting()
+    replicas = ("n2", "n3")
+    for name in replicas:
+        run.site.servers[name].repair_error = "the disk is full"
+    run.wait(5)
+    for name in replicas if is_alone else ():
+        member(run, name).stop()
+    run.wait(10)
+    run.switch_off("n1")
+    for name in replicas:
+        member(run, name).run_as_replica()
+    run.wait(3)
+    assert try_promotion(run, "n2") is not is_alone
+
+
 def restart_in_maintenance(run: Adversary, *names: str) -> None:
     for name in names:
         run.site.start_worker(name).paused = True
@@ -1166,6 +1183,8 @@ SCENARIOS: dict[str, Callable[[], object]] = {
     "superseded-primary-found": find_replaced_primary_in_maintenance,
     "replaced-data-counted": absent_member_is_forced_after_a_restore,
     "positions-kept-after-restore": absent_member_is_forced_after_a_restore,
+    "commit-before-copy": lambda: lose_upgraded_primary_beside_former_data(is_alone=False),
+    "former-data-returns-late": lambda: lose_upgraded_primary_beside_former_data(is_alone=True),
     "resumed-on-earlier-reports": grant_to_replaced_primary,
     "resumed-without-majority": grant_to_replaced_primary,
     "resumed-without-grant": lambda: test_suspended_primary_resumes_with_its_sync_set(False),
