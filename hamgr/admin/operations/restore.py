@@ -126,7 +126,7 @@ class RestoreDatabase(Procedure, frozen=True):
                 return "the database has no primary"
             last_contact = time.monotonic()
             missing = "" if self._has_copy(inputs) else self._missing_replica(inputs)
-            blocked = BLOCKED in primary.details and (primary.problem or "commits wait")
+            blocked = (primary.problem or "commits wait") if BLOCKED in primary.details else ""
             return "; ".join(filter(None, (blocked, missing)))
 
         def wait() -> str:
