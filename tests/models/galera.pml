@@ -1,4 +1,4 @@
-/* The restore of a Galera cluster: rules M2, M17 and M27 of docs/developer/self-electing.md.
+/* The restore of a Galera cluster: rules M2, M17, M27 and M29 of docs/developer/self-electing.md.
 
    Three members commit to one log. `at` is how much of it a member has, and `component` names the
    members at that commit. A member can leave at any time, so the order in which M27 has them leave
@@ -6,7 +6,8 @@
    absent ones may be anywhere.
 
    The assertions are that there is one group, that its founder has every commit, that the replaced
-   data never returns, and that a restore discards no commit that was made without its member. */
+   data never returns, that a restore discards no commit that was made without its member, and that
+   no client commits while the restored data has never been copied. */
 
 #ifndef BUG
 #define BUG none
@@ -18,7 +19,7 @@
 #define UNLESS(bug, condition) (BUG == bug || (condition))
 mtype = {
   none, restored_without_founding, last_component_ignored, restore_not_counted, ancestors_dropped,
-  request_outlives_join
+  request_outlives_join, writer_before_copy
 };
 
 #define BIT(n) (1 << (n))
@@ -27,7 +28,7 @@ mtype = {
 byte group = 7, last, at[3], component[3] = 7;
 byte restoring = NOBODY;
 byte has_restored_data;
-bool is_installed, was_passed_over;
+bool is_installed, was_passed_over, awaits_copy;
 
 #define COVERS(n, present, m) (!HAS(present, m) || at[n] >= at[m])
 #define IS_MOST_COMPLETE(n, present) \
@@ -50,7 +51,7 @@ inline commit(n) {
    then, the data names no component. */
 inline install(n) {
   assert(!group && !was_passed_over);
-  is_installed = true; has_restored_data = BIT(n); restoring = NOBODY; component[n] = 0;
+  is_installed = true; awaits_copy = true; has_restored_data = BIT(n); restoring = NOBODY; component[n] = 0;
   last = at[n] + (BUG != restore_not_counted);
   at[n] = (BUG == ancestors_dropped -> 0 : last)
 }
@@ -72,7 +73,7 @@ inline bootstrap(n, present) {
 /* The donor commits the new component first. */
 inline join(n, donor) {
   last < COMMITS && !HAS(group, n) && HAS(group, donor) ->
-    group = group | BIT(n); commit(donor); apply(n);
+    group = group | BIT(n); commit(donor); apply(n); awaits_copy = false;
     if
     :: restoring == n && BUG != request_outlives_join -> restoring = NOBODY; was_passed_over = false
     :: else -> skip
@@ -81,7 +82,8 @@ inline join(n, donor) {
 
 inline member(n, a, b) {
   if
-  :: last < COMMITS && HAS(group, n) -> commit(n)
+  :: last < COMMITS && HAS(group, n) && UNLESS(writer_before_copy, !awaits_copy) ->
+       assert(!is_installed || has_restored_data != BIT(n)); commit(n)
   :: HAS(group, n) && at[n] < last -> at[n] = last;
        component[n] = (at[a] == last -> component[a] : component[b])
   :: HAS(group, n) -> group = group & ~BIT(n)

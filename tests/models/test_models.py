@@ -81,6 +81,7 @@ BUGS = {
     "restore_not_counted": "galera",
     "ancestors_dropped": "galera",
     "request_outlives_join": "galera",
+    "writer_before_copy": "galera",
     "joined_unrecorded": "copies",
     "recorded_by_one": "copies",
     "recorded_without_mark": "copies",

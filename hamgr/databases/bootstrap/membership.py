@@ -35,6 +35,8 @@ FORCE_TTL: Duration = 120 * SECOND
 """How long an operator's permission to bootstrap without some members lasts."""
 RESTORE_TTL: Duration = 300 * SECOND
 """How long a member may take to become the founder for a restore (M27)."""
+COPY_EXPECTED_FOR: Duration = 10 * SECOND
+"""How long a founder with restored data waits for a copy after the last peer has stopped (M29)."""
 RETRY = RetryPolicy(SECOND, 30 * SECOND)
 """Bounds of the pause before an action is repeated. It doubles until the member works (M8)."""
 TURN_AFTER: Duration = 5 * SECOND
@@ -51,6 +53,10 @@ _BEHIND = (
 _DIFFERS = (
     "the rows of an unreplicated table can differ from the primary's; convert any table that "
     "`hamgr doctor` lists, and then run `hamgr database reinit` for this member"
+)
+AWAITS_COPY = (
+    "commits wait until another member has copied the restored data; if none can, repair one, or "
+    "run `hamgr standby` for each, to commit without a second copy"
 )
 _ALL_BEHIND = (
     "no running member has all the data that the database has committed, as after a restore from "
@@ -175,6 +181,8 @@ class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
     """The server is a primary whose test commit is blocked (M12)."""
     is_restoring: bool = False
     """The member's next bootstrap replaces the data with a backup (M27)."""
+    is_wanted: bool = False
+    """The agent has ordered the server to run."""
 
     @property
     def is_valid_primary(self) -> bool:
@@ -385,6 +393,9 @@ class SelfElectingMember:
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
         self._restoring_until: Instant = 0
+        self.awaits_copy = False
+        """Only this member has the restored data, so it must not become the writer (M29)."""
+        self._peer_wanted_at = now - COPY_EXPECTED_FOR
         # An earlier process of this member may have given a consent. If this one joined a group at
         # once, the founder could use that consent to form a second group.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
@@ -496,6 +507,7 @@ class SelfElectingMember:
             self.report,
             forced=now < self._forced_until,
             is_restoring=now < self._restoring_until,
+            is_wanted=bool(self.wanted),
             record=keeper.record,
             is_behind=self._is_behind(now),
             progress=keeper.position.progress,
@@ -523,12 +535,14 @@ class SelfElectingMember:
             problem = f"{', '.join(self.absent_voters(now))} may know of newer data"
             self.choice = Choice(problem=problem, needs_operator=True)
         self._negotiate(peers, now)
+        self._review_wait_for_copy(peers, now)
         if self.choice.step is None or self._is_bound(peers, now) or self.is_peer_connecting(now):
             self._joinable_since = now
         step = None if own.action or self.paused else self._next_step(peers, now)
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
+        obstacle = obstacle or (AWAITS_COPY if self.awaits_copy else None)
         if copies := self.awaited_copies(now):
             obstacle = f"waiting for a donor until the copy to {', '.join(copies)} is complete"
         mismatch = self._foreign(peers) or (_DIFFERS if _differs(own, peers.values()) else None)
@@ -536,6 +550,7 @@ class SelfElectingMember:
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
+            self.awaits_copy |= step.is_restore
             if step.action in _ENTERING:  # Otherwise the restore could discard later commits.
                 self._restoring_until = 0
         return step
@@ -566,6 +581,7 @@ class SelfElectingMember:
         is_primary = server.phase is ServerPhase.PRIMARY
         can_write = not (server.is_disk_full or self.stall.flush.is_stalled)
         is_usable = is_primary or (server.phase is ServerPhase.REPLICA and can_write)
+        is_usable = is_usable and not self.awaits_copy
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         peers = self.peers(now)
         if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
@@ -616,6 +632,15 @@ class SelfElectingMember:
         """End the group with this member last, so that it is the founder of the next (M27)."""
         self._restoring_until = now + RESTORE_TTL
         self.report = replace(self.report, is_restoring=True)
+
+    def _review_wait_for_copy(
+        self, peers: Mapping[NodeName, BootstrapReport], now: Instant
+    ) -> None:
+        """End the wait if a peer has the restored data, or none is going to copy it (M29)."""
+        if any(peer.is_wanted for peer in peers.values()):
+            self._peer_wanted_at = now
+        has_copy = any(peer.server.phase in WORKING for peer in peers.values())
+        self.awaits_copy &= not has_copy and now - self._peer_wanted_at < COPY_EXPECTED_FOR
 
     def _has_primary(self, now: Instant) -> bool:
         return any(peer.is_valid_primary for peer in self.peers(now).values())

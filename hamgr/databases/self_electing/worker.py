@@ -186,7 +186,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     async def _promote(self, server: SelfElectingServer, switchover: bool) -> Result:
         error = ""
-        if switchover and not self._is_primary():
+        if switchover and not (self._is_primary() or self._member.awaits_copy):
             error = await self._switch_over(server)
         if self._is_primary():
             return Result(True, ObservedState.PROMOTED)

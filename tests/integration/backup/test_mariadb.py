@@ -7,6 +7,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import datetime
 
@@ -18,6 +19,7 @@ from tests.integration.app.products import Wordpress
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
 from tests.integration.mariadb.cluster import Galera
+from tests.integration.postgresql.first_copy import assert_no_commit
 from tests.integration.postgresql.writer import Commit
 from tests.soak.backups import KEY_FILE, PASSPHRASE, RESTORE_S, wrong_commits
 from tests.soak.database import Options, running
@@ -174,6 +176,30 @@ def test_restore_outlasts_an_absent_member_and_a_power_cut_and_can_be_undone(clu
 
     cluster.restore(format_time(before))
     assert not wrong_commits(cluster.present_rows(cluster.holder()), commits, before)
+
+
+def test_restored_data_gets_no_commit_until_a_second_member_has_it(cluster: BackedUp):
+    founder, replicas = cluster.holder(), cluster.replicas()
+    target, writer = cluster.moment(), cluster.writers[0]
+    transfer = "/usr/bin/wsrep_sst_mariabackup"
+
+    def is_waiting() -> bool:
+        return "copied the restored data" in cluster.member(founder).get("problem", "")
+
+    for node in replicas:
+        node.run(f"chmod -x {transfer}")
+    with ThreadPoolExecutor() as pool:
+        try:
+            restore = pool.submit(cluster.restore, format_time(target))
+            wait_for(is_waiting, "the restore", RESTORE_S)
+            assert_no_commit(writer)
+            assert not restore.done()
+        finally:
+            for node in replicas:
+                node.run(f"chmod +x {transfer}")
+        restore.result()
+    cluster.wait_written()
+    cluster.wait_replicating()
 
 
 def test_total_power_cut_loses_nothing_and_a_new_backup_ends_the_gap(cluster: BackedUp):

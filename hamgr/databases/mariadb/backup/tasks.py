@@ -17,7 +17,13 @@ from hamgr.adapters.restic import MissingRepository
 from hamgr.databases.backup.monitor import NO_BACKUP, AccessCheck, ArchiveMonitor, require_writable
 from hamgr.databases.backup.scratch import claim_directory, remove_tree
 from hamgr.databases.bootstrap import transactions
-from hamgr.databases.bootstrap.membership import WORKING, Action, SelfElectingMember, ServerPhase
+from hamgr.databases.bootstrap.membership import (
+    AWAITS_COPY,
+    WORKING,
+    Action,
+    SelfElectingMember,
+    ServerPhase,
+)
 from hamgr.databases.mariadb.backup.archive import Ancestry, LogArchive, free_space, scratch
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.backup.recovery import DATA, LogRecovery, require_space
@@ -280,6 +286,11 @@ class MariadbBackups(BackupTasks):
                 "`hamgr database status`, and repeat the command"
             )
         self._transactions = transactions.union((self._transactions, staged.transactions))
+        # A copy can take hours, and the operation would give up waiting for a writer (rule M29).
+        self._installing = ""
+        progress(AWAITS_COPY)
+        while member.awaits_copy:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
 
 
 def _target(task: Task) -> int | None:

@@ -186,6 +186,36 @@ def test_join_is_abandoned_when_the_group_has_dissolved():
     assert joining.decide(0).action is Action.STOP
 
 
+def restored_founder():
+    peers = [replace(report(node, has="g:1"), is_wanted=True) for node in ("n2", "n3")]
+    founder = member(report("n1", has="g:1-2"), *peers)
+    founder.restore(0)
+    founder.decide(0)
+    for peer in peers:
+        founder.receive(replace(peer, consent=founder.report.proposal), 0)
+    assert founder.decide(0).is_restore
+    founder.completed(None, report("n1", ServerPhase.REPLICA, "g:1-3").server, 0)
+    return founder
+
+
+@pytest.mark.parametrize(
+    ("phase", "is_wanted", "may_write"),
+    [
+        (ServerPhase.RECOVERING, True, False),
+        (ServerPhase.STOPPED, True, False),
+        (ServerPhase.REPLICA, True, True),
+        (ServerPhase.STOPPED, False, True),
+    ],
+)
+def test_restored_founder_may_write_after_a_copy_or_if_none_is_coming(phase, is_wanted, may_write):
+    founder, scores = restored_founder(), []
+    for now in range(0, 60 * SECOND, SECOND):
+        founder.receive(replace(report("n2", phase), is_wanted=is_wanted), now)
+        founder.decide(now)
+        scores.append(founder.score(now)[0] >= 0)
+    assert (scores[0], scores[-1]) == (phase is ServerPhase.REPLICA, may_write)
+
+
 def simulate(seed):
     model = Model(seed)
     model.run(200, faults=True)
