@@ -72,6 +72,8 @@ class Follower:
         data, seen, expected = local.stored.data, local.seen, local.system(now)
         if not seen.is_changed_by_rewind:
             data = local.stored.before_rewind or data
+        elif data is Data.NEW:
+            return "a rewind has left the data unusable; the node needs a primary to copy"
         if not local.examined or data is Data.REBUILDING or not expected:
             return None
         if local.is_replaced:
@@ -127,6 +129,9 @@ class Follower:
         # would run on damaged data.
         if local.stored.before_rewind is not None and seen.is_changed_by_rewind is False:
             local.store(data=local.stored.before_rewind, before_rewind=None)
+        # The node has lost its state during a rewind, and only the data still shows that.
+        if local.stored.data is Data.NEW and seen.is_changed_by_rewind and local.stored.sync_set:
+            local.store(data=Data.REBUILDING)
         if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
             self._ballot, self._failures, self._retry_at = local.stored.promised, 0, 0
             self._copy_reason = self.error = None

@@ -72,7 +72,8 @@ class Adversary:
                 return "no recovery", obstacle
             if obstacle := self.interrupt() or self.interrupt_restore(backup) or self.lose_state():
                 return "no recovery", obstacle
-            if obstacle := self.interrupt_upgrade():
+            # After the loss of a state, the database may rightly wait for an operator.
+            if not self.site.obstacle() and (obstacle := self.interrupt_upgrade()):
                 return "no recovery", obstacle
         except Violation as violation:
             return violation.args[0], violation.args[1]

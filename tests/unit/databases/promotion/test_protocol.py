@@ -1253,7 +1253,7 @@ def test_driver_learns_of_a_shared_timeline_number(monkeypatch: pytest.MonkeyPat
     pytest.fail("no copy has named the shared timeline")
 
 
-@pytest.mark.parametrize("seed", [*range(10), 65, 174])
+@pytest.mark.parametrize("seed", [*range(10), 12, 65, 88, 174])
 def test_adversary_causes_no_loss_and_the_database_recovers(seed: int) -> None:
     assert Adversary(seed).run() == ("", "")
 
