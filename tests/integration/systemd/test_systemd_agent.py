@@ -10,9 +10,8 @@ import pytest
 
 from hamgr.adapters.process.cgroup import NO_SESSION
 from tests.integration.agent.machine import zookeeper
-from tests.integration.systemd.sessions import Sessions, detach
 from tests.integration.systemd.systemd_node import SystemdNode
-from tests.integration.systemd.units import install
+from tests.integration.systemd.units import Sessions, detach, install
 from tests.support.netns import eventually
 
 pytestmark = pytest.mark.nightly

@@ -10,9 +10,18 @@ import pytest
 
 from hamgr.adapters.process import cgroup, outdated
 from hamgr.model.types import MILLISECOND, ObservedState
-from tests.integration.systemd.sessions import AS_NOBODY, Sessions, detach
 from tests.integration.systemd.systemd_node import ROOT
-from tests.integration.systemd.units import SHORT, Driver, booted, driven, drop_in, install
+from tests.integration.systemd.units import (
+    AS_NOBODY,
+    SHORT,
+    Driver,
+    Sessions,
+    booted,
+    detach,
+    driven,
+    drop_in,
+    install,
+)
 from tests.support.drivers import systemd_services
 from tests.support.netns import eventually
 
