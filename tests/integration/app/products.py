@@ -279,6 +279,7 @@ class Odoo(Product):
     profile = "odoo"
     packages = (
         *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
+        *("pgbackrest", "zstd", "restic", "nginx-light"),  # NGINX serves the single server.
         *odoo_cache.DEPENDENCIES,
     )
     options = "--set settings.workers=2"
