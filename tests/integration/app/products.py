@@ -288,6 +288,10 @@ class Odoo(Product):
     def shared(self) -> list[Path]:
         return [Path(f"{odoo_cache.root()}{path}:{path}") for path in odoo_cache.PATHS]
 
+    def install_software(self, node: Node) -> None:
+        # Only a single server needs the image's NGINX, whose default site holds the proxy's port.
+        node.run("systemctl disable --now nginx.service")
+
     def assert_closed(self, node: Node, browser: Browser) -> None:
         for path in ("/web/database/manager", "/web/%64atabase/selector"):
             with pytest.raises(OSError, match="HTTP status 403"):
