@@ -7,7 +7,13 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from hamgr.admin.apps.secrets import AppError, AppSecrets
-from hamgr.config.apps.application import ADMIN_PASSWORD, DATABASE_PASSWORD, RUN_ROOT, Application
+from hamgr.config.apps.application import (
+    ADMIN_PASSWORD,
+    APACHE_SPARE_WORKERS,
+    DATABASE_PASSWORD,
+    RUN_ROOT,
+    Application,
+)
 from hamgr.config.apps.profile import SESSIONS, SHIPPED
 from hamgr.config.apps.table import POSTGRESQL
 from hamgr.config.expansion import STOP_WITHIN
@@ -240,6 +246,7 @@ def _apache_settings(app: Application, name: str) -> str:
     proxies = (str(address) for addresses in app.nodes.values() for address in addresses)
     own = {
         "document_root": app.render(server.document_root),
+        "processes": str(app.concurrency(name) + APACHE_SPARE_WORKERS),
         "proxies": " ".join(("127.0.0.1", *proxies)),
     }
     further = _joined((*_shared_directory_rules(app), *server.directives))

@@ -1,5 +1,6 @@
 """One application of a revision: its names, ports, paths and template variables. No I/O."""
 
+import math
 import shlex
 import tomllib
 from base64 import urlsafe_b64encode
@@ -15,6 +16,7 @@ from hamgr.config.apps.profile import (
     MAIN_FILE,
     MAIN_SERVER,
     VARIABLE,
+    WORKERS,
     AppProfile,
     ProfileDirectory,
     ProfileProcess,
@@ -59,6 +61,9 @@ URGENT = "urgent"
 DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
 POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
 """Positions within an application's ports. Galera needs three."""
+APACHE_WORKERS = 50
+APACHE_SPARE_WORKERS = 4
+"""Apache's processes beyond its concurrency. They answer the checks while the others are busy."""
 
 
 @lru_cache(maxsize=16)
@@ -66,6 +71,8 @@ def parse_profile(text: str) -> AppProfile:
     """Return a profile that has been validated."""
     profile = convert(AppProfile, tomllib.loads(text), Issues({}))
     assert profile is not None, "the configuration is valid"
+    if any(each.document_root for each in profile.server.values()):
+        return structs.replace(profile, settings={WORKERS: APACHE_WORKERS, **profile.settings})
     return profile
 
 
@@ -320,9 +327,21 @@ class Application:
         servers = {
             name: each
             for name, each in self.profile.server.items()
-            if name == MAIN_SERVER or each != ProfileServer(routes=each.routes, port=each.port)
+            if name == MAIN_SERVER
+            or each
+            != ProfileServer(routes=each.routes, port=each.port, concurrency=each.concurrency)
         }
         return {**servers, **self.profile.service, **self.profile.scheduler}
+
+    def concurrency(self, server: str) -> int:
+        """Return how many requests a server works on at once on one node, or 0 if that is unknown.
+
+        Raises ValueError only for a profile or settings that the validation rejects.
+        """
+        declared = self.profile.server[server]
+        default = "{{settings.workers}}" if declared.document_root else 0
+        product = self.render(str(declared.concurrency or default))
+        return math.prod(int(factor) for factor in product.split("*"))
 
     @property
     def units(self) -> dict[str, str]:

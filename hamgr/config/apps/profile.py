@@ -19,6 +19,8 @@ from hamgr.options.values import LongTimeSpan, Scalar, TimeSpan
 SHIPPED = Path(__file__).parent / "profiles"
 MAIN_FILE = "profile.toml"
 MAIN_SERVER = "web"
+WORKERS = "workers"
+"""The setting for the number of a server's processes. Every profile that uses Apache has it."""
 SESSIONS = "sessions"
 """The shared directory in which PHP keeps its sessions, if the profile has it."""
 VARIABLE = re.compile(r"\{\{ *([\w.-]+) *\}\}")
@@ -87,6 +89,9 @@ class ProfileServer(ProfileService, frozen=True, kw_only=True):
     application uses PHP's sessions."""
     directives: tuple[str, ...] = ()
     """Further lines for Apache's configuration."""
+    concurrency: Scalar = 0
+    """How many requests one node's server works on at once: a number, or a product such as
+    `"{{settings.workers}} * 8"`. 0 means no limit, or `settings.workers` for Apache."""
     routes: tuple[str, ...] = ()
     """Paths that this server gets, with all below them. A server with nothing but routes and a
     port stands for a second port of the server `web`."""

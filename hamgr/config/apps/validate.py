@@ -13,6 +13,7 @@ from hamgr.config.apps.profile import (
     MAIN_FILE,
     MAIN_SERVER,
     VARIABLE,
+    WORKERS,
     AppProfile,
     ProfileProcess,
     is_inline,
@@ -49,6 +50,8 @@ def check_application(app: Application, issues: Issues) -> bool:
             issues.error(path, "gives users no URL; set address, hostname or both")
     except ValueError as error:
         issues.error((*path, "address"), str(error))
+    if not re.fullmatch(r"[1-9][0-9]{0,3}", str(app.table.settings.get(WORKERS, 1))):
+        issues.error((*path, "settings", WORKERS), "is not valid; write a number from 1 to 9999")
     if len(issues.errors) == known and _check_profile(app, issues):
         _check_table(app, path, issues)
         _check_settings(app, path, issues)
@@ -157,6 +160,7 @@ def _check_profile(app: Application, outer: Issues) -> bool:
     if convert(AppProfile, tree, issues) is not None:
         _check_parts(app, issues)
         _check_combinations(app.profile, issues)
+        _check_concurrency(app, issues)
         _check_files(app, issues)
         for path, value in _strings(tree, ()):
             _check_text(app, path, value, issues)
@@ -208,6 +212,18 @@ def _check_combinations(profile: AppProfile, issues: Issues) -> None:
                 ("scheduler", name, "schedule"),
                 "excludes unit, before and restart_with_primary; write only a command",
             )
+
+
+def _check_concurrency(app: Application, issues: Issues) -> None:
+    for name in app.profile.server:
+        with suppress(ValueError):
+            if app.concurrency(name) >= 0:
+                continue
+        issues.error(
+            ("server", name, "concurrency"),
+            'is not a number; write one, or a product such as "{{settings.workers}} * 8"'
+            " of settings that are numbers",
+        )
 
 
 def _check_process(process: ProfileProcess, has_image: bool, path: KeyPath, issues: Issues) -> None:
