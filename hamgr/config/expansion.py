@@ -1,11 +1,11 @@
 """Expands each `[app]` table into ordinary groups and checks. The result depends only on the text.
 
-A table of the file that has the name of a generated one overrides its keys. Services and jobs are
-matched by name.
+A table of the file that has the name of a generated one is merged into it by `config.overrides`.
 """
 
 import shlex
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from hamgr.config.apps import application as names
@@ -13,6 +13,7 @@ from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracke
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
 from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, RESTARTING, TESTING
 from hamgr.config.apps.validate import check_application, check_conflicts
+from hamgr.config.overrides import Overrides
 from hamgr.config.schema import Config
 from hamgr.drivers.checks.settings import KINDS
 from hamgr.model.timing import watchdog_reset_time
@@ -85,6 +86,7 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
         elif not app.is_installed and isinstance(own := tree.get("group"), dict):
             tree["group"] = {name: own[name] for name in own if name not in app.adoption.groups}
         _add(tree, "group", groups, app, issues)
+        _check_directives(tree, app, issues)
         _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
     finished = [app.name for app in valid if is_preview or app.is_installed]
     _drop_unused_overrides(tree, config.app.keys() - finished)
@@ -369,39 +371,31 @@ def _add(
     if not isinstance(tables := tree.setdefault(kind, {}), dict):
         return
     origin: KeyPath = ("app", app.name)
+    overrides = Overrides(issues=issues, origin=origin, late_directive=_DROP_FORGED_ADDRESS)
     for name, table in generated.items():
         own, path = tables.get(name), (kind, name)
         if own is None:
             issues.origins[path] = origin
-        tables[name] = _merged(table, {} if own is None else own, path, origin, issues)
+        for key in table.keys() & {"service", "job"}:
+            issues.origins.update({(*path, key, i): origin for i in range(len(table[key]))})
+        tables[name] = table if own is None else overrides.merged(table, own, path, path)
     database = (kind, f"{app.name}-db", "service", 0)
     issues.origins[*database, "backup"] = (*origin, "backup")
     issues.origins[kind, app.group("address"), "vips"] = (*origin, "address")
 
 
-def _merged(generated: Any, own: Any, path: KeyPath, origin: KeyPath, issues: Issues) -> Any:
-    # The credentials of one repository do not apply to another.
-    if not (isinstance(generated, dict) and isinstance(own, dict)) or "repository" in own:
-        return own
-    merged = generated | {
-        key: _merged(generated.get(key), value, (), origin, issues) for key, value in own.items()
-    }
-    for key in ("service", "job") if path else ():
-        entries = own.get(key, [])
-        if not isinstance(entries, list) or not all(isinstance(each, dict) for each in entries):
-            continue
-        remaining, items = dict(enumerate(entries)), list[Table]()
-        for item in generated.get(key, ()):
-            index = next(
-                (i for i, each in remaining.items() if each.get("name") == item["name"]), -1
-            )
-            issues.origins[*path, key, len(items)] = origin if index < 0 else (*path, key, index)
-            items.append(_merged(item, remaining.pop(index, {}), (), origin, issues))
-        for index, item in remaining.items():
-            issues.origins[*path, key, len(items)] = (*path, key, index)
-            items.append(item)
-        merged |= {key: items} if items else {}
-    return merged
+def _check_directives(tree: Table, app: Application, issues: Issues) -> None:
+    """Refuse the action that accepts a request without evaluating HAProxy's further rules."""
+    group = app.group("proxy")
+    # An unfinished installation has no proxy, and the conversion reports values of a wrong type.
+    with suppress(LookupError, TypeError, AttributeError):
+        for index, line in enumerate(tree["group"][group]["service"][0]["directives"]):
+            if line.split()[:2] == ["http-request", "allow"]:
+                issues.error(
+                    ("group", group, "service", 0, "directives", index),
+                    "`http-request allow` would skip the rules against forged headers; write "
+                    "`http-request deny unless CONDITION`",
+                )
 
 
 def _drop_unused_overrides(tree: Table, unfinished: Iterable[str]) -> None:

@@ -123,7 +123,8 @@ class LostSite:
                 assert backup is not None, "the configuration is valid"
                 stanza = backup.stanza_name(self.config.cluster.name, f"{group}.{service['name']}")
                 kept = {key: service[key] for key in ("parameters", "version") if key in service}
-                return {"name": "db", **kept, "backup": service["backup"] | {"stanza": stanza}}
+                explicit = {"stanza": stanza, "encryption_key_file": backup.encryption_key_file}
+                return {"name": "db", **kept, "backup": service["backup"] | explicit}
         raise AppError(f"the group {group} had no backups, so the database cannot be recovered")
 
     def omitted(self, hosts: list[str]) -> list[str]:

@@ -209,6 +209,23 @@ def test_client_of_an_application_cannot_forge_its_address(balancer, listen, key
 
 
 @pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
+def test_override_takes_the_address_and_replaces_the_page_but_keeps_the_filter(
+    balancer, listen, keys
+):
+    own = [
+        f"http-request set-src hdr_ip(X-Forwarded-For,-1) if {{ src {VIP} }}",
+        "http-error status 503 content-type text/plain hdr X-Page own string later",
+        "http-request deny deny_status 503 if { path /closed }",
+    ]
+    override = f'[[group.crm-proxy.service]]\nname = "web"\ndirectives = {json.dumps(own)}\n'
+    [proxy] = valid(stored_text() + override).group["crm-proxy"].service
+    balancer.start(f"{keys}directives = {json.dumps(proxy.settings.directives)}")
+    get(listen, **{"X-Forwarded-For": "forged, 198.51.100.7", "X-Real-IP": "forged"})
+    assert seen[0][2]["x-forwarded-for"] == ["198.51.100.7"] and "forged" not in str(seen[0][2])
+    assert get(listen, "/closed")[0].getheader("X-Page") == "own"
+
+
+@pytest.mark.parametrize("balancer", ["haproxy"], indirect=True)
 def test_profile_can_take_the_address_from_a_trusted_proxy(balancer, listen, keys):
     trust = f"http-request set-src hdr_ip(X-Forwarded-For,-1) if {{ src {VIP} }}"
     profile = f'{MINIMAL}\n[proxy]\ndirectives = ["{trust}"]\n'
