@@ -22,6 +22,8 @@ from tests.integration.crm import creme_cache
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql import tryton, tryton_cache
 
+BROKEN_CODE = "/etc/broken-code"
+
 
 class Product(ABC):
     """An application's software, and its user."""
@@ -52,6 +54,28 @@ class Product(ABC):
 
     def assert_notifies(self, session: Session) -> None:  # noqa: B027
         """Fail unless the application pushes new messages to a user, if it has that feature."""
+
+    def break_code(self, node: Node) -> None:
+        """Make a node answer 500 to all but static files, at once and also after a reboot.
+
+        This and `probe` need the code that `install_software` adds to Odoo, WordPress and notes.
+        """
+        node.write(BROKEN_CODE, "")
+
+    def repair_code(self, node: Node) -> None:
+        """End the effect of `break_code`, if there is one."""
+        node.file(BROKEN_CODE).unlink(missing_ok=True)
+        node.flush()
+
+    @staticmethod
+    def probe(seconds: float = 0, *, padding: int = 0, status: int = 200) -> str:
+        """Return a path that occupies a worker for `seconds`, without CPU time or a login.
+
+        The answer to GET or POST has `status`, a JSON object and `padding` spaces. The keys are
+        `node` (its name), `client` (the address that the application sees), `received` (bytes in
+        the request's body), and `began` and `ended` (seconds on the shared monotonic clock).
+        """
+        return f"/probe?seconds={seconds:g}&padding={padding}&status={status}"
 
     @abstractmethod
     def log_in(self, browser: Browser, password: str) -> Session:
@@ -289,6 +313,10 @@ class Odoo(Product):
         return [Path(f"{odoo_cache.root()}{path}:{path}") for path in odoo_cache.PATHS]
 
     def install_software(self, node: Node) -> None:
+        # `odoo.addons` is a namespace package, so a new database gets this without any setting.
+        libraries = node.run("python3 -c 'import site; print(site.getsitepackages()[0])'").strip()
+        for file in Path(__file__).with_name("odoo_probe").glob("*.py"):
+            node.write(f"{libraries}/odoo/addons/probe/{file.name}", file.read_text())
         # Only a single server needs the image's NGINX, whose default site holds the proxy's port.
         node.run("systemctl disable --now nginx.service")
 
@@ -427,6 +455,8 @@ class Wordpress(Product):
     def install_software(self, node: Node) -> None:
         plugin = Path(__file__).with_name("wordpress") / "plugin.php"
         node.write(f"{self.CONTENT}/mu-plugins/test.php", plugin.read_text())
+        probe = plugin.with_name("probe.php")
+        node.write(f"{self.CONTENT}/mu-plugins/probe.php", probe.read_text())
 
     def assert_closed(self, node: Node, browser: Browser) -> None:
         denied = ["/wp-admin/install.php", "//wp-admin/%69nstall.php/x", "/wp-cron.php"]
