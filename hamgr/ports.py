@@ -26,6 +26,7 @@ from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
 from hamgr.model.restarts import RestartFacts
 from hamgr.model.spec import ClusterSpec
+from hamgr.model.traffic import ProxyTraffic
 from hamgr.model.types import (
     CheckState,
     DeviceName,
@@ -338,6 +339,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """The problem gets the code `not_replicating` instead of `service_problem`."""
     backends: tuple[BackendStatus, ...] = ()
     """The backends, if the service is a load balancer."""
+    traffic: ProxyTraffic | None = None
+    """The clients' requests, if the service is a proxy that measures them."""
     crash_times: tuple[Instant, ...] = ()
     """When a server that the driver itself restarts has crashed in the last five minutes."""
     certificates: dict[str, str] = {}

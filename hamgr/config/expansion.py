@@ -302,6 +302,8 @@ def _proxy(app: Application) -> Table:
         "redirect_port": app.table.http_port,
         "cert_file": app.certificate_file,
         "algorithm": "least-connections",
+        "access_log": True,
+        "measure_requests": True,
         "backends": {"group": app.group("app"), "port": app.ports[MAIN_SERVER]},
         "routes": [
             {"path": path, "port": app.ports[name]}

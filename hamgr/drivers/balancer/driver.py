@@ -120,6 +120,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
+        self._log_directory = os.environ.get("HAMGR_LOG_DIR") or context.state_dir
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
         """Replace the services. The workers of removed services end."""
@@ -225,6 +226,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             settings=self._settings[service.key],
             group=group,
             directory=str(self.context.run_dir / "@".join(service.key)),
+            access_log=f"{self._log_directory}/{'@'.join(service.key)}.log",
             unit=self.unit(service),
             listens_on_vip=self._listens_on_vip(service),
             paused=service.group in topology.maintenance,

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from zlib import crc32
 
+from hamgr.drivers.balancer.haproxy_requests import RequestReceiver, log_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool
 from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
@@ -22,6 +23,7 @@ from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.processes import send_signal
 from hamgr.files import write_file
+from hamgr.model.traffic import ProxyTraffic
 from hamgr.model.types import MILLISECOND, SECOND
 
 API_TIMEOUT_S = 10.0
@@ -63,6 +65,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         self._unhealthy: set[str] = set()
         """The backends that are not up while another one is. A new process would use them before
         its first check, so they begin in maintenance and join again."""
+        self._receiver: RequestReceiver | None = None
 
     @property
     def _socket(self) -> str:
@@ -81,7 +84,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             f"maxconn {settings.max_connections}",
             # Otherwise another HAProxy on the same port would get a share of the clients.
             "noreuseport",
-            f"log /dev/log daemon {'info' if settings.access_log else 'notice'}",
+            f"log /dev/log daemon {'info' if settings.logs_connections else 'notice'}",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
         if settings.is_local_proxy:
@@ -124,10 +127,11 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if check.path:
             host = f" ver HTTP/1.1 hdr Host {check.host}" if check.host else ""
             yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'{host}")
-        if settings.access_log:
-            request = " %HM %HPO %ST" if settings.is_http else ""
+        if settings.records_requests:
+            yield from log_lines(self.directory)
+        if settings.logs_connections:
             yield "option dontlognull"  # The other nodes probe the VIP with empty connections.
-            yield f"log-format '%ci{request} %B %si:%sp %{'Ta' if settings.is_http else 'Tt'}'"
+            yield "log-format '%ci %B %si:%sp %Tt'"
         if settings.is_local_proxy:
             yield f"tcp-request inspect-delay {WAIT_S + 2}s"
             yield f"tcp-request content lua.hamgr_wait {self._backend}"
@@ -201,6 +205,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
     def start(self, pool: Pool) -> None:
         """Start HAProxy without the check results of its predecessor."""
         self._unhealthy = set()
+        if self.settings.records_requests:
+            self._receive_requests()
         super().start(pool)
 
     def launch(self) -> None:
@@ -326,6 +332,21 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             errors=sum(int(row[key] or 0) for key in ("econ", "eresp", "hrsp_5xx")),
             response_time_ms=float(row["rtime" if self.settings.is_http else "ctime"] or 0),
         )
+
+    def user_traffic(self, pool: Pool) -> ProxyTraffic | None:
+        """Count and log the latest requests. They can wait in any backend of the process."""
+        if not self.settings.records_requests:
+            return None
+        rows = csv.DictReader(self._command("show stat -1 2 -1").splitlines())
+        queued = sum(int(row.get("qcur") or 0) for row in rows)
+        nodes = {"127.0.0.1", *(each.host for each in pool)}
+        return self._receive_requests().collect(queued, nodes, is_logged=self.settings.access_log)
+
+    def _receive_requests(self) -> RequestReceiver:
+        if self._receiver is None:
+            self._receiver = RequestReceiver(self.directory, Path(self.setup.access_log))
+        self._receiver.admit(self.user().pw_gid)
+        return self._receiver
 
     def _servers(self) -> dict[str, Row]:
         answer = self._command(f"show stat {self._backend} 6 -1")  # The pool and its servers.

@@ -26,6 +26,8 @@ class BalancerSetup(Struct, frozen=True, kw_only=True):
     group: BackendGroup | None
     directory: str
     """A directory in memory for this balancer's files."""
+    access_log: str = ""
+    """The file for the log of HTTP requests."""
     unit: Unit | None = None
     """The unit of the proxy, if hamgr runs it."""
     listens_on_vip: bool = False

@@ -13,6 +13,7 @@ from msgspec import convert
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Pool
 from hamgr.drivers.balancer.settings import BalancerSettings
+from hamgr.model.traffic import ProxyTraffic
 
 SettingsT = TypeVar("SettingsT", bound=BalancerSettings)
 
@@ -93,6 +94,10 @@ class Provider(ABC, Generic[SettingsT]):
 
     def close_old_connections(self) -> None:  # noqa: B027
         """Close all connections from before the last reload, which `apply` cannot reach."""
+
+    def user_traffic(self, pool: Pool) -> ProxyTraffic | None:
+        """Return what the clients get, if the balancer measures that. It follows each `apply`."""
+        return None
 
     @abstractmethod
     def apply(self, pool: Pool) -> dict[str, BackendTraffic]:

@@ -37,7 +37,7 @@ from hamgr.drivers.balancer.provider import (
     ProviderError,
 )
 from hamgr.drivers.balancer.proxy import ProxyProvider, wait_until
-from hamgr.drivers.balancer.request_errors import RequestErrors
+from hamgr.drivers.balancer.request_errors import RequestErrors, are_errors_from_queue
 from hamgr.drivers.balancer.settings import BackendRole, HealthCheck, ProxySettings
 from hamgr.drivers.balancer.weights import Weights
 from hamgr.files import write_file
@@ -326,13 +326,16 @@ class BalancerReconciler:
         in_use = tuple(row.name for row in rows if row.state != "out")
         source = provider.settings.backends.group or None
         details = ServiceDetails(
-            values={"backends": source, "unserved": provider.unserved or None}, backends=rows
+            values={"backends": source, "unserved": provider.unserved or None},
+            backends=rows,
+            traffic=provider.user_traffic(pool),
         )
         self.report = BalancerReport(details, in_use)
 
     def _forget_states(self) -> None:
         """Report no backends, because their state is unknown. They may still be in use."""
-        self.report = replace(self.report, details=replace(self.report.details, backends=()))
+        details = replace(self.report.details, backends=(), traffic=None)
+        self.report = replace(self.report, details=details)
 
     def _row(self, backend: Backend, traffic: BackendTraffic) -> BackendStatus:
         if backend.is_active and backend.name in self._unchecked:
@@ -369,7 +372,8 @@ class BalancerReconciler:
             log.error("%s: %s", self.provider.setup.name, problem)
         self._problem, details = problem, self.report.details
         states = {row.name: row.state for row in details.backends}
-        if failing := self._request_errors.failing(details.backends, time.monotonic()):
+        failing = self._request_errors.failing(details.backends, time.monotonic())
+        if failing and not are_errors_from_queue(details.traffic):
             problems.append(f"most requests to {', '.join(failing)} fail; see the backend's log")
         if down := [name for name, state in states.items() if state == BackendState.DOWN]:
             problems.append(f"the health check fails for {', '.join(down)}")

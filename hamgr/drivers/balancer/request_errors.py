@@ -3,11 +3,20 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from hamgr.model.traffic import ProxyTraffic
 from hamgr.ports import BackendState, BackendStatus
 
 ERRORS_MIN = 10
 EXPIRY_S = 30.0
 """A backend that has failed no request for this long is no longer reported."""
+
+
+def are_errors_from_queue(traffic: ProxyTraffic | None) -> bool:
+    """Return whether the backends' errors are only requests that ended in their queues.
+
+    HAProxy counts those against a server that never got them. The status reports the saturation.
+    """
+    return traffic is not None and traffic.recent.refused > 0 and traffic.recent.faults < ERRORS_MIN
 
 
 class _Sample(NamedTuple):

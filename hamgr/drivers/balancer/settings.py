@@ -133,7 +133,8 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     """Whether a [safe request](drivers/balancers.md#web-applications) goes to another backend if
     the first one closes the connection without a response. NGINX cannot turn this off."""
     access_log: bool = False
-    """Whether each request or TCP connection is logged to the journal."""
+    """Whether each request or TCP connection is logged to the journal. HAProxy logs HTTP
+    requests to `/var/log/hamgr` instead."""
     vip_drain_timeout: TimeSpan | None = None
     """Time that running requests get before a [planned move of the proxy's
     VIP](drivers/balancers.md#moving-the-vip), while new connections wait. The default is 2 s for
@@ -187,11 +188,23 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     response_timeout: TimeSpan | None = None
     """Time for which a backend may be silent during a request, which then fails with status 504.
     The default is `idle_timeout`."""
+    measure_requests: bool = False
+    """Whether hamgr measures HTTP requests even without `access_log`."""
     socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"']), ABSOLUTE_PATH] = ""
     """Instead of `listen`: the runtime API socket of your own HAProxy, with `level admin`."""
     backend: str = ""
     """Name of the `backend` or `listen` section in your own HAProxy configuration (see `socket`).
     hamgr enables and disables the servers of that section. The default is the service's name."""
+
+    @property
+    def records_requests(self) -> bool:
+        """Whether the proxy sends a record of each request to its worker."""
+        return bool(self.listen) and self.is_http and (self.access_log or self.measure_requests)
+
+    @property
+    def logs_connections(self) -> bool:
+        """Whether the journal gets a line for each TCP connection."""
+        return self.access_log and not self.is_http
 
     @property
     def is_local_proxy(self) -> bool:

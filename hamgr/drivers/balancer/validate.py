@@ -211,7 +211,7 @@ def share_port(first: ProxySettings, second: ProxySettings) -> bool:
 def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> None:
     """Check the keys that only HAProxy has."""
     settings, path = service.settings, service.path
-    for key in ("routes", "response_timeout"):
+    for key in ("routes", "response_timeout", "measure_requests"):
         if getattr(settings, key) and not (settings.listen and settings.is_http):
             issues.error((*path, key), 'needs listen and protocol = "http"; remove it')
     if settings.routes and settings.backends.addresses:

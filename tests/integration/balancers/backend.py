@@ -28,6 +28,9 @@ async def serve(address: str, port: int, name: str, delay_ms: float) -> None:
             while True:
                 head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
                 path = head.split()[1]
+                if path == "/socket":
+                    writer.write(b"HTTP/1.1 101 OK\r\nUpgrade: echo\r\nConnection: upgrade\r\n\r\n")
+                    continue
                 is_slow = path.startswith("/sleep/")
                 await asyncio.sleep((float(path[7:]) if is_slow else delay_ms) / 1000)
                 is_failing = {"/fail": True, "/recover": False}.get(path, is_failing)

@@ -14,6 +14,7 @@ from tests.integration.systemd.systemd_node import SystemdNode
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(400)]
 
 HAMGR = "/opt/hamgr/bin/hamgr"
+ACCESS_LOG = "/var/log/hamgr/lb@haproxy.log"
 BACKENDS = 'group = "app", port = 8000'
 CONFIG = f"""
 [cluster]
@@ -52,6 +53,7 @@ backends = {{ {BACKENDS} }}
 nodes = ["node"]
 mode = "clone"
 {balancer("haproxy", "haproxy", 80, BACKENDS)}
+access_log = true
 {balancer("nginx", "nginx", 81, BACKENDS)}
 """
 GET = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
@@ -71,6 +73,9 @@ def test_proxies_serve_privileged_ports_and_outlive_a_killed_agent(tmp_path):
         states = [each["state"] for row in rows.values() for each in row["backends"]]
         return states == ["up", "up"] and "credentials" in rows["amazon"]["problem"]
 
+    def logged():
+        return node.do("cat", ACCESS_LOG, check=False).count("GET /")
+
     def pids():
         return node.do("cat", "/run/hamgr/haproxy/lb@haproxy/pid", "/run/hamgr/nginx/lb@nginx/pid")
 
@@ -86,11 +91,15 @@ def test_proxies_serve_privileged_ports_and_outlive_a_killed_agent(tmp_path):
             node.do("systemctl", "start", "hamgr.service")
             wait_until(is_up, "the proxies use the backend, and boto3 has run", 120)
             assert answers() == ["node", "node"]
+            wait_until(logged, "the request is logged")
+            assert node.do("stat", "--format=%a %U", ACCESS_LOG) == "600 root"
             before = pids()
             node.do("systemctl", "kill", "--kill-whom=main", "--signal=KILL", "hamgr.service")
             assert answers() == ["node", "node"]
             wait_until(is_up, "the new agent has taken over", 120)
             assert pids() == before
+            count = logged()
+            wait_until(lambda: answers() and logged() > count, "the new worker logs requests")
             node.do("systemctl", "stop", "hamgr.service")
             assert answers() == ["", ""]
         finally:
