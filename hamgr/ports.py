@@ -357,6 +357,8 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """Despite `problem`, the replica answers queries and is not known to fall behind a primary."""
     fails_requests: bool = False
     """Because of `problem`, balancers should prefer the other instances of the group."""
+    forbids_requests: bool = False
+    """Because of `problem`, requests could do harm here, so even the last instance gets none."""
 
 
 class CheckStatus(Struct, frozen=True, kw_only=True):
@@ -377,6 +379,10 @@ class CheckStatus(Struct, frozen=True, kw_only=True):
     latency_sum_ms: float = 0.0
     samples: int = 0
     failed_samples: int = 0
+    selects_backends: bool = False
+    """It is one of the service's `pool_checks`."""
+    is_unanswered: bool = False
+    """The running sample has outlasted `fall` times `timeout`, but not `busy_timeout`."""
 
 
 class Services(Protocol):

@@ -43,7 +43,7 @@ def used_checks(config: Config, name: GroupName, *, reported: bool = True) -> di
     group = config.group[name]
     names = [group.end_to_end_check]
     for service in group.service:
-        names += (*service.monitor_checks, *service.ready_checks)
+        names += service.checks
     names += group.status_checks if reported else ()
     return group.tracked_checks(config.check) | {each: config.check[each] for each in names if each}
 

@@ -330,6 +330,10 @@ class Service(Struct, frozen=True, kw_only=True):
     monitor_checks: tuple[str, ...] = ()
     """Names of [checks](#check) that monitor the service, in addition to `monitor`. A start waits
     until they pass. For a promotable service, they apply only to the primary."""
+    pool_checks: tuple[str, ...] = ()
+    """Names of checks that a clone's instance must pass to get requests from a load balancer,
+    unless no instance passes them. They restart nothing. A node that fails them while another one
+    passes has the attribute `broken-GROUP@SERVICE` with the value 1."""
     ready_checks: Annotated[tuple[str, ...], AT_NEXT_ACTION] = ()
     """Names of checks that must pass before the start or promotion is complete, within its timeout.
     Later services and the VIPs wait for that."""
@@ -378,6 +382,11 @@ class Service(Struct, frozen=True, kw_only=True):
     """Reaction when `max_restarts` is exceeded. `"move"` moves the group to another node, `"block"`
     leaves it for the operator to repair, and `"fence"` fences the node. `"ignore"` only reports
     failures and never restarts the service."""
+
+    @property
+    def checks(self) -> tuple[str, ...]:
+        """The names of all checks that the service uses."""
+        return (*self.monitor_checks, *self.pool_checks, *self.ready_checks)
 
     @property
     def effective_driver(self) -> str:

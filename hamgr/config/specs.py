@@ -224,6 +224,7 @@ def service_config(
         restart_with_primary=service.restart_with_primary,
         after_vips=service.after_vips,
         monitor_checks=service.monitor_checks,
+        pool_checks=service.pool_checks,
         ready_checks=service.ready_checks,
         backend_group=_backend_group(config, service),
         quiesced_groups=quiesced_groups(config, name, service),
@@ -262,6 +263,7 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
             if name in config.group
             for each in config.group[name].service
         ),
+        checked_services=tuple((use.group, each.name) for each in services if each.pool_checks),
         clone=group.mode == "clone",
         promotable=any(each.promotable for each in services),
         database=next(

@@ -17,6 +17,7 @@ _QUERY_USES = ("monitor_checks", "status_checks")
 _QUERY_KEYS = ("database_group", "database", "user", "password_file", "max_age")
 _KINDS_OF_KEY = {
     **dict.fromkeys(("status", "body", "host", "secret_file", "verify"), ("http",)),
+    **dict.fromkeys(("headers", "busy_timeout"), ("http",)),
     **dict.fromkeys(_QUERY_KEYS, ("query",)),
     "ca_file": ("http", "query"),
     "interface": ("ping", "arp"),
@@ -42,7 +43,12 @@ def check_health_checks(config: Config, issues: Issues) -> None:
         for here, service in issues.items((*path, "service"), group.service):
             _service(config, service, here, issues)
             _restart_with_primary(config, name, service, here, issues)
-            used.update(service.monitor_checks, service.ready_checks)
+            used.update(service.checks)
+            if service.pool_checks and (group.mode != "clone" or service.promotable):
+                issues.error(
+                    (*here, "pool_checks"),
+                    "chooses among the instances of a clone; name the check in monitor_checks",
+                )
     for name, check in config.check.items():
         _kind(check, ("check", name), issues)
         if check.kind == "query":
@@ -51,7 +57,7 @@ def check_health_checks(config: Config, issues: Issues) -> None:
             issues.warn(
                 ("check", name),
                 "is never run; name it in track_checks, monitor_checks, ready_checks, "
-                "status_checks or end_to_end_check",
+                "pool_checks, status_checks or end_to_end_check",
             )
 
 
@@ -132,7 +138,7 @@ def _visible(config: Config, name: str, path: KeyPath, issues: Issues) -> None:
 def _interfaces(config: Config, name: str, group: Group, issues: Issues) -> None:
     used = [*group.track_checks, *group.status_checks]
     for service in group.service:
-        used += (*service.monitor_checks, *service.ready_checks)
+        used += service.checks
     for check in dict.fromkeys(used):
         link = config.check.get(check, Check()).interface
         if link and (missing := [node for node in group.nodes if not link.on(node)]):
@@ -153,7 +159,7 @@ def _weights(config: Config, group: Group, path: KeyPath, issues: Issues) -> Non
 
 
 def _service(config: Config, service: Service, path: KeyPath, issues: Issues) -> None:
-    for key in ("monitor_checks", "ready_checks"):
+    for key in ("monitor_checks", "pool_checks", "ready_checks"):
         _references(config, getattr(service, key), (*path, key), issues)
         if getattr(service, key) and service.settings is not None and not service.actions:
             issues.error(

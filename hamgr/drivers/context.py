@@ -12,7 +12,7 @@ from hamgr.adapters.process.client import (
     CommandResult,
     CommandRunner,
 )
-from hamgr.drivers.draining import publish_fault
+from hamgr.drivers.draining import publish_fault, request_fault
 from hamgr.drivers.secrets import ServiceSecrets
 from hamgr.drivers.settings import (
     ServiceKey,
@@ -146,12 +146,13 @@ class Reporter:
     def report_details(self, service: ServiceKey, details: ServiceDetails) -> None:
         """Replace what `hamgr status` shows about this node's instance of a service.
 
-        Only `fails_requests` affects a decision. They are hidden while the service is stopped.
+        Only a `RequestFault` affects a decision. They are hidden while the service is stopped.
         """
         before, self.details[service] = self.details.get(service), details
-        if before is None or before.fails_requests != details.fails_requests:
+        fault = request_fault(details)
+        if before is None or request_fault(before) != fault:
             publish_fault(
-                self.context.attributes, self.context.node, service, details.fails_requests
+                self.context.attributes, self.context.node, service, fault
             )
 
     def report_progress(self, service: ServiceKey, *, is_stop: bool = False) -> None:

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from enum import StrEnum
 from typing import Any
 
 from hamgr.adapters.attributes.store import Attributes, Lifetime
@@ -15,6 +16,7 @@ from hamgr.drivers.settings import ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import SECOND, GroupName, NodeName, ServiceAction
+from hamgr.ports import ServiceDetails
 
 log = logging.getLogger(__name__)
 
@@ -35,9 +37,25 @@ def publish(
     _update(attributes, node, attribute_name(balancer), " ".join(in_use or ()) or None)
 
 
-def publish_fault(attributes: Attributes, node: NodeName, service: ServiceKey, fails: bool) -> None:
-    """Announce whether a service on `node` fails requests."""
-    _update(attributes, node, fault_attribute(service), "1" if fails else None)
+class RequestFault(StrEnum):
+    """The value of `fault_attribute`. See the fields of `ServiceDetails` with these names."""
+
+    FAILS_REQUESTS = "1"
+    FORBIDS_REQUESTS = "2"
+
+
+def request_fault(details: ServiceDetails) -> RequestFault | None:
+    """Return what a service's details mean for the load balancers."""
+    if details.forbids_requests:
+        return RequestFault.FORBIDS_REQUESTS
+    return RequestFault.FAILS_REQUESTS if details.fails_requests else None
+
+
+def publish_fault(
+    attributes: Attributes, node: NodeName, service: ServiceKey, fault: RequestFault | None
+) -> None:
+    """Announce a fault of a service on `node`, or its end."""
+    _update(attributes, node, fault_attribute(service), fault.value if fault else None)
 
 
 def _update(attributes: Attributes, node: NodeName, name: str, value: str | None) -> None:
@@ -46,7 +64,7 @@ def _update(attributes: Attributes, node: NodeName, name: str, value: str | None
 
 
 def fault_attribute(service: ServiceKey) -> str:
-    """Return the name of the attribute that a node has while `ServiceDetails.fails_requests`."""
+    """Return the name of the attribute that a node has during a `RequestFault`."""
     return f"failing-{'@'.join(service)}"
 
 

@@ -69,6 +69,8 @@ class BackendGroup(Struct, frozen=True, kw_only=True):
     drain_timeout: Duration = 0
     services: tuple[ServiceKey, ...] = ()
     """What requests need on a node: the services of the group, and of those it must run with."""
+    checked_services: tuple[ServiceKey, ...] = ()
+    """The group's services that have `pool_checks`."""
     clone: bool = False
     promotable: bool = False
     database: ServiceName = ""
@@ -140,6 +142,7 @@ class ServiceConfig(Generic[SettingsT]):
     restart_with_primary: GroupName = ""
     after_vips: bool = False
     monitor_checks: tuple[str, ...] = ()
+    pool_checks: tuple[str, ...] = ()
     ready_checks: tuple[str, ...] = ()
     """The names of the service's health checks. hamgr runs them, whatever the driver."""
     backend_group: BackendGroup | None = None

@@ -330,8 +330,9 @@ def _service(who: str, old: Service, new: Service) -> Iterator[Consequence]:
             yield _effect("services", f"{who}: {sentence}")
     if old.monitor != new.monitor:
         yield _effect("services", f"{who}: the changed monitor is used at once")
-    if old.monitor_checks != new.monitor_checks:
-        yield _effect("services", f"{who}: the changed monitor_checks are used at once")
+    for key in ("monitor_checks", "pool_checks"):
+        if getattr(old, key) != getattr(new, key):
+            yield _effect("services", f"{who}: the changed {key} are used at once")
     if old.private_ports != new.private_ports:
         yield _effect("services", f"{who}: the changed private_ports are filtered at once")
     changed = list(changed_keys(old, new, AT_NEXT_ACTION))

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, TypeVar
 
 from msgspec import to_builtins
 
+from hamgr.adapters.attributes.store import Lifetime
 from hamgr.adapters.process.capabilities import Capability
 from hamgr.adapters.process.nft import run_nft
 from hamgr.adapters.process.worker import RequestFailedError, Worker, WorkerError
@@ -45,6 +46,7 @@ from hamgr.drivers.balancer.settings import (
     parse_endpoint,
 )
 from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.checks.settings import passing_attribute
 from hamgr.drivers.protocols import Proxy
 from hamgr.drivers.service_workers import ServiceWorkers
 from hamgr.drivers.settings import (
@@ -243,7 +245,9 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 in_maintenance=group.name in topology.maintenance,
                 is_closed=group.name in topology.closed,
                 instances=instances or (),
-                failing=self._failing_nodes(group),
+                failing=self._nodes_with(group, draining.RequestFault.FAILS_REQUESTS),
+                unverified=self._unverified_nodes(group),
+                forbidden=self._nodes_with(group, draining.RequestFault.FORBIDS_REQUESTS),
                 lags=replica_lags(summary, group) if needs_lags else None,
             ),
         )
@@ -252,10 +256,16 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         listen = getattr(service.settings, "listen", "")
         return listen.rpartition(":")[0].strip("[]") in service.vips
 
-    def _failing_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:
-        names = set(map(draining.fault_attribute, group.services))
-        attributes, nodes = self.context.attributes, group.addresses if group.clone else ()
-        return tuple(each for each in nodes if names & attributes.of(each).keys())
+    def _nodes_with(self, group: BackendGroup, fault: draining.RequestFault) -> tuple[NodeName, ...]:
+        names = [*map(draining.fault_attribute, group.services)] if group.clone else []
+        return tuple(node for node in group.addresses if fault in self._values(node, names))
+
+    def _unverified_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:
+        names = [*map(passing_attribute, group.checked_services)]
+        return tuple(node for node in group.addresses if None in self._values(node, names))
+
+    def _values(self, node: NodeName, names: Sequence[str]) -> list[str | None]:
+        return [self.context.attributes.get(node, name, Lifetime.REBOOT) for name in names]
 
     def _on_report(self, key: ServiceKey, report: BalancerReport) -> None:
         if self._workers.get(key) is not None:

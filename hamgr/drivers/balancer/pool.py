@@ -62,6 +62,10 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     """The nodes of the group that are reachable and have joined."""
     failing: tuple[NodeName, ...] = ()
     """The nodes on which one of `BackendGroup.services` reports that it fails requests."""
+    unverified: tuple[NodeName, ...] = ()
+    """The nodes on which a service has not passed its `pool_checks`."""
+    forbidden: tuple[NodeName, ...] = ()
+    """The nodes on which one of `BackendGroup.services` forbids requests."""
     lags: dict[NodeName, int | None] | None = None
     """For a replicated database: the lag in bytes of each streaming replica, or None for a member
     that cannot be compared with a primary. Other members are omitted."""
@@ -125,9 +129,11 @@ def desired_backends(
         for each in observation.instances
     }
     active = {node for node, is_usable in usable.items() if is_usable}
+    active.difference_update(observation.forbidden)
     if role is BackendRole.INSTANCES:  # A fault that all of them share must not empty the pool.
         stale = (each.node for each in observation.instances if each.is_stale)  # Rule 35.11
-        active = active.difference(observation.failing, stale) or active
+        for avoided in (stale, observation.unverified, observation.failing):
+            active = active.difference(avoided) or active
     is_uncertain = not observation.is_quorate or observation.in_maintenance
     if (
         (is_uncertain and not active)

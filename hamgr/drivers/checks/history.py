@@ -38,7 +38,7 @@ class CheckHistory:
         has_failed = self.state in (CheckState.FAILING, CheckState.RECOVERING)
         if sample.error:
             self.successes, self.failures = 0, self.failures + 1
-            if has_failed or self.failures >= check.fall:
+            if has_failed or self.failures >= check.fall or check.shows_hang(sample):
                 self.state = CheckState.FAILING
         else:
             self.successes, self.failures = self.successes + 1, 0

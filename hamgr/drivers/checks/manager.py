@@ -2,13 +2,15 @@
 
 A check that groups track runs all the time, and its changes become `CheckChanged` events. A check
 of a service runs while the service starts or is up, and its failure becomes `ServiceChanged`.
-One of a group's `status_checks` runs while the group is up, and is only displayed.
+One of a group's `status_checks` runs while the group is up, and is only displayed. The result of
+a service's `pool_checks` goes to the load balancers instead of the engine.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -16,6 +18,7 @@ from msgspec.structs import replace
 
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.drivers.checks.history import CheckHistory
+from hamgr.drivers.checks.instances import CloneInstances
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import (
     Check,
@@ -24,6 +27,7 @@ from hamgr.drivers.checks.settings import (
     PrimaryRun,
     QueriedDatabase,
 )
+from hamgr.drivers.settings import ServiceKey
 from hamgr.model.events import CheckChanged, ServiceChanged
 from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import CheckStatus, Post
@@ -32,6 +36,7 @@ log = logging.getLogger(__name__)
 
 READY_INTERVAL_S = 0.5
 """The longest time between two samples while a start waits for them."""
+_WORST_FIRST = (CheckState.FAILING, CheckState.RECOVERING, CheckState.PENDING, CheckState.PASSING)
 
 
 class Use(NamedTuple):
@@ -40,6 +45,8 @@ class Use(NamedTuple):
     check: str
     group: GroupName = ""
     service: ServiceName = ""
+    selects_backends: bool = False
+    """It is one of the service's `pool_checks`."""
 
 
 @dataclass
@@ -54,14 +61,27 @@ class _Entry:
     primary: PrimaryRun | None = None
     """For a query: the primary that the scheduler has been able to use since `usable_since`."""
     usable_since: float = 0.0
+    sampling_since: float | None = None
+    """The monotonic time at which the running sample began."""
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether the check would have failed by now without its `busy_timeout`."""
+        if self.sampling_since is None or not self.check.busy_timeout:
+            return False
+        waited_s = time.monotonic() - self.sampling_since
+        return waited_s > self.check.fall * self.check.timeout / SECOND
 
 
 class CheckManager:
     """Runs the checks of one node. Nothing runs before `start`."""
 
     def __init__(
-        self, cluster: str, node: NodeName, post: Post, runner: CommandRunner | None = None
+        self, cluster: str, node: NodeName, post: Post, runner: CommandRunner | None = None,
+        instances: CloneInstances | None = None,
     ) -> None:
+        """Without `instances`, the other nodes learn nothing of the results."""
+        self._instances = instances
         self._node, self._post = node, post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
         self.sampler = CheckSampler(node, runner)
@@ -142,10 +162,52 @@ class CheckManager:
             for task in tasks.values():
                 task.cancel()
 
+    def begin_start(self, service: ServiceKey) -> None:
+        """Withdraw the results of a service's `pool_checks`, which describe its former process."""
+        for entry in self._pool_entries(service).values():
+            entry.starts += 1
+            entry.history.reset()
+        self._publish(service)
+
+    async def sample_pool_checks(self, service: ServiceKey, within_s: float) -> None:
+        """Sample a started service's `pool_checks` once, so that it can get users once it is up.
+
+        The start does not depend on the result. Otherwise a fault of the checked page alone would
+        keep the servers of all nodes from starting.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                for use, entry in self._pool_entries(service).items():
+                    sample = await self._sample(use, entry.check)
+                    self._monitor(use, entry, sample)
+
+    def end_start(self, service: ServiceKey, *, has_failed: bool) -> None:
+        """Record the end of a service's start. One that has failed cannot pass its checks."""
+        if self._instances is not None:
+            self._instances.end_turn(service)
+            if has_failed and self._pool_entries(service):
+                self._instances.publish(service, CheckState.FAILING)
+
+    def _pool_entries(self, service: ServiceKey) -> dict[Use, _Entry]:
+        return {
+            use: entry
+            for use, entry in self._entries.items()
+            if use.selects_backends and (use.group, use.service) == service
+        }
+
+    def _publish(self, service: ServiceKey) -> None:
+        states = {entry.history.state for entry in self._pool_entries(service).values()}
+        if states and self._instances is not None:
+            self._instances.publish(service, min(states, key=_WORST_FIRST.index))
+
     def statuses(self) -> tuple[CheckStatus, ...]:
         """Return the state of every check that is being sampled on this node."""
         return tuple(
-            entry.history.status(use.check, entry.check, use.group, use.service)
+            replace(
+                entry.history.status(use.check, entry.check, use.group, use.service),
+                selects_backends=use.selects_backends,
+                is_unanswered=entry.is_unanswered,
+            )
             for use, entry in self._entries.items()
             if entry.is_awaited or (entry.task is not None and self._applies(use))
         )
@@ -156,6 +218,8 @@ class CheckManager:
         for entry in self._entries.values():
             if entry.task is not None:
                 entry.task.cancel()
+        if self._instances is not None:
+            self._instances.close()
         await self.sampler.close()
 
     def _drop(self, use: Use) -> None:
@@ -176,12 +240,14 @@ class CheckManager:
             if entry.check.query:
                 await self._query(use, entry)
             elif self._applies(use):
+                entry.sampling_since = began
                 sample = await self._sample(use, entry.check, use.group, use.service)
+                entry.sampling_since = None
                 if not use.group:
                     self._track(use, entry, sample)
                 elif starts == entry.starts and self._applies(use):
                     self._monitor(use, entry, sample)
-            elif not entry.is_awaited:
+            elif not (entry.is_awaited or use.selects_backends):
                 entry.history.reset()
             await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())
 
@@ -236,8 +302,19 @@ class CheckManager:
             entry.history.note(sample)
             return
         entry.history.add(sample, entry.check)
-        if use.service and entry.history.state is CheckState.FAILING:
+        if use.selects_backends:
+            self._publish((use.group, use.service))
+        elif use.service and entry.history.state is CheckState.FAILING:
             # This is repeated with every sample, because the engine ignores it in maintenance.
+            self._report_failure(use, entry, sample)
+
+    def _report_failure(self, use: Use, entry: _Entry, sample: CheckSample) -> None:
+        """Have the engine restart a service. Servers that hang do so one at a time (rule 12.26)."""
+
+        def is_hung() -> bool:
+            return entry.history.state is CheckState.FAILING and self._applies(use)
+
+        def restart() -> None:
             self._post(
                 ServiceChanged(
                     group=use.group,
@@ -246,6 +323,11 @@ class CheckManager:
                     reason=f"check {use.check} failed: {sample.error}",
                 )
             )
+
+        if self._instances is not None and entry.check.shows_hang(sample):
+            self._instances.restart_in_turn((use.group, use.service), is_hung, restart)
+        else:
+            restart()
 
     async def _await(self, use: Use, entry: _Entry) -> None:
         entry.starts += 1
@@ -278,7 +360,7 @@ class CheckManager:
 def _target(check: Check) -> Check:
     """Return a check without the settings that do not affect what a sample means."""
     same = Check()
-    return replace(check, interval=same.interval, timeout=same.timeout, rise=0, fall=0, weight=0)
+    return replace(check, interval=same.interval, timeout=same.timeout, busy_timeout=same.busy_timeout, rise=0, fall=0, weight=0)
 
 
 def _raise_error(task: "asyncio.Task[None]") -> None:

@@ -54,7 +54,8 @@ class CheckSampler:
 
         A check that has timed out is not repeated while the database of its `group` is unavailable.
         """
-        key, timeout_s = (group, service, repr(check)), check.timeout / SECOND
+        key = (group, service, repr(check))
+        timeout_s = check.limit_s
         # Each further request would occupy a process of the application until the database is back.
         if key in self._unanswered and self.lacks_database(group, service):
             return self._unanswered[key]
@@ -128,11 +129,12 @@ def probe_of(check: Check, node: NodeName) -> Probe:
     return Probe(
         kind=check.kind,
         target=getattr(check, check.kind),
-        timeout_s=check.timeout / SECOND,
+        timeout_s=check.limit_s,
         interface=check.interface.on(node) or "",
         status=check.status,
         body=check.body,
         host=check.host,
+        headers=check.headers,
         secret_file=check.secret_file,
         ca_file=check.ca_file,
         verify=check.verify,

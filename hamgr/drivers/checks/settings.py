@@ -72,6 +72,8 @@ class Check(Struct, frozen=True, kw_only=True):
     """Regular expression (Python syntax) that must occur in the first 64 KiB of the HTTP body."""
     host: str = ""
     """Name for the HTTP `Host` header and for TLS, if it differs from the host in the URL."""
+    headers: dict[str, str] = {}
+    """Further headers of the HTTP request, such as `{ X-Forwarded-Proto = "https" }`."""
     secret_file: Annotated[str, ABSOLUTE_PATH] = ""
     """File with a credential for `http`, which only root can read. Its line replaces `{secret}` in
     the URL, or else is the `Authorization` header, as in `Bearer TOKEN`."""
@@ -84,6 +86,10 @@ class Check(Struct, frozen=True, kw_only=True):
     """Time between the beginnings of two samples. Samples never overlap."""
     timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(2 * SECOND)
     """Maximum duration of a sample. A sample that takes longer has failed."""
+    busy_timeout: TimeSpan = TimeSpan(0)
+    """For a service's `http` check that waits for the same workers as the users: the duration of
+    their longest request. A sample may take this long in addition to `timeout`. After that, the
+    server counts as hung without further samples."""
     rise: Annotated[int, Range(1, 1000)] = 2
     """Number of consecutive successful samples after which a failed check passes again."""
     fall: Annotated[int, Range(1, 1000)] = 3
@@ -98,9 +104,28 @@ class Check(Struct, frozen=True, kw_only=True):
         return next((kind for kind in KINDS if getattr(self, kind)), "")
 
     @property
+    def limit_s(self) -> float:
+        """The longest duration of a sample, in seconds."""
+        return (self.timeout + self.busy_timeout) / SECOND
+
+    def shows_hang(self, sample: "CheckSample") -> bool:
+        """Return whether a sample has waited for longer than busy workers can explain."""
+        return bool(self.busy_timeout and sample.error) and (sample.latency_s or 0) >= self.limit_s
+
+    @property
     def period(self) -> Duration:
         """The longest time between the beginnings of two samples."""
-        return int(max(self.interval, self.timeout))
+        return int(max(self.interval, self.timeout + self.busy_timeout))
+
+
+def passing_attribute(service: tuple[GroupName, str]) -> str:
+    """Return the name of the attribute that a node has while a service's `pool_checks` pass."""
+    return f"passing-{'@'.join(service)}"
+
+
+def broken_attribute(service: tuple[GroupName, str]) -> str:
+    """Return the name of the attribute that is "1" while they fail, but pass on another node."""
+    return f"broken-{'@'.join(service)}"
 
 
 def gateway_check(address: str) -> tuple[str, Check]:

@@ -22,6 +22,7 @@ from hamgr.control import Attribute, AttributesCommand
 from hamgr.deadman import signal_marked
 from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
+from hamgr.drivers.checks.instances import CloneInstances
 from hamgr.drivers.checks.manager import CheckManager
 from hamgr.drivers.checks.settings import PrimaryRun
 from hamgr.drivers.context import LocalJobs, answer, poll_topology
@@ -34,7 +35,7 @@ from hamgr.drivers.supervisor.outages import DatabaseOutages
 from hamgr.drivers.supervisor.primaries import PrimaryRestarts, working_primary
 from hamgr.drivers.supervisor.quiescing import Quiescing
 from hamgr.drivers.supervisor.slow_starts import prolong
-from hamgr.drivers.supervisor.steps import ActionSteps, check_uses
+from hamgr.drivers.supervisor.steps import ActionSteps, check_uses, continuous_uses
 from hamgr.files import make_room_for_start
 from hamgr.model.database.backups import Task, TaskState
 from hamgr.model.database.requests import (
@@ -129,7 +130,8 @@ class DriverManager:
         self._runner = CommandRunner(
             None if mount is None else mount / cgroup.current(), self._secrets.mask
         )
-        self.checks = CheckManager(config.cluster, node, post, self._runner)
+        instances = CloneInstances(node, attributes, self._current_topology)
+        self.checks = CheckManager(config.cluster, node, post, self._runner, instances)
         self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)
         self._outages = DatabaseOutages(self._current_topology, self._summary)
@@ -428,7 +430,7 @@ class DriverManager:
         self._restarts.configure(local)
         self.checks.configure(
             config.checks,
-            [use for service in local for use in check_uses(service, service.monitor_checks)],
+            [use for service in local for use in continuous_uses(service)],
             [use for service in local for use in check_uses(service, service.ready_checks)],
         )
         services = registry.by_driver(config.services)

@@ -21,6 +21,9 @@ from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceAnswered, ServiceChanged, ServiceProgressed
 from hamgr.model.types import SECOND, ObservedState
 
+FIRST_SAMPLE_S = 20.0
+"""How long a start waits for the first result of the service's `pool_checks`."""
+
 
 class ActionSteps:
     """Runs the actions that have additional steps. All steps share the action's timeout."""
@@ -44,7 +47,7 @@ class ActionSteps:
     def begin(self, service: ServiceConfig[Any], effect: RunService) -> bool:
         """Begin an action and return True, or return False if it has no additional steps."""
         if effect.action in STARTING_ACTIONS:
-            has_steps = bool(_awaited_checks(service, effect))
+            has_steps = bool(_awaited_checks(service, effect) or service.pool_checks)
         else:
             has_steps = self._draining.applies(service, effect)
         if has_steps:
@@ -92,6 +95,15 @@ class ActionSteps:
     async def _start(
         self, service: ServiceConfig[Any], effect: RunService, deadline: float
     ) -> ServiceAnswered:
+        self._checks.begin_start(service.key)
+        result = await self._start_until_ready(service, effect, deadline)
+        is_cancelled = self._cancelled[effect.run].is_set()
+        self._checks.end_start(service.key, has_failed=not (result.ok or is_cancelled))
+        return result
+
+    async def _start_until_ready(
+        self, service: ServiceConfig[Any], effect: RunService, deadline: float
+    ) -> ServiceAnswered:
         cancelled = self._cancelled[effect.run]
         if cancelled.is_set():
             result = answer(effect, ActionResult(False, reason=CANCELLED))
@@ -104,7 +116,14 @@ class ActionSteps:
         def ready_by() -> float:
             return max(deadline, self._progressed_at.get(service.key, 0) + effect.timeout / SECOND)
 
-        ready = asyncio.create_task(self._checks.wait_ready(uses, ready_by))
+        async def wait_ready() -> str:
+            if error := await self._checks.wait_ready(uses, ready_by):
+                return error
+            remaining_s = ready_by() - time.monotonic()
+            await self._checks.sample_pool_checks(service.key, min(FIRST_SAMPLE_S, remaining_s / 2))
+            return ""
+
+        ready = asyncio.create_task(wait_ready())
         cancellation = asyncio.create_task(cancelled.wait())
         exited = self._exits[service.key] = asyncio.get_running_loop().create_future()
         try:
@@ -143,6 +162,12 @@ class ActionSteps:
 def check_uses(service: ServiceConfig[Any], names: Iterable[str]) -> list[Use]:
     """Return the uses of the named checks by a service."""
     return [Use(name, service.group, service.name) for name in names]
+
+
+def continuous_uses(service: ServiceConfig[Any]) -> list[Use]:
+    """Return the uses of the checks that run for as long as a service is up."""
+    pool = [Use(name, *service.key, selects_backends=True) for name in service.pool_checks]
+    return [*check_uses(service, service.monitor_checks), *pool]
 
 
 def _awaited_checks(service: ServiceConfig[Any], effect: RunService) -> list[Use]:
