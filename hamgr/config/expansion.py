@@ -15,7 +15,7 @@ from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, 
 from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.overrides import Overrides
 from hamgr.config.schema import Config
-from hamgr.drivers.checks.settings import KINDS
+from hamgr.drivers.checks.settings import KINDS, broken_attribute
 from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
 from hamgr.options.convert import convert
@@ -260,12 +260,15 @@ def _servers(app: Application) -> Iterator[Table]:
             "start_timeout": str(server.start_timeout),
             "ready_checks": [app.group(f"{each}-ready") for each in awaited],
             "monitor_checks": [app.group(f"{name}-alive")] if server.alive else [],
+            "pool_checks": [app.group("health")] if name == MAIN_SERVER else [],
         }
 
 
 def _schedulers(app: Application) -> Table:
     # A query cannot tell a dead scheduler from a long task, so its failure restarts nothing.
     table: Table = {"service": [], "job": [], "status_checks": []}
+    # The scheduler uses the same code as the server, so it leaves a node where that is broken.
+    table["node_attributes"] = {broken_attribute((app.group("app"), MAIN_SERVER)): "!=1"}
     for name, scheduler in app.profile.scheduler.items():
         if scheduler.query:
             table["status_checks"].append(app.group(f"{name}-ran"))
@@ -310,7 +313,9 @@ def _proxy(app: Application) -> Table:
             for name, server in servers.items()
             for path in server.routes
         ],
-        "response_timeout": str(proxy.response_timeout),
+        "response_timeout": str(app.response_timeout),
+        **_queue(app),
+        "trusted_proxies": [*app.table.trusted_proxies],
         "sticky_sessions": proxy.sticky_sessions,
         "directives": [
             _MAINTENANCE_PAGE,
@@ -321,18 +326,37 @@ def _proxy(app: Application) -> Table:
     }
 
 
+def _queue(app: Application) -> Table:
+    """Return the proxy's keys that limit the requests of each server."""
+    if not app.concurrency(MAIN_SERVER):
+        return {}
+    keys: Table = {"max_requests": app.concurrency(MAIN_SERVER)}
+    if timeout := app.profile.proxy.queue_timeout:
+        keys["queue_timeout"] = str(timeout)
+    if not app.only_address:  # Otherwise only the VIP's proxy has users.
+        keys["queue_port"] = app.port(names.QUEUE_OFFSET)
+    return keys
+
+
 def _checks(app: Application) -> Iterator[tuple[str, Table]]:
     profile = app.profile
     # `hamgr app` verifies the certificate, and the status reports its expiry.
     origin = f"https://{bracketed(app.vip) or '127.0.0.1'}:{app.table.https_port}"
     users = _request(app, origin, profile.health) | {"verify": False, "interval": "5s", "fall": 2}
     yield app.group("users"), users
+    # A check goes straight to the server, where it gets the next free worker. The proxy sends no
+    # more requests than there are workers, so one becomes free within the response timeout.
+    patience = {"busy_timeout": str(app.response_timeout)}
+    health = _request(app, f"http://127.0.0.1:{app.ports[MAIN_SERVER]}", profile.health)
+    health["headers"] = {"X-Forwarded-Proto": "https"}  # A server may redirect other requests.
+    yield app.group("health"), health | patience | {"interval": "3s", "fall": 2}
     for name, port in app.ports.items():
         server, local = profile.server.get(name), f"127.0.0.1:{port}"
         ready = server and server.ready and _request(app, f"http://{local}", server.ready)
         yield app.group(f"{name}-ready"), ready or {"tcp": local}
         if server and server.alive:
-            yield app.group(f"{name}-alive"), _request(app, f"http://{local}", server.alive)
+            alive = _request(app, f"http://{local}", server.alive)
+            yield app.group(f"{name}-alive"), alive | patience
     for name, scheduler in profile.scheduler.items():
         check = {
             "query": app.render(scheduler.query),
@@ -362,7 +386,8 @@ def _used(checks: dict[str, Table], groups: dict[str, Table]) -> dict[str, Table
     for group in groups.values():
         used |= {group.get("end_to_end_check"), *group.get("status_checks", ())}
         for service in group.get("service", ()):
-            used |= {*service.get("ready_checks", ()), *service.get("monitor_checks", ())}
+            for key in ("ready_checks", "monitor_checks", "pool_checks"):
+                used.update(service.get(key, ()))
     return {name: check for name, check in checks.items() if name in used}
 
 
@@ -384,6 +409,9 @@ def _add(
     database = (kind, f"{app.name}-db", "service", 0)
     issues.origins[*database, "backup"] = (*origin, "backup")
     issues.origins[kind, app.group("address"), "vips"] = (*origin, "address")
+    if app.table.trusted_proxies:
+        proxy = (kind, app.group("proxy"), "service", 0)
+        issues.origins[*proxy, "trusted_proxies"] = (*origin, "trusted_proxies")
 
 
 def _check_directives(tree: Table, app: Application, issues: Issues) -> None:

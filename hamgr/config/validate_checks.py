@@ -250,6 +250,9 @@ def _http_options(check: Check, path: KeyPath, issues: Issues) -> None:
         issues.error((*path, "body"), f"is not a regular expression ({error}); escape it with \\")
     if not re.fullmatch(r"[\w.:\[\]-]*", check.host, re.ASCII):
         issues.error((*path, "host"), 'is not a host name; write one such as "www.example.com"')
+    for name, value in check.headers.items():
+        if not re.fullmatch(r"[\w-]+:[ -~]*", f"{name}:{value}", re.ASCII):
+            issues.error((*path, "headers", name), "is not an HTTP header; write one line of ASCII")
     if SECRET_PLACE in "".join(check.http.split("/")[:3]).partition("?")[0]:
         issues.error((*path, "http"), f"has {SECRET_PLACE} in the host; put it after that")
     elif SECRET_PLACE in check.http and not check.secret_file:

@@ -151,9 +151,7 @@ class Reporter:
         before, self.details[service] = self.details.get(service), details
         fault = request_fault(details)
         if before is None or request_fault(before) != fault:
-            publish_fault(
-                self.context.attributes, self.context.node, service, fault
-            )
+            publish_fault(self.context.attributes, self.context.node, service, fault)
 
     def report_progress(self, service: ServiceKey, *, is_stop: bool = False) -> None:
         """Report that a start or promotion has advanced, so that its timeout begins again.

@@ -33,9 +33,15 @@ RETRY_S = 2.5
 """The time between attempts to mount. By default, systemd refuses a sixth start within 10 s."""
 COMMAND_TIMEOUT_S = 20.0
 _UNUSABLE = 3
+_UNREADABLE = 4
+# A file system without its servers can still answer `stat`. One that is only full can be read.
 _TEST = f"""
 stat --file-system "$1" >/dev/null || exit {_UNUSABLE}
-dd if=/dev/zero of="$1/$2" count=1 conv=fsync oflag=nofollow status=none
+dd if=/dev/zero of="$1/$2" count=1 conv=fsync oflag=nofollow status=none && exit
+case $(LC_ALL=C dd if="$1/$2" of=/dev/null count=1 iflag=nofollow status=none 2>&1) in
+    *"not connected" | *"Stale file handle" | *"Input/output error") exit {_UNREADABLE} ;;
+esac
+exit 1
 """
 _AS_USER = 'exec setpriv --reuid "$0" --regid "$(id -g "$0")" --init-groups "$@"'
 _PLAIN_PATH = Pattern(r"(/\w[\w.@+-]*)+", "a plain absolute path, without spaces or a final /")
@@ -72,6 +78,7 @@ class _Result(NamedTuple):
     error: str = ""
     needs_mount: bool = False
     is_mounted: bool = True
+    is_readable: bool = True
 
 
 @dataclass
@@ -205,6 +212,8 @@ class MountDriver(AsyncDriver[MountT]):
             problem=hung if result is None else result.error,
             warning=self._copies_warning(service, is_usable=not (result and result.needs_mount)),
             fails_requests=result is None or bool(result.error),
+            # Without its files, an application may lose uploads, or offer its installer.
+            forbids_requests=result is not None and (result.needs_mount or not result.is_readable),
         )
         self.report_details(service.key, details)
         return result
@@ -219,7 +228,9 @@ class MountDriver(AsyncDriver[MountT]):
         if result.ok:
             return _Result()
         error = f"user {user} cannot write to {path}: {result.summary or result.status}"
-        return _Result(error, result.code == _UNUSABLE)
+        return _Result(
+            error, needs_mount=result.code == _UNUSABLE, is_readable=result.code != _UNREADABLE
+        )
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.create_task(work)

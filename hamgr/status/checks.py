@@ -4,7 +4,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.model.types import CheckState
+from hamgr.model.types import CheckState, NodeName
+from hamgr.ports import CheckStatus
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     Problem,
@@ -35,8 +36,23 @@ def check_problems(inputs: StatusInputs) -> Iterator[Problem]:
                     f"{check.name}/{node}",
                     f"check {check.name} is {check.state} on {node}: {check.last_error}",
                 )
+                if check.selects_backends and check.state in _FAILED:
+                    problem = _broken_instance(check, node, is_excluded=check.name in passing)
                 service = f"{ProblemCode.SERVICE_PROBLEM}/{check.group}/{check.service}/{node}"
                 yield replace(problem, cause=service if check.service else "")
+
+
+def _broken_instance(check: CheckStatus, node: NodeName, *, is_excluded: bool) -> Problem:
+    """Return the problem of an instance that fails one of its `pool_checks` (rule 12.25)."""
+    text = f"{check.group} on {node} fails its check {check.name}"
+    if is_excluded:
+        text += ", and gets no users"
+    return degraded(
+        ProblemCode.CHECK_FAILING,
+        f"{check.name}/{node}",
+        f"{text}: {check.last_error}",
+        f"read the log of service {check.service} on {node}, and repair its software",
+    )
 
 
 def check_notes(inputs: StatusInputs) -> Iterator[str]:

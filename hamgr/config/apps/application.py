@@ -26,6 +26,7 @@ from hamgr.config.apps.profile import (
 from hamgr.config.apps.table import (
     ADOPTING,
     MARIADB,
+    PORTS,
     POSTGRESQL,
     RUNNING,
     App,
@@ -35,10 +36,10 @@ from hamgr.config.apps.table import (
     StoredRelease,
     release_order,
 )
-from hamgr.model.types import GroupName, NodeName
+from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
-from hamgr.options.values import Address, Scalar
+from hamgr.options.values import Address, Scalar, TimeSpan
 
 ROOT = "/etc/hamgr/apps"
 KEY_FILE = f"{ROOT}/secrets.key"
@@ -61,6 +62,7 @@ URGENT = "urgent"
 DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
 POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
 """Positions within an application's ports. Galera needs three."""
+QUEUE_OFFSET = PORTS - 1
 APACHE_WORKERS = 50
 APACHE_SPARE_WORKERS = 4
 """Apache's processes beyond its concurrency. They answer the checks while the others are busy."""
@@ -243,7 +245,8 @@ class Application:
         """All ports that the application opens, except those for users."""
         galera = range(GALERA_OFFSET, FILES_OFFSET) if self.product == MARIADB else ()
         files = [FILES_OFFSET] if self.has_replicated_files else []
-        own = map(self.port, (POOLER_OFFSET, *galera, *files))
+        queue = [] if self.only_address else [QUEUE_OFFSET]
+        own = map(self.port, (POOLER_OFFSET, *galera, *files, *queue))
         return [self.database_port, *own, *self.ports.values(), *self.local_ports.values()]
 
     @property
@@ -333,6 +336,11 @@ class Application:
         }
         return {**servers, **self.profile.service, **self.profile.scheduler}
 
+    @property
+    def response_timeout(self) -> TimeSpan:
+        """The longest time that a server may need to respond."""
+        return self.table.response_timeout or self.profile.proxy.response_timeout
+
     def concurrency(self, server: str) -> int:
         """Return how many requests a server works on at once on one node, or 0 if that is unknown.
 
@@ -419,6 +427,7 @@ class Application:
             "directory": self.directory,
             "home": self.home,
             "files": self.files,
+            "response_timeout": math.ceil(self.response_timeout / SECOND),
             "port": port,
             "listen": f"{self.wildcard}:{port}",
             "admin.login": self.profile.login,

@@ -94,7 +94,8 @@ class ProfileServer(ProfileService, frozen=True, kw_only=True):
     `"{{settings.workers}} * 8"`. 0 means no limit, or `settings.workers` for Apache."""
     routes: tuple[str, ...] = ()
     """Paths that this server gets, with all below them. A server with nothing but routes and a
-    port stands for a second port of the server `web`."""
+    port stands for a second port of the server `web`. Routes are not limited by `concurrency`, so
+    list the paths of WebSockets here, even for the server `web`."""
     ready: HttpEvidence | None = None
     """A request that must succeed before the server gets users. By default, its port must accept
     a connection."""
@@ -180,8 +181,11 @@ class ProfileCommands(Struct, frozen=True, kw_only=True):
 class ProfileProxy(Struct, frozen=True, kw_only=True):
     """What the application needs from HAProxy."""
 
-    response_timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(60 * SECOND)
-    """The longest time that a server may need to respond."""
+    response_timeout: Annotated[TimeSpan, POSITIVE] = TimeSpan(300 * SECOND)
+    """The longest time that a server may need to respond. In seconds, it is
+    `{{response_timeout}}`."""
+    queue_timeout: TimeSpan | None = None
+    """How long a request waits for a free worker. The default is `response_timeout`."""
     sticky_sessions: bool = False
     """Keep each browser on one node."""
     directives: tuple[str, ...] = ()
@@ -217,7 +221,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """Files to generate. A key is a name in `{{directory}}`, or an absolute path. A value is the
     name of a file beside the profile or, if it has several lines, the text itself."""
     health: HttpEvidence
-    """A request that needs no login, and succeeds only if the application can read its database."""
+    """A request that needs no login, and succeeds only if the application can read its database. A
+    server that fails it gets no users while another one passes."""
     database: ProfileDatabase = ProfileDatabase()
     """See [Database](#database)."""
     server: dict[str, ProfileServer] = field(default_factory=dict)

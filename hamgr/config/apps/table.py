@@ -86,6 +86,12 @@ class App(Struct, frozen=True, kw_only=True):
     nodes. Without it, hamgr issues a certificate."""
     certificate_key: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `certificate`, unless that file contains it."""
+    trusted_proxies: Annotated[tuple[str, ...], Meta(examples=['["10.0.1.0/24"]'])] = ()
+    """Addresses or subnets of load balancers in front, whose `X-Forwarded-For` names the client."""
+    response_timeout: Annotated[
+        TimeSpan | None, Meta(examples=['"15m"']), Range(TimeSpan(SECOND))
+    ] = None
+    """Duration of the [longest request](../how-to/overload.md). The default is the profile's."""
     database: AppDatabase = AppDatabase()
     """See [Application database](#application-database)."""
     files: AppFiles = AppFiles()

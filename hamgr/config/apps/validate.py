@@ -8,7 +8,14 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from hamgr.config.apps.application import DATABASE, FILES, POOLER, PROCESS_OFFSET, Application
+from hamgr.config.apps.application import (
+    DATABASE,
+    FILES,
+    POOLER,
+    PROCESS_OFFSET,
+    QUEUE_OFFSET,
+    Application,
+)
 from hamgr.config.apps.profile import (
     MAIN_FILE,
     MAIN_SERVER,
@@ -19,7 +26,7 @@ from hamgr.config.apps.profile import (
     is_inline,
     profile_path,
 )
-from hamgr.config.apps.table import MARIADB, PLAIN_PATH, PORTS, POSTGRESQL, AppBackup
+from hamgr.config.apps.table import MARIADB, PLAIN_PATH, POSTGRESQL, AppBackup
 from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
@@ -178,7 +185,7 @@ def _check_parts(app: Application, issues: Issues) -> None:
         issues.error(("database", "products"), f'must list "{POSTGRESQL}", "{MARIADB}" or both')
     if MAIN_SERVER not in profile.server and not issues.lost_item(("server",)):
         issues.error(("server",), f"nothing serves users; add a table [server.{MAIN_SERVER}]")
-    if len(app.ports) + len(app.local_ports) > PORTS - PROCESS_OFFSET:
+    if len(app.ports) + len(app.local_ports) > QUEUE_OFFSET - PROCESS_OFFSET:
         issues.error(("server",), "there are too many servers and services; combine some")
     for kind in ("server", "service", "scheduler"):
         for name, process in getattr(profile, kind).items():

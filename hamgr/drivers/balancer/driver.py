@@ -14,6 +14,7 @@ from pkgutil import resolve_name
 from typing import Any, ClassVar, TypeVar
 
 from msgspec import to_builtins
+from msgspec.structs import replace
 
 from hamgr.adapters.attributes.store import Lifetime
 from hamgr.adapters.process.capabilities import Capability
@@ -30,6 +31,7 @@ from hamgr.drivers.balancer.messages import (
     BalancerSetup,
     Drain,
     Hold,
+    SharedQueue,
     Update,
 )
 from hamgr.drivers.balancer.pool import BackendGroupState, candidates, replica_lags
@@ -230,6 +232,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             directory=str(self.context.run_dir / "@".join(service.key)),
             access_log=f"{self._log_directory}/{'@'.join(service.key)}.log",
             unit=self.unit(service),
+            queue=self._shared_queue(service),
             listens_on_vip=self._listens_on_vip(service),
             paused=service.group in topology.maintenance,
         )
@@ -252,11 +255,16 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             ),
         )
 
+    def _shared_queue(self, service: ServiceConfig[SettingsT]) -> SharedQueue:
+        return SharedQueue()
+
     def _listens_on_vip(self, service: ServiceConfig[SettingsT]) -> bool:
         listen = getattr(service.settings, "listen", "")
         return listen.rpartition(":")[0].strip("[]") in service.vips
 
-    def _nodes_with(self, group: BackendGroup, fault: draining.RequestFault) -> tuple[NodeName, ...]:
+    def _nodes_with(
+        self, group: BackendGroup, fault: draining.RequestFault
+    ) -> tuple[NodeName, ...]:
         names = [*map(draining.fault_attribute, group.services)] if group.clone else []
         return tuple(node for node in group.addresses if fault in self._values(node, names))
 
@@ -460,6 +468,33 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
         super().validate(services, issues)
         for service in services:
             validate.check_haproxy(service, issues)
+
+    @classmethod
+    def offer(cls, settings: HaproxySettings) -> Offer:
+        """Close the shared queue to other hosts, which could bypass the proxy's rules there."""
+        offer = super().offer(settings)
+        if not settings.queue_port:
+            return offer
+        ports = (settings.queue_port,)
+        return replace(offer, private_ports=ports, other_ports=offer.other_ports + ports)
+
+    def _shared_queue(self, service: ServiceConfig[HaproxySettings]) -> SharedQueue:
+        """Choose the node of the VIP if possible, so that its users depend on no further proxy."""
+        if not service.settings.queue_port:
+            return SharedQueue()
+        topology = self.context.topology()
+        instances = topology.instances(service.group) or ()
+        running = [each.node for each in instances if each.up]
+        staying = [each.node for each in instances if each.up and not each.leaving]
+        holders = (topology.serving(group.name) for group in service.quiesced_groups)
+        preferred = [each.node for each in holders if each and each.node in running]
+        ring = service.settings.backends.ring
+        others = [node for node in service.nodes if node != self.context.node]
+        return SharedQueue(
+            peers={node: service.addresses[node][ring - 1] for node in others},
+            node=min(preferred or staying, default=""),
+            unreachable=tuple(node for node in others if node not in topology.reachable),
+        )
 
     @classmethod
     def quiesce_use(cls, settings: HaproxySettings) -> QuiesceUse | None:

@@ -9,17 +9,22 @@ import signal
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
+from hamgr.adapters.net.port_owner import tcp_connections
+from hamgr.drivers.balancer.haproxy_queue import SERVER_VARIABLE, RequestQueue, Sections, Stage
 from hamgr.drivers.balancer.haproxy_requests import RequestReceiver, log_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
-from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool
+from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool, candidates
 from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.proxy import (
     ProxyProvider,
+    accepts_connection,
+    wait_until,
 )
-from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings
+from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings, PathRoute
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.processes import send_signal
 from hamgr.files import write_file
@@ -27,6 +32,10 @@ from hamgr.model.traffic import ProxyTraffic
 from hamgr.model.types import MILLISECOND, SECOND
 
 API_TIMEOUT_S = 10.0
+_ALL_PROXIES = "-1"
+_BACKENDS = 2
+_SERVERS = 4
+"""Arguments of `show stat`."""
 _CLOSING = "proc.hamgr_closing"
 WAIT_S = 15
 """How long a new connection of a local proxy waits for a primary, and how long a hold lasts."""
@@ -49,6 +58,8 @@ _BALANCE: dict[str, tuple[str, ...]] = {
 }
 
 Row = dict[str, str]
+_ROUTES = "routes"
+"""In a server's row, the name of the further backend whose connections the row includes."""
 
 
 class Haproxy(ProxyProvider[HaproxySettings]):
@@ -75,33 +86,76 @@ class Haproxy(ProxyProvider[HaproxySettings]):
     def _backend(self) -> str:
         return self.settings.backend or self.setup.name
 
+    @property
+    def _queue(self) -> RequestQueue | None:
+        if not self.settings.max_requests:
+            return None
+        return RequestQueue(
+            pool=self._backend,
+            server_count=len(candidates(self.settings.backends, self.setup.group)),
+            settings=self.settings,
+            directory=self.directory,
+            user=self.settings.user or self.default_user,
+            peers=self.setup.queue.peers,
+        )
+
     def render(self, pool: Pool) -> str:
         """Return the text of the generated configuration."""
         settings, user = self.settings, self.user()
+        # A request has a connection in each stage. If the users' connections could take all that
+        # the process has, none of their requests would reach the next stage.
+        stages = len(Stage) + 1 if self._queue else 1
         header = [
             f"user {user.pw_name}",
             f"group {grp.getgrgid(user.pw_gid).gr_name}",
-            f"maxconn {settings.max_connections}",
+            f"maxconn {stages * settings.max_connections}",
             # Otherwise another HAProxy on the same port would get a share of the clients.
             "noreuseport",
             f"log /dev/log daemon {'info' if settings.logs_connections else 'notice'}",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
+        if self._queue:  # Few requests are in all stages, so a container's file limit can suffice.
+            header.append("no strict-limits")
         if settings.is_local_proxy:
             header.append(f"lua-load {self._wait_script()}")
-        servers = (
-            f"server {_name(each)} {self._server(each)}"
-            + ("" if each.is_active and each.name not in self._unhealthy else " disabled")
-            for each in pool
-        )
-        section = [*self._proxy_lines(), *settings.directives, *servers]
-        sections = {"global": header, f"listen {self._backend}": section}
+        sections = {"global": header} | self._sections(pool)
         if settings.redirect_port:
             sections[f"frontend {self._backend}:redirect"] = list(self._redirect_lines())
         return "".join(
             f"{title}\n" + "".join(f"    {line}\n" for line in lines)
             for title, lines in sections.items()
         )
+
+    def _sections(self, pool: Pool) -> Sections:
+        """Return the users' listener and its servers, with any queue between them."""
+        servers = [
+            f"server {_name(each)} {self._server(each)}"
+            + ("" if each.is_active and each.name not in self._unhealthy else " disabled")
+            for each in pool
+        ]
+        listener = [*self._listener_lines()]
+        backend = [*self._backend_lines()]
+        directives = self.settings.directives
+        if (queue := self._queue) is None:
+            return {f"listen {self._backend}": [*listener, *backend, *directives, *servers]}
+        backend += queue.pool_lines()
+        routed = [_route_condition(route) for route in self.settings.routes]
+        sections = {
+            f"listen {queue.name(Stage.USERS)}": [
+                *queue.connection_lines(),
+                *listener,
+                *directives,
+                *queue.users_lines(routed),
+            ],
+            **queue.sections(),
+            f"backend {self._backend}": [*backend, *servers],
+        }
+        if routed:
+            # Unlike `pool`, the candidates count as settings, so a change reloads these servers.
+            known = candidates(self.settings.backends, self.setup.group)
+            trackers = (f"server {_name(each)} {self._tracker(each)}" for each in known)
+            sections[f"backend {queue.routes}"] = [*backend, *trackers]
+        return sections
 
     def _wait_script(self) -> Path:
         file = self.directory / f"wait-{crc32(_WAIT_SCRIPT.encode()):08x}.lua"
@@ -114,43 +168,51 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         options = " v4v6" if endpoint.startswith("[::]") else ""
         return f"bind {endpoint}{options}{' transparent' if self.setup.listens_on_vip else ''}"
 
-    def _proxy_lines(self) -> Iterator[str]:
-        settings, check = self.settings, self.settings.health_check
+    def _listener_lines(self) -> Iterator[str]:
+        settings = self.settings
         tls = f" ssl crt {self.certificate()} ssl-min-ver TLSv1.2" if settings.cert_file else ""
         yield f"{self._bind(settings.listen)}{tls}"
-        yield f"mode {settings.protocol}"
-        yield from _BALANCE.get(settings.algorithm, ("balance roundrobin",))
-        yield from ("log global", "retries 3", "option redispatch 1", "timeout connect 2s")
+        yield from (f"mode {settings.protocol}", "log global")
         yield f"timeout client {settings.idle_time // MILLISECOND}ms"
-        yield f"timeout server {(settings.response_timeout or settings.idle_time) // MILLISECOND}ms"
-        yield f"timeout check {check.timeout // MILLISECOND}ms"
-        if check.path:
-            host = f" ver HTTP/1.1 hdr Host {check.host}" if check.host else ""
-            yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'{host}")
         if settings.records_requests:
-            yield from log_lines(self.directory)
+            yield from log_lines(
+                self.directory, f"%[var({SERVER_VARIABLE})]" if self._queue else "%s"
+            )
         if settings.logs_connections:
             yield "option dontlognull"  # The other nodes probe the VIP with empty connections.
             yield "log-format '%ci %B %si:%sp %Tt'"
         if settings.is_local_proxy:
             yield f"tcp-request inspect-delay {WAIT_S + 2}s"
             yield f"tcp-request content lua.hamgr_wait {self._backend}"
+        if settings.trusted_proxies:
+            yield f"http-request set-src hdr_ip(x-forwarded-for,-1) if {settings.trusted_condition}"
         if settings.is_http:
-            yield from ("timeout http-request 10s", "timeout tunnel 1h", "option forwardfor")
+            yield from ("timeout http-request 10s", "option forwardfor")
             yield f"http-request set-header X-Forwarded-Proto {'https' if tls else 'http'}"
+            yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"
+            is_closing = f"{{ var({_CLOSING}) -m bool }} !{{ status 101 }}"
+            yield f"http-after-response set-header Connection close if {is_closing}"
+
+    def _backend_lines(self) -> Iterator[str]:
+        settings = self.settings
+        check = settings.health_check
+        yield from _BALANCE.get(settings.algorithm, ("balance roundrobin",))
+        yield from ("retries 3", "option redispatch 1", "timeout connect 2s")
+        yield f"timeout server {settings.response_time // MILLISECOND}ms"
+        yield f"timeout check {check.timeout // MILLISECOND}ms"
+        if check.path:
+            host = f" ver HTTP/1.1 hdr Host {check.host}" if check.host else ""
+            yield from ("option httpchk", f"http-check send meth GET uri '{check.path}'{host}")
+        if settings.is_http:
             yield from self._http_lines()
 
     def _http_lines(self) -> Iterator[str]:
-        is_closing = f"{{ var({_CLOSING}) -m bool }} !{{ status 101 }}"
-        yield f"http-after-response set-header Connection close if {is_closing}"
-        yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"
+        yield "timeout tunnel 1h"
         if self.settings.routes:
             # All ports share a backend's server, so its health, draining and cookie apply to all.
             yield f"http-request set-dst-port int({self.settings.backends.port})"
         for route in sorted(self.settings.routes, key=lambda each: len(each.path)):
-            path = route.path.rstrip("/")
-            condition = f"{{ path {path} }} || {{ path_beg {path}/ }}"
-            yield f"http-request set-dst-port int({route.port}) if {condition}"
+            yield f"http-request set-dst-port int({route.port}) if {_route_condition(route)}"
         if self.settings.retry_requests:
             yield "retry-on conn-failure empty-response"
             yield "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
@@ -162,6 +224,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def _redirect_lines(self) -> Iterator[str]:
         yield self._bind(self.settings.redirect_listen)
+        yield f"maxconn {self.settings.max_connections // 2}"  # The rest remains for HTTPS.
         yield from (
             "mode http",
             "option httpclose",
@@ -185,18 +248,31 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             raise ProviderError(f"cannot hold the connections: {answer}")
 
     def _server(self, backend: Backend) -> str:
-        """Return a server's address and options.
+        """Return a server's address and options."""
+        check = self.settings.health_check
+        options = [self._address(backend), f"weight {backend.weight}"]
+        options.append(f"check inter {check.interval // MILLISECOND}ms")
+        options.append(f"rise {check.rise} fall {check.fall}")
+        if self.settings.routes:
+            options.append(f"port {backend.port}")
+        if limit := self.settings.max_requests:
+            options.append(f"maxconn {limit}")
+        if limit and self.settings.sticky_sessions:
+            # Further users go to another server. Otherwise those who wait for one hung server
+            # would count as running requests, and keep everybody else in the queue.
+            options.append(f"maxqueue {max(1, limit // 2)}")
+        return " ".join(options)
 
-        Consistent hashing depends on the ID, which must therefore be the same on all nodes.
-        """
-        check, address = self.settings.health_check, backend.endpoint
+    def _tracker(self, backend: Backend) -> str:
+        """Return a server for the routes, which follows the state of the one with the limit."""
+        return f"{self._address(backend)} track {self._backend}/{_name(backend)}"
+
+    def _address(self, backend: Backend) -> str:
+        address = backend.endpoint
         if self.settings.routes:  # An offset makes HAProxy use the port of `set-dst-port`.
-            address = f"{address.rpartition(':')[0]}:+0 port {backend.port}"
-        return (
-            f"{address} id {crc32(backend.name.encode()) % 2**30 + 1} "
-            f"weight {backend.weight} check inter {check.interval // MILLISECOND}ms "
-            f"rise {check.rise} fall {check.fall}"
-        )
+            address = f"{address.rpartition(':')[0]}:+0"
+        # Consistent hashing depends on the ID, which must therefore be the same on all nodes.
+        return f"{address} id {crc32(backend.name.encode()) % 2**30 + 1}"
 
     def test(self, file: Path) -> None:
         """Have HAProxy validate a configuration."""
@@ -208,6 +284,20 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if self.settings.records_requests:
             self._receive_requests()
         super().start(pool)
+
+    def stop(self, grace_s: float) -> None:
+        """Let the queue empty first, because a stopping HAProxy closes the stages behind it."""
+        deadline = time.monotonic() + grace_s
+        if grace_s and (queue := self._queue):
+            with suppress(ProviderError):
+                self._command(f"disable frontend {queue.name(Stage.USERS)}")
+                wait_until(lambda: not self._queued(), grace_s / 2)
+        super().stop(max(0.0, deadline - time.monotonic()))
+
+    def serves_other_proxies(self) -> bool:
+        """Return whether another node's proxy has a request in this node's queue."""
+        port = self.settings.queue_port
+        return bool(port) and any(tcp_connections((port,)))
 
     def launch(self) -> None:
         """Start HAProxy."""
@@ -257,6 +347,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         ]
         if commands and self.settings.sticky_sessions:
             commands.append(f"enable dynamic-cookie backend {self._backend}")  # For new servers.
+        commands += self._queue_changes()
         errors = []
         for command in commands:
             answer = self._command(command)
@@ -268,6 +359,23 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if up := {each.name for each in pool if each.is_active and _is_up(rows.get(_name(each)))}:
             self._unhealthy = {each.name for each in pool} - up
         return {each.name: self._traffic(rows.get(_name(each))) for each in pool}
+
+    def _queue_changes(self) -> Iterator[str]:
+        """Yield the commands that direct the users' requests to the node with the shared queue."""
+        shared = self.setup.queue
+        if not shared.peers or (queue := self._queue) is None:
+            return
+        users = queue.name(Stage.USERS)
+        for row in self._statistics(users):
+            node = row["svname"]
+            if node not in shared.peers:
+                continue
+            is_used = not row["status"].startswith("MAINT")
+            if is_used != (node == shared.node):
+                yield f"set server {users}/{node} state {'maint' if is_used else 'ready'}"
+            is_waiting = node in shared.unreachable and row["scur"] != "0"
+            if is_waiting and not accepts_connection(shared.peers[node], self.settings.queue_port):
+                yield f"shutdown sessions server {users}/{node}"
 
     def _changes(self, backend: Backend, row: Row | None, can_wait: bool) -> Iterator[str]:
         """Yield the commands that bring one server into its desired state.
@@ -299,11 +407,17 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             elif row["status"].startswith("DRAIN") and not (can_wait and self._is_unchecked(row)):
                 yield f"set server {server} state ready"
         else:
-            # Unlike the state `drain`, maintenance also closes the idle connections.
-            if not row["status"].startswith("MAINT"):
-                yield f"set server {server} state maint"
-            if backend.desired is DesiredUse.CLOSE and row["scur"] != "0":
-                yield f"shutdown sessions server {server}"
+            yield from self._removal(backend, row)
+
+    def _removal(self, backend: Backend, row: Row) -> Iterator[str]:
+        name = _name(backend)
+        # Unlike the state `drain`, maintenance also closes the idle connections.
+        if not row["status"].startswith("MAINT"):
+            yield f"set server {self._backend}/{name} state maint"
+        if backend.desired is DesiredUse.CLOSE and row["scur"] != "0":
+            yield f"shutdown sessions server {self._backend}/{name}"
+            if _ROUTES in row:
+                yield f"shutdown sessions server {row[_ROUTES]}/{name}"
 
     def _is_unchecked(self, row: Row) -> bool:
         """Return whether the status is like "DRAIN 1/3", which a successful check makes "DRAIN".
@@ -334,13 +448,26 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         )
 
     def user_traffic(self, pool: Pool) -> ProxyTraffic | None:
-        """Count and log the latest requests. They can wait in any backend of the process."""
+        """Count and log the latest requests."""
         if not self.settings.records_requests:
             return None
-        rows = csv.DictReader(self._command("show stat -1 2 -1").splitlines())
-        queued = sum(int(row.get("qcur") or 0) for row in rows)
+        queued = self._queued()
         nodes = {"127.0.0.1", *(each.host for each in pool)}
         return self._receive_requests().collect(queued, nodes, is_logged=self.settings.access_log)
+
+    def _queued(self) -> int:
+        """Return how many requests wait for a worker in this process."""
+        waiting = {self._backend, *(self._queue.worker_queues() if self._queue else ())}
+        rows = self._statistics(_ALL_PROXIES, _BACKENDS)
+        in_use = [row for row in rows if row["pxname"] in waiting and row["scur"] != "0"]
+        # A backend's figure omits the requests that wait for a particular server.
+        servers = [each for row in in_use for each in self._statistics(row["pxname"])]
+        return sum(int(row["qcur"]) for row in (*in_use, *servers))
+
+    def _statistics(self, proxy: str, kind: int = _SERVERS) -> list[Row]:
+        """Return a section's rows. There are none until a reload has added that section."""
+        answer = self._command(f"show stat {proxy} {kind} -1")
+        return [*csv.DictReader(answer[2:].splitlines())] if answer.startswith("# ") else []
 
     def _receive_requests(self) -> RequestReceiver:
         if self._receiver is None:
@@ -356,6 +483,11 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if pool := rows.pop("BACKEND", None):
             of_servers = sum(int(row["econ"] or 0) for row in rows.values())
             self.unserved = max(0, int(pool["econ"] or 0) - of_servers)
+        if self.settings.routes and (queue := self._queue):
+            for routed in self._statistics(queue.routes):
+                if row := rows.get(routed["svname"]):
+                    row["scur"] = str(int(row["scur"]) + int(routed["scur"]))
+                    row[_ROUTES] = queue.routes
         return rows
 
     def _command(self, command: str) -> str:
@@ -369,6 +501,11 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         except OSError as error:
             cause = error.strerror or error
             raise ProviderError(f"HAProxy does not answer on {self._socket}: {cause}") from None
+
+
+def _route_condition(route: PathRoute) -> str:
+    path = route.path.rstrip("/")
+    return f"{{ path {path} }} || {{ path_beg {path}/ }}"
 
 
 def _is_up(row: Row | None) -> bool:

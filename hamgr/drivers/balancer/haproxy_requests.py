@@ -26,7 +26,8 @@ _PENDING_MAX = 10_000
 """The records that are kept between two calls of `collect`. This bounds its cost in a flood."""
 # The path comes last, so that a client cannot have other fields cut off. %HPO omits the query.
 _FORMAT = (
-    "%[var(txn.hamgr_own)] %[var(txn.hamgr_busy)] %Tr %Td [%trl] %ci %ST %B %Ta %ts %s %HM %HPO"
+    "%[var(txn.hamgr_own)] %[var(txn.hamgr_busy)] %Tr %Td "
+    "[%trl] %ci %ST %B %Ta %ts {server} %HM %HPO"
 )
 _RECORD = re.compile(
     rb"(?P<own>\S) (?P<busy>\S) (?P<server_ms>-?\d+) (?P<transfer_ms>-?\d+) "
@@ -35,11 +36,14 @@ _RECORD = re.compile(
 )
 
 
-def log_lines(directory: Path) -> Iterator[str]:
-    """Yield the configuration for the users' listener. It must precede rules that can answer."""
+def log_lines(directory: Path, server: str) -> Iterator[str]:
+    """Yield the configuration for the users' listener. It must precede rules that can answer.
+
+    `server` is the log format of the name of the server that has answered.
+    """
     yield f"log {directory / SOCKET} len {_RECORD_BYTES_MAX} format raw daemon info"
     yield "option dontlognull"  # The other nodes probe the VIP with empty connections.
-    yield f"log-format '{_FORMAT}'"
+    yield f"log-format '{_FORMAT.format(server=server)}'"
     is_own = f"METH_GET {{ req.fhdr(user-agent) -m beg {OWN_AGENT} }}"
     yield f"http-request set-var(txn.hamgr_own) int(1) if {is_own}"
     is_busy = f"{{ res.hdr({BUSY_HEADER}) -m found }}"
@@ -115,6 +119,6 @@ def _outcome(record: re.Match[bytes]) -> Outcome:
         return Outcome.REFUSED
     if status < HTTPStatus.INTERNAL_SERVER_ERROR:
         return Outcome.ANSWERED if has_response else Outcome.REJECTED
-    if status == HTTPStatus.SERVICE_UNAVAILABLE and not has_response:
+    if status == HTTPStatus.SERVICE_UNAVAILABLE and (state == b"PH" or not has_response):
         return Outcome.UNAVAILABLE
     return Outcome.FAULT

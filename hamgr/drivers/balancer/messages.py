@@ -7,12 +7,23 @@ from msgspec import Struct
 from hamgr.drivers.balancer.pool import BackendGroupState
 from hamgr.drivers.settings import BackendGroup
 from hamgr.drivers.units.definition import Unit
+from hamgr.model.types import NodeName
 from hamgr.ports import ServiceDetails
 
 POOL_FILE = "pool.json"
 """The file in `BalancerSetup.directory` that exists while the service is started."""
 OBSERVATION_TTL_S = 5.0
 """The age at which a worker considers the status missing, because its agent may be frozen."""
+
+
+class SharedQueue(Struct, frozen=True, kw_only=True):
+    """The proxies on the other nodes, which share one queue with this one."""
+
+    peers: dict[NodeName, str] = {}
+    """Their addresses."""
+    node: NodeName = ""
+    """The node whose proxy has the queue."""
+    unreachable: tuple[NodeName, ...] = ()
 
 
 class BalancerSetup(Struct, frozen=True, kw_only=True):
@@ -30,6 +41,7 @@ class BalancerSetup(Struct, frozen=True, kw_only=True):
     """The file for the log of HTTP requests."""
     unit: Unit | None = None
     """The unit of the proxy, if hamgr runs it."""
+    queue: SharedQueue = SharedQueue()
     listens_on_vip: bool = False
     paused: bool = False
     """The balancer's own group is in maintenance, so only its backends may change."""

@@ -141,6 +141,7 @@ def desired_backends(
         else (is_uncertain or not active)
     ):
         active |= {node for node in previous if usable.get(node) is None}
+        active.difference_update(observation.forbidden)
 
     def desired(node: NodeName) -> DesiredUse:
         if node in active and not observation.is_closed:

@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 
 COMMAND_TIMEOUT_S = 20.0
 CLOSE_TIMEOUT_S = 3.0
+CONNECT_TIMEOUT_S = 0.2
+"""The time in which the backend on an unreachable node must accept a connection to be drained."""
 RETRY_S = 30.0
 """The time after which a rejected configuration is tried again. Its port may have become free, but
 each attempt delays the updates of the backends."""
@@ -153,6 +155,10 @@ class ProxyProvider(Provider[SettingsT]):
         """Reload the proxy. Its old processes close each connection as soon as it is idle."""
         self._install(pool, self.reload)
 
+    def serves_other_proxies(self) -> bool:
+        """Return whether requests from the proxies of other nodes are running."""
+        return False
+
     def announce_drain(self, vips: Sequence[str]) -> None:
         """Have responses close their connections, and wait up to NOTICE_S until the VIPs have none.
 
@@ -194,7 +200,7 @@ class ProxyProvider(Provider[SettingsT]):
             remaining = list(tcp_connections(ports))
             if (host := parse_endpoint(self.settings.listen)[0]) in vips:
                 remaining = [each for each in remaining if each == host]  # Others share the port.
-            if {*remaining} <= {*vips}:
+            if {*remaining} <= {*vips} and not self.serves_other_proxies():
                 # After the move, nothing could tell these clients to stop waiting.
                 self.close_old_connections()
                 wait_until(is_done, LAST_REQUEST_S)
@@ -351,6 +357,15 @@ def _run(argv: Sequence[str]) -> tuple[int, str]:
         raise ProviderError(str(error)) from None
     lines = (result.stdout + result.stderr).splitlines()
     return result.returncode, join_lines([line.strip() for line in lines if "[NOTICE]" not in line])
+
+
+def accepts_connection(host: str, port: int) -> bool:
+    """Return whether a TCP connection succeeds within CONNECT_TIMEOUT_S."""
+    try:
+        socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
 
 
 def read_process(pid: int, program: str) -> ProxyProcess | None:

@@ -1,7 +1,6 @@
 """Keeps one balancer in line with the desired backends, and times their draining."""
 
 import logging
-import socket
 import threading
 import time
 from collections import Counter
@@ -36,7 +35,7 @@ from hamgr.drivers.balancer.provider import (
     Provider,
     ProviderError,
 )
-from hamgr.drivers.balancer.proxy import ProxyProvider, wait_until
+from hamgr.drivers.balancer.proxy import ProxyProvider, accepts_connection, wait_until
 from hamgr.drivers.balancer.request_errors import RequestErrors, are_errors_from_queue
 from hamgr.drivers.balancer.settings import BackendRole, HealthCheck, ProxySettings
 from hamgr.drivers.balancer.weights import Weights
@@ -46,8 +45,6 @@ from hamgr.ports import BackendState, BackendStatus, ServiceDetails
 
 log = logging.getLogger(__name__)
 
-CONNECT_TIMEOUT_S = 0.2
-"""The time in which the backend on an unreachable node must accept a connection to be drained."""
 RATE_WINDOW_S = 1.0
 STOPPED = BalancerReport(ServiceDetails(), None)
 
@@ -308,7 +305,7 @@ class BalancerReconciler:
             each.endpoint
             for each in pool
             if each.desired is DesiredUse.CLOSE and each.endpoint not in closed
-            if traffic[each.name].connections and not _accepts_connection(each)
+            if traffic[each.name].connections and not accepts_connection(each.host, each.port)
         }:
             closed |= dead
             traffic = provider.apply(self._checked(with_closed(closed)))
@@ -388,11 +385,3 @@ class BalancerReconciler:
 
 def _active_endpoints(pool: Pool) -> set[str]:
     return {each.endpoint for each in pool if each.is_active}
-
-
-def _accepts_connection(backend: Backend) -> bool:
-    try:
-        socket.create_connection((backend.host, backend.port), CONNECT_TIMEOUT_S).close()
-    except OSError:
-        return False
-    return True

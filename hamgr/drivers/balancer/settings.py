@@ -188,6 +188,18 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     response_timeout: TimeSpan | None = None
     """Time for which a backend may be silent during a request, which then fails with status 504.
     The default is `idle_timeout`."""
+    max_requests: Annotated[int, Range(0)] = 0
+    """How many requests each backend works on at once. Further ones wait in a
+    [queue](../how-to/overload.md), except those of `routes`. 0 means no limit."""
+    queue_timeout: TimeSpan | None = None
+    """Time for which a request waits at a limit before it gets status 503. The default is
+    `response_timeout`."""
+    queue_port: Annotated[int, Range(0, 65535)] = 0
+    """A private port through which the proxies of a clone share one queue. Without it, each proxy
+    applies `max_requests` by itself."""
+    trusted_proxies: tuple[str, ...] = ()
+    """Addresses or subnets of load balancers in front. For their requests, the client is the last
+    address in `X-Forwarded-For`."""
     measure_requests: bool = False
     """Whether hamgr measures HTTP requests even without `access_log`."""
     socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"']), ABSOLUTE_PATH] = ""
@@ -195,6 +207,21 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     backend: str = ""
     """Name of the `backend` or `listen` section in your own HAProxy configuration (see `socket`).
     hamgr enables and disables the servers of that section. The default is the service's name."""
+
+    @property
+    def response_time(self) -> Duration:
+        """`response_timeout` or its default, in nanoseconds."""
+        return int(self.response_timeout or self.idle_time)
+
+    @property
+    def queue_time(self) -> Duration:
+        """`queue_timeout` or its default, in nanoseconds."""
+        return int(self.queue_timeout or self.response_time)
+
+    @property
+    def trusted_condition(self) -> str:
+        """HAProxy's condition for a connection from one of `trusted_proxies`."""
+        return f"{{ src {' '.join(self.trusted_proxies)} }}"
 
     @property
     def records_requests(self) -> bool:

@@ -21,7 +21,7 @@ from hamgr.drivers.balancer.settings import (
 from hamgr.drivers.settings import BackendGroup, ServiceConfig
 from hamgr.model.types import SECOND
 from hamgr.options.issues import Issues, KeyPath
-from hamgr.options.values import TimeSpan
+from hamgr.options.values import TimeSpan, parse_network
 
 Service = ServiceConfig[Any]
 _TARGET_GROUP = r"arn:[\w-]+:elasticloadbalancing:[\w-]+:\d{12}:targetgroup/[\w-]+/\w+"
@@ -211,7 +211,21 @@ def share_port(first: ProxySettings, second: ProxySettings) -> bool:
 def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> None:
     """Check the keys that only HAProxy has."""
     settings, path = service.settings, service.path
-    for key in ("routes", "response_timeout", "measure_requests"):
+    for key in ("queue_timeout", "queue_port"):
+        if getattr(settings, key) and not settings.max_requests:
+            issues.error((*path, key), "has no effect without max_requests; add that key")
+    for text in settings.trusted_proxies:
+        try:
+            parse_network(text)
+        except ValueError as error:
+            issues.error((*path, "trusted_proxies"), str(error))
+    for key in (
+        "routes",
+        "response_timeout",
+        "max_requests",
+        "trusted_proxies",
+        "measure_requests",
+    ):
         if getattr(settings, key) and not (settings.listen and settings.is_http):
             issues.error((*path, key), 'needs listen and protocol = "http"; remove it')
     if settings.routes and settings.backends.addresses:

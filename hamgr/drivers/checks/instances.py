@@ -63,9 +63,10 @@ class CloneInstances:
         """Mark the failing instance as broken for as long as another one works."""
         shared_at = time.monotonic()
         while True:
-            if not self._passes_elsewhere(service):
+            is_shared = not self._passes_elsewhere(service)
+            if is_shared:
                 shared_at = time.monotonic()
-            is_broken = time.monotonic() - shared_at >= BROKEN_AFTER_S
+            is_broken = not is_shared and time.monotonic() - shared_at >= BROKEN_AFTER_S
             self._set(broken_attribute(service), "1" if is_broken else None)
             await asyncio.sleep(POLL_S)
 

@@ -77,7 +77,11 @@ class CheckManager:
     """Runs the checks of one node. Nothing runs before `start`."""
 
     def __init__(
-        self, cluster: str, node: NodeName, post: Post, runner: CommandRunner | None = None,
+        self,
+        cluster: str,
+        node: NodeName,
+        post: Post,
+        runner: CommandRunner | None = None,
         instances: CloneInstances | None = None,
     ) -> None:
         """Without `instances`, the other nodes learn nothing of the results."""
@@ -360,7 +364,15 @@ class CheckManager:
 def _target(check: Check) -> Check:
     """Return a check without the settings that do not affect what a sample means."""
     same = Check()
-    return replace(check, interval=same.interval, timeout=same.timeout, busy_timeout=same.busy_timeout, rise=0, fall=0, weight=0)
+    return replace(
+        check,
+        interval=same.interval,
+        timeout=same.timeout,
+        busy_timeout=same.busy_timeout,
+        rise=0,
+        fall=0,
+        weight=0,
+    )
 
 
 def _raise_error(task: "asyncio.Task[None]") -> None:

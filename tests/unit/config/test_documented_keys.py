@@ -160,6 +160,7 @@ VALUES: dict[str, list[str]] = {
         'secrets.password = "/etc/password"',
     ],
     "Check": [
+        'tcp = false\nhttp = "http://127.0.0.1/"\nheaders.Accept = "text/html"',
         'http = false\ntcp = "127.0.0.1:80"',
         'http = false\ncommand = "/bin/true"',
         'http = false\nquery = "SELECT 1"\nmax_age = "5m"\ndatabase_group = "db"\n'
@@ -193,6 +194,7 @@ VALUES: dict[str, list[str]] = {
         'monitor.command = "/bin/true"',
         'secrets.password = "/etc/password"',
         'monitor_checks = ["alive"]',
+        "pool_checks = []",  # A check needs a clone; see test_applications.py.
         'restart_with_primary = "db"',
         "private_ports = [8000]",
         'version_file = "/opt/app/VERSION"',
@@ -243,6 +245,8 @@ VALUES: dict[str, list[str]] = {
         *PROXIES,
         'directives = ["option dontlognull"]',
         'routes = [{ path = "/websocket", port = 8072 }]\nresponse_timeout = "5m"',
+        'max_requests = 4\nqueue_timeout = "1m"\nqueue_port = 7519',
+        'trusted_proxies = ["10.0.1.0/24"]',
         'listen = false\nsocket = "/run/haproxy/admin.sock"\nbackend = "app"',
     ],
     "nginx": [

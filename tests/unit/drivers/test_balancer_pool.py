@@ -50,6 +50,17 @@ def test_instance_that_fails_requests_leaves_unless_all_do():
     assert desired("instances", [UP["n1"], IDLE["n2"]], failing=("n1",)) == "active drain close"
 
 
+def test_fault_of_all_instances_does_not_readmit_a_broken_one():
+    assert desired("instances", UP.values(), unverified=NODES) == "active active active"
+    pool = desired("instances", UP.values(), unverified=("n2",), failing=NODES)
+    assert pool == "active drain active"
+
+
+def test_even_the_last_instance_is_not_used_without_its_files():
+    assert desired("instances", UP.values(), forbidden=NODES) == "drain drain drain"
+    assert desired("instances", [UP["n1"]], quorate=False, forbidden=("n1",)).startswith("drain")
+
+
 def test_instance_with_a_stale_configuration_is_used_only_if_it_is_the_last():
     stale = Instance(node="n2", up=True, is_stale=True)
     assert desired("instances", [UP["n1"], stale]) == "active drain close"
