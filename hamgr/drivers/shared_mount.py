@@ -32,6 +32,8 @@ from hamgr.ports import ServiceDetails
 RETRY_S = 2.5
 """The time between attempts to mount. By default, systemd refuses a sixth start within 10 s."""
 COMMAND_TIMEOUT_S = 20.0
+HUNG_S = 30.0
+"""A write that takes longer shows a lost file system. A busy disk or a failover needs less."""
 _UNUSABLE = 3
 _UNREADABLE = 4
 # A file system without its servers can still answer `stat`. One that is only full can be read.
@@ -85,6 +87,7 @@ class _Result(NamedTuple):
 class _State:
     test: asyncio.Task[_Result] | None = None
     """The latest write. No other begins while it hangs, so processes do not accumulate."""
+    test_began: float = 0.0
     copies: asyncio.Task[None] | None = None
     copies_due: float = 0.0
     copies_error: str = "the copies have not been checked yet"
@@ -204,16 +207,21 @@ class MountDriver(AsyncDriver[MountT]):
         settings, state = service.settings, self._states[service.key]
         if state.test is None or state.test.done():
             state.test = self._spawn(self._test(service))
+            state.test_began = time.monotonic()
         test = state.test
         await asyncio.wait([test], timeout=within_s)
         result = test.result() if test.done() else None
+        if result is None:
+            is_lost = time.monotonic() - state.test_began > HUNG_S
+        else:
+            is_lost = result.needs_mount or not result.is_readable
         hung = f"a write to {settings.path} hangs; check the file servers and their disks"
         details = ServiceDetails(
             problem=hung if result is None else result.error,
             warning=self._copies_warning(service, is_usable=not (result and result.needs_mount)),
             fails_requests=result is None or bool(result.error),
             # Without its files, an application may lose uploads, or offer its installer.
-            forbids_requests=result is not None and (result.needs_mount or not result.is_readable),
+            forbids_requests=is_lost,
         )
         self.report_details(service.key, details)
         return result

@@ -160,7 +160,7 @@ VALUES: dict[str, list[str]] = {
         'secrets.password = "/etc/password"',
     ],
     "Check": [
-        'tcp = false\nhttp = "http://127.0.0.1/"\nheaders.Accept = "text/html"',
+        'headers.Accept = "text/html"',
         'http = false\ntcp = "127.0.0.1:80"',
         'http = false\ncommand = "/bin/true"',
         'http = false\nquery = "SELECT 1"\nmax_age = "5m"\ndatabase_group = "db"\n'
