@@ -26,6 +26,8 @@ FIRST ?=
 HOURS ?= 0
 SCENARIOS ?=
 ROWS ?=
+APPS ?=
+SIZE ?= small
 RUNS ?= 0
 BENCH ?=
 RESULTS ?= build/bench.json
@@ -48,7 +50,7 @@ export RELEASE ?=
 
 .PHONY: help environment demo demo-vip demo-lab demo-vip-lab demo-simulated check check-models format docs deb audit \
 	release sign-release test-installation test test-simulator test-unit test-integration test-bench test-vagrant test-nightly sim mutants soak fuzz \
-	fence-soak crm-soak bench bench-plots crm-bench users-bench database-bench web-bench balancer-bench clean
+	fence-soak crm-soak bench bench-plots app-bench crm-bench users-bench database-bench web-bench balancer-bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-17s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -188,6 +190,10 @@ bench: $(VENV) ## compare with Keepalived and Pacemaker; SCENARIOS=node_crash RU
 
 bench-plots: $(VENV) ## redraw the plots in docs/images from RESULTS=build/bench.json
 	@$(BIN)/python -m tests.bench.plots $(RESULTS)
+
+app-bench: $(VENV) ## compare applications with one plain server; APPS=odoo ROWS=latency SIZE=real (needs root)
+	@.ci/setup --suites app-bench
+	@$(BIN)/python -m tests.bench.app --apps "$(APPS)" --rows "$(ROWS)" --size $(SIZE) $(BENCH)
 
 crm-bench: $(VENV) ## compare with Patroni; ROWS=switchover RUNS=3 for a part (needs root)
 	@.ci/setup --suites postgresql install

@@ -451,6 +451,7 @@ class Site:
     def __init__(self, name: str) -> None:
         self.name = name
         self.directory = STATE / name
+        self._on_disk = images.CACHE / "sites" / name
         self.repository = self.directory / "repository"
         self.prefix = f"hgn-{name}"
         self.switch = f"{self.prefix}-switch"
@@ -464,23 +465,32 @@ class Site:
         packages: Iterable[str] = (),
         volumes: Mapping[str, int] | None = None,
         shared: Iterable[Path] = (),
+        *,
+        package: Path | None = None,
+        on_disk: bool = False,
     ) -> Self:
         """Boot `count` nodes on which `apt-get install hamgr` works after `apt-get update`.
 
         hamgr's dependencies and the Debian `packages` are installed already. `volumes` maps the
         mount points of further disks to their sizes in MiB. The nodes can read this machine's
-        directories in `shared`. Raises LabError.
+        directories in `shared`. `package` replaces that of the checkout. With `on_disk`, the disks
+        and STORAGE are on this machine's disk, and not in its memory. Raises LabError.
         """
         netns.check_privileges()
         site = cls(name)
         if site.directory.exists():
             raise LabError(f"the site {name} exists already; remove it or choose another name")
-        package = images.build_package()
+        package = package or images.build_package()
         image = images.root_file_system(images.dependencies(package), packages)
         site.directory.mkdir(parents=True)
         try:
-            # /run may be small or noexec.
-            run("mount", "-t", "tmpfs", "-o", "mode=0755", "tmpfs", str(site.directory))
+            if on_disk:
+                # A reboot of this machine removes the site, but not these files.
+                shutil.rmtree(site._on_disk, ignore_errors=True)
+                site._on_disk.mkdir(parents=True)
+                run("mount", "--bind", "--make-private", str(site._on_disk), str(site.directory))
+            else:  # /run may be small or noexec.
+                run("mount", "-t", "tmpfs", "-o", "mode=0755", "tmpfs", str(site.directory))
             (site.directory / "shared").write_text("\n".join(map(str, shared)))
             site.publish(package)
             site._create_switch()
@@ -588,8 +598,8 @@ class Site:
         for node in self.nodes:
             node.remove()
         netns.delete(netns.existing(self.switch))
-        if os.path.ismount(self.directory):
-            run("umount", "--lazy", str(self.directory))
+        unmount(self.directory)
+        shutil.rmtree(self._on_disk, ignore_errors=True)
         with suppress(OSError):  # The site is gone already, or other sites exist.
             self.directory.rmdir()
             STATE.rmdir()

@@ -1,0 +1,110 @@
+"""Compare an application under hamgr with the same application on one plain server.
+
+Example: `make app-bench APPS=wordpress ROWS=latency,backup SIZE=small`
+"""
+
+import re
+import secrets
+import sys
+from collections.abc import Collection
+from contextlib import closing
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+
+import click
+
+from tests.bench.app.applications import APPLICATIONS
+from tests.bench.app.bench import Bench, Options
+from tests.bench.app.data import SIZES, Size
+from tests.bench.app.results import Results, RowResult
+from tests.bench.app.rows import ROWS, WITH_DATA, WITHOUT_DATA, measure
+from tests.bench.app.systems import Setup, log
+from tests.bench.batches import benchmark_lock
+from tests.integration.app.harness import TIMING
+
+VERSION_0_4 = "b8791a9c"
+_OTHERS_END_WITHIN_S = 3600.0
+_ROWS_HELP = "\b\nRows:\n" + "\n".join(f"  {name:16} {row.__doc__}" for name, row in ROWS.items())
+
+
+def _some_of(
+    known: Collection[str], context: click.Context, option: click.Parameter, value: str
+) -> list[str]:
+    names = value.replace(",", " ").split() or [*known]
+    if unknown := set(names) - set(known):
+        raise click.BadParameter(f"{min(unknown)} is unknown; choose from {', '.join(known)}")
+    return names
+
+
+@click.command(help=__doc__, epilog=_ROWS_HELP, context_settings={"show_default": True})
+@click.option("--apps", default="", callback=partial(_some_of, APPLICATIONS), help="Default: all.")
+@click.option("--rows", default="", callback=partial(_some_of, ROWS), help="Default: all.")
+@click.option("--size", "size_name", type=click.Choice([*SIZES]), default="small")
+@click.option("--files", type=click.IntRange(0), help="This many files, and no large one.")
+@click.option("--empty-files", is_flag=True, help="Give those files no content.")
+@click.option("--commit", default="", help="Measure this commit, and not the checkout.")
+@click.option(
+    "--baseline", default=VERSION_0_4, help="The commit that `idle` compares with, or ''."
+)
+@click.option("--without-plain", is_flag=True, help="Leave the plain server out.")
+@click.option("--seconds", type=click.FloatRange(5), help="The length of each observation or load.")
+@click.option("--keep", default="", metavar="NAME", help="Keep the sites, or use the kept ones.")
+@click.option("--json", "file", default="build/app-bench.json", type=click.Path(path_type=Path))
+def main(
+    *,
+    apps: list[str],
+    rows: list[str],
+    size_name: str,
+    files: int | None,
+    empty_files: bool,
+    commit: str,
+    baseline: str,
+    without_plain: bool,
+    seconds: float | None,
+    keep: str,
+    file: Path,
+) -> None:
+    """Run the rows, and print the table. Exit with status 1 if a row fails."""
+    if not re.fullmatch(r"[a-z0-9]{0,12}", keep):
+        raise click.BadParameter("use up to 12 lower-case letters and digits", param_hint="--keep")
+    size = SIZES[size_name]
+    if files is not None:
+        size = replace(size, files=files, large_file_bytes=0)
+    if empty_files:
+        size = replace(size, mean_file_bytes=0)
+    options = Options(
+        prefix=keep or secrets.token_hex(2),
+        keeps_sites=bool(keep),
+        has_plain=not without_plain,
+        baseline=baseline,
+        period_s=seconds,
+    )
+    results = Results({**asdict(size), "timing": TIMING, "baseline": baseline, "seconds": seconds})
+
+    def run(setup: Setup, names: Collection[str]) -> None:
+        selected = [name for name in names if name in rows]
+        if not selected:
+            return
+        with closing(Bench(setup, options)) as bench:
+            for name in selected:
+                result = RowResult(setup.application.name, name)
+                results.rows.append(result)
+                try:
+                    measure(ROWS[name], bench, result)
+                finally:
+                    results.write(file)
+
+    try:
+        with benchmark_lock(_OTHERS_END_WITHIN_S, log):
+            for name in apps:
+                application = APPLICATIONS[name]
+                run(Setup(application, Size(), has_backups=False, commit=commit), WITHOUT_DATA)
+                run(Setup(application, size, has_backups=True, commit=commit), WITH_DATA)
+    finally:
+        click.echo(results.table())
+    sys.exit(any(each.error for each in results.rows))
+
+
+if __name__ == "__main__":
+    main()
