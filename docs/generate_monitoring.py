@@ -35,6 +35,26 @@ PLOTS = (
     ("Active node", "none", "{{group}} on {{node}}", "hamgr_group_active@"),
     ("Health", "none", "{{state}}", "max by (state) (hamgr_health@)"),
     (
+        "Requests",
+        "reqps",
+        "{{group}}",
+        "sum by (group) (rate(hamgr_request_duration_seconds_count@[$__rate_interval]))",
+    ),
+    (
+        "Failed requests",
+        "reqps",
+        "{{group}}",
+        "sum by (group) (rate(hamgr_request_errors_total@[$__rate_interval]))",
+    ),
+    (
+        "Response time, 95th percentile",
+        "s",
+        "{{group}}",
+        "histogram_quantile(0.95, sum by (group, le) "
+        "(rate(hamgr_request_duration_seconds_bucket@[$__rate_interval])))",
+    ),
+    ("Queued requests", "none", "{{group}}", "sum by (group) (hamgr_requests_queued@)"),
+    (
         "Replication lag",
         "bytes",
         "{{group}}/{{service}} on {{node}}",

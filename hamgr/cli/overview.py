@@ -25,6 +25,7 @@ from hamgr.status.model import (
     RequirementState,
     ServiceRole,
 )
+from hamgr.status.traffic import describe_traffic
 from hamgr.status.user_impact import CAUSES, outage_origins
 
 COLOURS = {
@@ -45,7 +46,9 @@ def applications(status: ClusterStatus, width: int | None) -> Iterator[Text]:
         title = Text(
             printable(wrap(f"{each.name}: {each.text}", width)), f"bold {COLOURS[each.health]}"
         )
-        rows = ((f"  {part.name}", _part_state(part.health), part.text) for part in each.parts)
+        rows = [(f"  {part.name}", _part_state(part.health), part.text) for part in each.parts]
+        if each.traffic:
+            rows.append(("  requests", Text(), describe_traffic(each.traffic)))
         yield Text("\n").join([title, styled_table(None, rows, width)]) if each.parts else title
 
 

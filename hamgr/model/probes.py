@@ -89,6 +89,8 @@ class ProbeStatus(Struct, frozen=True, kw_only=True):
     """Why the latest sample failed or was skipped."""
     is_skipped: bool = False
     """This node cannot send the probe, for example because it is on another network."""
+    is_busy: bool = False
+    """The latest sample of a check timed out, or a proxy refused it from its queue."""
     replies: tuple[ProbeReply, ...] = ()
 
 

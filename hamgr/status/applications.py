@@ -21,6 +21,7 @@ from hamgr.status.model import (
 )
 from hamgr.status.services import RUNNING_STATES
 from hamgr.status.subject import Subject
+from hamgr.status.traffic import current_figures, proxies_of
 from hamgr.status.user_impact import can_judge, unverified_groups
 
 _ABOUT_BACKUPS = (ProblemCode.NOT_RECOVERABLE, ProblemCode.ARCHIVE_FAILING)
@@ -45,6 +46,7 @@ def application_rows(
         health, text = _verdict(status, application)
         if health is Health.HEALTHY and any(each.health not in (None, health) for each in parts):
             health = Health.DEGRADED
+        proxies = proxies_of(application, status.groups) if can_judge(status) else []
         yield ApplicationRow(
             name=application.name,
             url=application.url,
@@ -52,6 +54,7 @@ def application_rows(
             text=text,
             groups=application.groups,
             parts=tuple(parts),
+            traffic=current_figures(proxies),
         )
 
 
@@ -81,6 +84,8 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
         return Health.FAILED, f"{served}, but its scheduled tasks do not run"
     if overall_health(own) is Health.FAILED:
         return Health.FAILED, f"{served}, but users or their data are at risk"
+    if any(each.code is ProblemCode.SATURATED for each in own):
+        return overall_health(own), f"{served}, but users have to wait"
     return overall_health(own), served
 
 

@@ -94,6 +94,7 @@ class ProblemCode(StrEnum):
     PENDING_RESTART = auto()
     RESTART_FAILED = auto()
     NO_BACKEND = auto()
+    SATURATED = auto()
     CHECK_FAILING = auto()
     APP_SETUP = auto()
     JOB_FAILED = auto()
@@ -390,6 +391,13 @@ DESCRIPTIONS = {
         "Each running load balancer has a working backend.",
         "check the application, and the balancer's `backends` and `health_check`",
         Trait.OUTAGE | Trait.HARMS_GROUP | Trait.CAUSED_BY_OTHER_GROUPS | Trait.SYMPTOM,
+    ),
+    ProblemCode.SATURATED: Description(
+        "An application's requests do not wait long for a server.",
+        "raise `settings.workers` if the nodes have CPU time and memory to spare, or use bigger or "
+        "more nodes",
+        # It must not prevent the restarts that bring more workers.
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.CHECK_FAILING: Description(
         "Each health check passes. One with a weight passes on at least one node.",

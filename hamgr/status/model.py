@@ -15,6 +15,7 @@ from hamgr.control import OutageCause
 from hamgr.model.jobs import JobStatus
 from hamgr.model.probes import ProbeReply as ProbeReply
 from hamgr.model.probes import ProbeStatus
+from hamgr.model.traffic import ProxyTraffic, TrafficFigures
 from hamgr.model.types import (
     DeviceName,
     Epoch,
@@ -125,6 +126,8 @@ class ServiceRow(Struct, frozen=True, kw_only=True):
     """A problem that the driver reports for the running service."""
     backends: tuple[BackendStatus, ...] = ()
     """The backends, if the service is a load balancer."""
+    traffic: ProxyTraffic | None = None
+    """The clients' requests, if the service is a proxy that measures them."""
 
 
 class GroupRow(Struct, frozen=True, kw_only=True):
@@ -265,6 +268,8 @@ class ApplicationRow(Struct, frozen=True, kw_only=True):
     """What users experience, such as "served at https://crm.example.com"."""
     groups: tuple[GroupName, ...]
     parts: tuple[PartRow, ...]
+    traffic: TrafficFigures | None = None
+    """The last minute, over all proxies; None if none reports."""
 
 
 class LastFailover(Struct, frozen=True, kw_only=True):

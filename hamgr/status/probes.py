@@ -51,13 +51,18 @@ def required_targets(inputs: StatusInputs, groups: Sequence[GroupRow]) -> list[T
     return [t for t in inputs.expected.targets if t.is_required(active.get(t.group) or ())]
 
 
-def probe_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
-    """Yield what the probes prove about ZooKeeper and the active groups."""
+def probe_findings(
+    inputs: StatusInputs, groups: Sequence[GroupRow], of_queues: Sequence[Requirement]
+) -> Iterator[Requirement]:
+    """Yield what the probes prove about ZooKeeper and the active groups.
+
+    `of_queues` has the result of `traffic.queue_problems`.
+    """
     active = {group.name: group for group in groups if group.active}
     findings = [
         (target, finding)
         for target in required_targets(inputs, groups)
-        for finding in _judge(inputs, target, active.get(target.group))
+        for finding in _judge_behind_queue(inputs, target, active.get(target.group), of_queues)
     ]
     outcomes = {(target.kind, target.host, each.state) for target, each in findings}
     served = {(t.group, t.port) for t, each in findings if each.state is RequirementState.MET}
@@ -114,6 +119,33 @@ def _recent(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Res
         for node, result in results.items()
         if result.epoch == epoch and result.age_s <= target.interval_s + target.timeout_s + GRACE_S
     }
+
+
+def _judge_behind_queue(
+    inputs: StatusInputs, target: Target, group: GroupRow | None, of_queues: Sequence[Requirement]
+) -> list[Requirement]:
+    """Like `_judge`, but allow for a test request that waits in the same queue as the users.
+
+    While the servers answer others, its timeout or refusal proves neither an outage nor a broken
+    path. Any other error keeps its meaning.
+    """
+    findings = list(_judge(inputs, target, group))
+    causes = [
+        problem
+        for problem in of_queues
+        for application in inputs.expected.applications
+        if {problem.subject, target.group} <= {*application.groups}
+    ]
+    if target.kind is not ProbeKind.CHECK or not causes:
+        return findings
+    if any(each.error and not each.is_busy for each in _recent(inputs, target, group).values()):
+        return findings
+    if passed := [each for each in findings if each.state is RequirementState.MET]:
+        return passed
+    if causes[0].severity is Health.DEGRADED:
+        text = f"test requests wait too long as well (check {target.endpoint})"
+        findings = [degraded(CODES[target.kind], subject_of(target), text)]
+    return [replace(each, cause=causes[0].key) for each in findings]
 
 
 def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iterator[Requirement]:

@@ -26,6 +26,7 @@ from hamgr.status.model import (
 from hamgr.status.probes import CODES, probe_findings, required_targets, subject_of
 from hamgr.status.problems import find_problems
 from hamgr.status.rehearsals import rehearsal_problems
+from hamgr.status.traffic import queue_problems
 
 Key = tuple[ProblemCode, str]
 
@@ -35,9 +36,12 @@ def evaluate(
 ) -> list[Requirement]:
     """Return one entry for each code and subject: the worst first, and those that are met last."""
     found: dict[Key, Requirement] = {}
+    general = list(find_problems(inputs, nodes, groups))
+    of_queues = list(queue_problems(inputs, groups, general))
     for finding in (
-        *find_problems(inputs, nodes, groups),
-        *probe_findings(inputs, groups),
+        *general,
+        *of_queues,
+        *probe_findings(inputs, groups, of_queues),
         *job_findings(inputs, groups),
         *file_backup_findings(inputs),
         *rehearsal_problems(inputs, groups),

@@ -86,6 +86,7 @@ def _row(
         details=details.values,
         problem=details.problem,
         backends=details.backends,
+        traffic=details.traffic,
     )
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from litestar import Response, Router, get
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector as PrometheusCollector
 
 from hamgr.web.monitoring.collector import Collector
@@ -19,17 +19,22 @@ class Exporter(PrometheusCollector):
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics, each with the labels `cluster` and `node`."""
-        metrics: dict[Family, CounterMetricFamily | GaugeMetricFamily] = {}
+        metrics: dict[str, Metric] = {}
+        common = {"cluster": self._cluster, "node": self._collector.node}
         for family, value, labels in current_values(self._collector):
-            if family not in metrics:
-                kind = CounterMetricFamily if family.is_counter else GaugeMetricFamily
-                metrics[family] = kind(
-                    f"hamgr_{family.name.lower()}",
-                    family.description,
-                    labels=("cluster", "node", *family.labels),
-                )
-            metrics[family].add_metric((self._cluster, self._collector.node, *labels), value)
+            series = family.name.lower()
+            name = family.histogram or series.removesuffix("_total")
+            if name not in metrics:
+                metrics[name] = Metric(f"hamgr_{name}", family.description, _type_of(family))
+            own = dict(zip(family.labels, labels, strict=True))
+            metrics[name].add_sample(f"hamgr_{series}", common | own, value)
         return metrics.values()
+
+
+def _type_of(family: Family) -> str:
+    if family.histogram:
+        return "histogram"
+    return "counter" if family.is_counter else "gauge"
 
 
 def metrics_router(cluster: str, collector: Collector) -> Router:

@@ -33,6 +33,8 @@ STARTED_BY_NAME = frozenset(
 
 THREADS = frozenset({"to_thread", "run_in_executor", "wrap_future", "Thread", "ThreadPoolExecutor"})
 THREAD_USERS = {
+    "hamgr/drivers/balancer/access_log.py:Thread": "it only writes a log, whose disk may hang",
+    "hamgr/drivers/balancer/haproxy_requests.py:Thread": "it only receives log records",
     "hamgr/drivers/hook.py:to_thread": "reads a file's mode in the agent",
     "hamgr/databases/mongodb/server.py:Thread": "closes a discarded client, which is thread-safe",
     "hamgr/databases/runtime/server_thread.py:Thread": "waits with wait_for_thread",

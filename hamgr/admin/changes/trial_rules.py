@@ -170,6 +170,9 @@ class TrialAssessment:
         is_ordered = code is ProblemCode.GROUP_STOPPED
         if was_unknown or is_ordered or (is_of_node and not self._is_present(node)):
             return False
+        is_violated = problem.state is RequirementState.VIOLATED
+        if code is ProblemCode.END_TO_END_FAILING and is_violated and not problem.is_outage:
+            return False  # The servers work, but are saturated. The revision may be the remedy.
         if not code.has(Trait.HARMS_GROUP):
             return problem.key not in self._trial.known and (
                 code in (ProblemCode.CONFIG_REJECTED, ProblemCode.NODE_STATUS_MISSING)

@@ -453,7 +453,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             return None
         queued = self._queued()
         nodes = {"127.0.0.1", *(each.host for each in pool)}
-        return self._receive_requests().collect(queued, nodes, is_logged=self.settings.access_log)
+        return self._receive_requests().collect(queued, nodes, self.settings)
 
     def _queued(self) -> int:
         """Return how many requests wait for a worker in this process."""

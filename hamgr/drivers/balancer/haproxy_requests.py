@@ -17,7 +17,8 @@ from http import HTTPStatus
 from pathlib import Path
 
 from hamgr.drivers.balancer.access_log import AccessLog
-from hamgr.drivers.balancer.request_meter import FinishedRequest, Outcome, RequestMeter
+from hamgr.drivers.balancer.request_meter import FinishedRequest, RequestMeter, RequestOutcome
+from hamgr.drivers.balancer.settings import HaproxySettings
 from hamgr.model.traffic import BUSY_HEADER, OWN_AGENT, ProxyTraffic
 
 SOCKET = "log.sock"
@@ -32,7 +33,7 @@ _FORMAT = (
 _RECORD = re.compile(
     rb"(?P<own>\S) (?P<busy>\S) (?P<server_ms>-?\d+) (?P<transfer_ms>-?\d+) "
     rb"(?P<line>\[.+?\] (?P<client>\S+) (?P<status>-?\d+) \S+ (?P<total_ms>[-+]?\d+) "
-    rb"(?P<state>\S\S) \S+ (?P<method>\S+).*)"
+    rb"(?P<state>\S\S) \S+ (?P<method>\S+) ?(?P<path>.*))"
 )
 
 
@@ -83,8 +84,11 @@ class RequestReceiver:
         while True:
             self._pending.append(self._socket.recv(_RECORD_BYTES_MAX))
 
-    def collect(self, queued: int, nodes: Container[str], *, is_logged: bool) -> ProxyTraffic:
+    def collect(
+        self, queued: int, nodes: Container[str], settings: HaproxySettings
+    ) -> ProxyTraffic:
         """Count and log the requests since the last call. `nodes` has the nodes' addresses."""
+        routes = tuple(f"{each.path.rstrip('/')}/".encode() for each in settings.routes)
         finished = []
         lines = []
         for _ in range(len(self._pending)):
@@ -98,27 +102,32 @@ class RequestReceiver:
             is_tunnel = int(record["status"]) == HTTPStatus.SWITCHING_PROTOCOLS
             if not is_tunnel and record["method"] != b"<BADREQ>":
                 time_ms = int(record["total_ms"]) - max(0, int(record["transfer_ms"]))
-                finished.append(FinishedRequest(_outcome(record), max(0, time_ms), is_own))
-        if lines and is_logged:
+                is_routed = (record["path"] + b"/").startswith(routes)
+                finished.append(
+                    FinishedRequest(
+                        _outcome(record), max(0, time_ms), is_own=is_own, is_routed=is_routed
+                    )
+                )
+        if lines and settings.access_log:
             self._log.append(b"".join(lines))
         return self._meter.update(finished, queued, time.monotonic())
 
 
-def _outcome(record: re.Match[bytes]) -> Outcome:
+def _outcome(record: re.Match[bytes]) -> RequestOutcome:
     """The state's first letter says who ended the request, and the second in which phase."""
     status = int(record["status"])
     state = record["state"]
     has_response = int(record["server_ms"]) >= 0
     if state == b"CQ":
-        return Outcome.ABANDONED
+        return RequestOutcome.ABANDONED
     if state.startswith((b"C", b"c")) and not has_response:
-        return Outcome.REJECTED
+        return RequestOutcome.REJECTED
     if state in (b"SC", b"sC"):
-        return Outcome.UNAVAILABLE
+        return RequestOutcome.UNAVAILABLE
     if state == b"sQ" or record["busy"] == b"1":
-        return Outcome.REFUSED
+        return RequestOutcome.REFUSED
     if status < HTTPStatus.INTERNAL_SERVER_ERROR:
-        return Outcome.ANSWERED if has_response else Outcome.REJECTED
+        return RequestOutcome.ANSWERED if has_response else RequestOutcome.REJECTED
     if status == HTTPStatus.SERVICE_UNAVAILABLE and (state == b"PH" or not has_response):
-        return Outcome.UNAVAILABLE
-    return Outcome.FAULT
+        return RequestOutcome.UNAVAILABLE
+    return RequestOutcome.FAULT

@@ -17,7 +17,7 @@ HOLD_S = 20.0
 15 s to pass again, and would look like an outage meanwhile."""
 
 
-class Outcome(Enum):
+class RequestOutcome(Enum):
     """How a request ended."""
 
     ANSWERED = auto()
@@ -37,10 +37,12 @@ class Outcome(Enum):
 class FinishedRequest(NamedTuple):
     """One request. `time_ms` ends when the response begins."""
 
-    outcome: Outcome
+    outcome: RequestOutcome
     time_ms: int
     is_own: bool = False
     """hamgr has sent it. It is evidence about the servers, but not part of the figures."""
+    is_routed: bool = False
+    """It went to a further port, whose process can answer while the main server is hung."""
 
 
 class RequestMeter:
@@ -62,10 +64,10 @@ class RequestMeter:
         while self._window and now - self._window[0][0] >= WINDOW_S:
             self._window.popleft()
         self._empty_at = min(self._empty_at, now) if queued else now
-        outcomes = {each.outcome for each in finished}
-        if Outcome.ANSWERED in outcomes:
+        outcomes = {each.outcome for each in finished if not each.is_routed}
+        if RequestOutcome.ANSWERED in outcomes:
             self._answered_at = now
-        if Outcome.REFUSED in outcomes or self._is_wait_long(queued, now):
+        if RequestOutcome.REFUSED in outcomes or self._is_wait_long(queued, now):
             self._congested_at = now
         return ProxyTraffic(
             total=self._total,
@@ -86,11 +88,11 @@ class RequestMeter:
 def _counted(finished: Sequence[FinishedRequest]) -> RequestCounts:
     buckets = Counter(bisect_left(BOUNDS_MS, each.time_ms) for each in finished)
     outcomes = Counter(each.outcome for each in finished)
-    refused = outcomes[Outcome.REFUSED] + outcomes[Outcome.ABANDONED]
+    refused = outcomes[RequestOutcome.REFUSED] + outcomes[RequestOutcome.ABANDONED]
     return RequestCounts(
         buckets=tuple(buckets[index] for index in range(len(BOUNDS_MS) + 1)),
         time_ms=sum(each.time_ms for each in finished),
-        errors=refused + outcomes[Outcome.UNAVAILABLE] + outcomes[Outcome.FAULT],
+        errors=refused + outcomes[RequestOutcome.UNAVAILABLE] + outcomes[RequestOutcome.FAULT],
         refused=refused,
-        faults=outcomes[Outcome.FAULT],
+        faults=outcomes[RequestOutcome.FAULT],
     )

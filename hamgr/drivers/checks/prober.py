@@ -121,6 +121,7 @@ class Prober:
                 failing_for_s=ago(result.failing_since),
                 error=result.answer.error,
                 is_skipped=result.answer.is_skipped,
+                is_busy=result.answer.is_busy,
                 replies=result.answer.replies,
             )
             for duty, result in self._results.items()
@@ -177,7 +178,8 @@ class Prober:
             return []  # The configuration has just changed.
         names = {"HAMGR_NODE": self._node, "HAMGR_GROUP": target.group, "HAMGR_CHECK": target.host}
         sample = await self._sampler.sample(plan.checks[target.host], names, target.group)
-        return [] if sample.latency_s is None else [ProbeAnswer(error=sample.error)]
+        answer = ProbeAnswer(error=sample.error, is_busy=sample.is_busy)
+        return [] if sample.latency_s is None else [answer]
 
     def _record(self, duty: Duty, answer: ProbeAnswer, began: float) -> None:
         if not duty.expects_answer and answer.has_failed:

@@ -32,6 +32,7 @@ from hamgr.drivers.checks.settings import (
     ServerQuery,
 )
 from hamgr.model.probes import ProbeReply
+from hamgr.model.traffic import BUSY_HEADER, OWN_AGENT
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, read_secret
 from hamgr.options.values import ZooKeeperAddress
@@ -45,6 +46,10 @@ Register = Callable[[socket.socket], None]
 
 class ProbeError(Exception):
     """The target answered, but not as required."""
+
+
+class BusyError(ProbeError):
+    """A proxy refused the request, because it had waited too long for a server."""
 
 
 class ProbeHandler(Handler):
@@ -78,6 +83,7 @@ class ProbeHandler(Handler):
         """Return the result and the latency of a check."""
         connections: list[socket.socket] = []
         started, error, is_overdue = time.monotonic(), "", False
+        is_busy = False
         if isinstance(request, QueryProbe):
             probe, target = partial(check_query, request), f"database {request.database}"
         else:
@@ -89,10 +95,12 @@ class ProbeHandler(Handler):
                 await abandonable(run_blocking(probe))
         except TimeoutError:
             error = f"no answer in {request.timeout_s:g} s"
+            is_busy = True
         except OSError as failure:
             error = failure.strerror or str(failure)
         except (ProbeError, OverdueError, ValueError) as failure:
             error, is_overdue = str(failure), isinstance(failure, OverdueError)
+            is_busy = isinstance(failure, BusyError)
         except http.client.HTTPException as failure:  # Its text can be an echo of the request.
             error = f"invalid HTTP response ({type(failure).__name__})"
         except SecretFileError as failure:
@@ -102,7 +110,12 @@ class ProbeHandler(Handler):
                 with contextlib.suppress(OSError):
                     socket.socket.shutdown(connection, socket.SHUT_RDWR)
         error = "".join(filter(str.isprintable, error[:ERROR_MAX]))
-        return CheckSample(error and f"{target}: {error}", time.monotonic() - started, is_overdue)
+        return CheckSample(
+            error and f"{target}: {error}",
+            time.monotonic() - started,
+            is_overdue=is_overdue,
+            is_busy=is_busy,
+        )
 
 
 def _ask_server(request: ServerQuery) -> ProbeAnswer:
@@ -146,7 +159,7 @@ def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
     port = url.port or (443 if is_tls else 80)
     headers = {
         "Host": probe.host or url.netloc,
-        "User-Agent": f"hamgr/{hamgr.__version__}",
+        "User-Agent": OWN_AGENT + hamgr.__version__,
         "Connection": "close",
         **probe.headers,
     }
@@ -163,7 +176,8 @@ def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
         with connection.getresponse() as response:
             if response.status not in (probe.status or range(200, 300)):
                 reason = http.client.responses.get(response.status, "")
-                raise ProbeError(f"HTTP status {response.status} {reason}".strip())
+                kind = BusyError if response.getheader(BUSY_HEADER) else ProbeError
+                raise kind(f"HTTP status {response.status} {reason}".strip())
             # Reading the body spares the server a reset connection.
             body = response.read(BODY_BYTES_MAX).decode(errors="replace")
     if not re.search(probe.body, body):

@@ -204,6 +204,8 @@ class CheckSample(Struct, frozen=True):
     """None if hamgr could not take the sample, so that it says nothing about the target."""
     is_overdue: bool = False
     """A `query` has run, and its result is too old."""
+    is_busy: bool = False
+    """The sample timed out, or a proxy refused it from its queue."""
 
 
 class ProbePlan(Struct, frozen=True, kw_only=True):
@@ -253,6 +255,7 @@ class ProbeAnswer(Struct, kw_only=True):
 
     error: str = ""
     is_skipped: bool = False
+    is_busy: bool = False
     replies: tuple[ProbeReply, ...] = ()
     source: str = ""
     """This node's address in the target's subnet, or ""."""

@@ -21,6 +21,7 @@ from hamgr.status.formatting import (
     listed,
     plural,
 )
+from hamgr.status.traffic import describe_traffic
 from hamgr.status.user_impact import CAUSES
 from hamgr.web.dashboard.cluster import STALE_AFTER_S
 from hamgr.web.monitoring.presentation import figures, format_uptime
@@ -58,6 +59,7 @@ def environment() -> Environment:
         sentence=_sentence,
         size=format_size,
         span=_span,
+        traffic=describe_traffic,
         uptime=format_uptime,
         as_label=lambda name: name.replace("_", " ").capitalize(),
     )

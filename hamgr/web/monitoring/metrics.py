@@ -8,11 +8,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from enum import Enum
+from itertools import accumulate
 from typing import NamedTuple
 
 from hamgr.control import AgentStatus, OutageCause
 from hamgr.model.database import backups
 from hamgr.model.jobs import RunState
+from hamgr.model.traffic import BOUNDS_MS, ProxyTraffic
 from hamgr.model.types import CheckState, InstanceState
 from hamgr.ports import BackendState, BackendStatus
 from hamgr.status.model import (
@@ -66,6 +68,12 @@ class Family(Enum):
     BACKEND_REQUESTS_TOTAL = "Requests or TCP connections that went to the backend.", _BACKEND
     BACKEND_ERRORS_TOTAL = "Failed connections, and responses with a status from 500.", _BACKEND
     BACKEND_RESPONSE_TIME_SECONDS = "The backend's mean response time, recently.", _BACKEND
+    REQUEST_DURATION_SECONDS_BUCKET = "The time until a user's response began.", (*_SERVICE, "le")
+    REQUEST_DURATION_SECONDS_SUM = "The sum of these times.", _SERVICE
+    REQUEST_DURATION_SECONDS_COUNT = "Users' requests that the local proxy finished.", _SERVICE
+    REQUEST_ERRORS_TOTAL = "Users' requests that got a status from 500.", _SERVICE
+    REQUESTS_REFUSED_TOTAL = "Users' requests that ended in the queue.", _SERVICE
+    REQUESTS_QUEUED = "The requests that wait in the local proxy.", _SERVICE
     CHECK_PASSING = "1 if the health check passes on this node.", _CHECK
     CHECK_SAMPLES_TOTAL = "Samples of the health check.", _CHECK
     CHECK_FAILURES_TOTAL = "Failed samples of the health check.", _CHECK
@@ -84,7 +92,13 @@ class Family(Enum):
     @property
     def is_counter(self) -> bool:
         """Whether the value only increases, until the agent or the web process restarts."""
-        return self.name.endswith("_TOTAL")
+        return self.name.endswith("_TOTAL") or bool(self.histogram)
+
+    @property
+    def histogram(self) -> str:
+        """The lowercase name of the histogram of which this is a part, or ""."""
+        name, _, suffix = self.name.lower().rpartition("_")
+        return name if suffix in ("bucket", "sum", "count") else ""
 
 
 class Value(NamedTuple):
@@ -179,6 +193,20 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
                     yield Value(times[key], at.timestamp(), names)
             for backend in service.backends:
                 yield from _backend_values(backend, (*names, backend.name))
+            if service.traffic:
+                yield from _traffic_values(service.traffic, names)
+
+
+def _traffic_values(traffic: ProxyTraffic, labels: tuple[str, ...]) -> Iterator[Value]:
+    total = traffic.total
+    bounds = [*(str(each / 1000) for each in BOUNDS_MS), "+Inf"]
+    for bound, count in zip(bounds, accumulate(total.buckets), strict=False):
+        yield Value(Family.REQUEST_DURATION_SECONDS_BUCKET, count, (*labels, bound))
+    yield Value(Family.REQUEST_DURATION_SECONDS_SUM, total.time_ms / 1000, labels)
+    yield Value(Family.REQUEST_DURATION_SECONDS_COUNT, total.requests, labels)
+    yield Value(Family.REQUEST_ERRORS_TOTAL, total.errors, labels)
+    yield Value(Family.REQUESTS_REFUSED_TOTAL, total.refused, labels)
+    yield Value(Family.REQUESTS_QUEUED, traffic.queued, labels)
 
 
 def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator[Value]:

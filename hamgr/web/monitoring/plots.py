@@ -18,6 +18,9 @@ TITLES = {
     "throughput_per_s": "Throughput (per second)",
     "lag_bytes": "Replication lag (bytes)",
     "weight": "Weight of backends",
+    "requests_per_s": "Requests (per second)",
+    "queued": "Queued requests",
+    "p95_ms": "Response time, 95th percentile (ms)",
 }
 _WIDTH, _HEIGHT = 440, 180
 _LABELS = 4

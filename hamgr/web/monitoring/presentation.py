@@ -7,6 +7,7 @@ from html import escape
 from importlib.resources import files
 
 from hamgr.control import OutageCause
+from hamgr.model.traffic import TrafficFigures
 from hamgr.status.drills import describe_drill
 from hamgr.status.formatting import format_duration
 from hamgr.web.monitoring.report import GroupReport, Report
@@ -63,6 +64,17 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     yield "uptime", format_uptime(uptime)
     yield "downtime", NO_DATA if uptime is None else format_duration(group.down_s)
     yield "unknown", format_duration(group.unknown_s)
+    yield from _traffic_figures(group.traffic) if group.traffic else _service_figures(group)
+    mean, longest = map(format_duration, (group.recovery_mean_s, group.recovery_max_s))
+    yield "recovery time", "-" if group.recovery_mean_s is None else f"mean {mean}, max {longest}"
+    yield "MTBF", format_duration(group.mtbf_s)
+    counts = dict(group.failovers_by_cause)
+    planned = counts.pop(OutageCause.PLANNED, 0)
+    yield "failovers", ", ".join(f"{n} {_label(cause)}" for cause, n in counts.items()) or "none"
+    yield "switchovers", str(planned or "none")
+
+
+def _service_figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     response = NO_DATA
     if group.response_time_mean_ms is not None:
         response = (
@@ -72,13 +84,14 @@ def figures(group: GroupReport) -> Iterator[tuple[str, str]]:
     errors, throughput = group.error_rate_percent, group.throughput_per_s
     yield "error rate", NO_DATA if errors is None else f"{errors:.2f} %"
     yield "throughput", NO_DATA if throughput is None else f"{throughput:.1f} per second"
-    mean, longest = map(format_duration, (group.recovery_mean_s, group.recovery_max_s))
-    yield "recovery time", "-" if group.recovery_mean_s is None else f"mean {mean}, max {longest}"
-    yield "MTBF", format_duration(group.mtbf_s)
-    counts = dict(group.failovers_by_cause)
-    planned = counts.pop(OutageCause.PLANNED, 0)
-    yield "failovers", ", ".join(f"{n} {_label(cause)}" for cause, n in counts.items()) or "none"
-    yield "switchovers", str(planned or "none")
+
+
+def _traffic_figures(traffic: TrafficFigures) -> Iterator[tuple[str, str]]:
+    yield "requests", f"{traffic.requests_per_s:.2f} per second"
+    if traffic.p95_ms is not None:
+        yield "error rate", f"{traffic.error_percent:.2f} %"
+        yield "95th percentile", format_duration(traffic.p95_ms / 1000)
+    yield "longest queue", str(traffic.queued)
 
 
 def drill_lines(group: GroupReport) -> list[str]:
@@ -101,6 +114,11 @@ def _summary(report: Report) -> Iterator[str]:
         yield f"Outages: {summary.outages}, {total} in total, the longest {longest}"
     if summary.planned_s:
         yield f"Planned maintenance: {format_duration(summary.planned_s)} of that time"
+    for group in report.groups:
+        if group.traffic:
+            yield f"Through {group.name}: " + ", ".join(
+                map(" ".join, _traffic_figures(group.traffic))
+            )
     rows = [("GROUP", "UPTIME", "DOWNTIME", "UNKNOWN")] + [
         (
             g.name,

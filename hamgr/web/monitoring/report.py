@@ -15,6 +15,7 @@ from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
 from hamgr.model.event_log import PLANNED, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
+from hamgr.model.traffic import BOUNDS_MS, TrafficFigures, p95_ms
 from hamgr.model.types import GroupName
 from hamgr.web.monitoring.availability import (
     BOOT_S,
@@ -27,7 +28,7 @@ from hamgr.web.monitoring.availability import (
     was_left_running,
 )
 from hamgr.web.monitoring.incidents import Incident, incidents
-from hamgr.web.monitoring.samples import Metric, Series
+from hamgr.web.monitoring.samples import USERS, Metric, Series
 from hamgr.web.monitoring.store import (
     BUCKET_S,
     MonitoringCheckpoint,
@@ -53,8 +54,8 @@ class Plot(Struct, frozen=True, kw_only=True):
     """One quantity over time. None marks a step without data."""
 
     metric: str
-    """availability_percent, response_time_ms, error_percent, throughput_per_s, lag_bytes or
-    weight."""
+    """availability_percent, response_time_ms, error_percent, throughput_per_s, lag_bytes, weight,
+    requests_per_s, queued or p95_ms."""
     lines: dict[str, list[float | None]]
     """One value for each step, by check or service."""
 
@@ -83,6 +84,8 @@ class GroupReport(Struct, frozen=True, kw_only=True):
     plots: tuple[Plot, ...]
     drills: tuple[DrillResult, ...] = ()
     """The drills of the group, oldest first. Their outages count like any other."""
+    traffic: TrafficFigures | None = None
+    """What users got from the group's proxies, if those measure it."""
 
 
 class Summary(Struct, frozen=True, kw_only=True):
@@ -441,7 +444,34 @@ def _group(
         error_rate_percent=_weighted_mean(errors, 100),
         throughput_per_s=_mean(throughput.values()),
         plots=tuple(_plots(name, known, points, steps)) if steps else (),
+        traffic=_traffic(name, points),
     )
+
+
+def _traffic(name: GroupName, points: Mapping[Series, list[Point]]) -> TrafficFigures | None:
+    def of(metric: Metric) -> list[Point]:
+        return points.get(Series(metric, name, USERS), [])
+
+    rate = _weighted_mean(of(Metric.REQUESTS_PER_S))
+    if rate is None:
+        return None
+    by_bucket = zip(*_histograms(name, points).values(), strict=True)
+    return TrafficFigures(
+        requests_per_s=rate,
+        error_percent=_weighted_mean(of(Metric.ERROR_RATIO), 100),
+        p95_ms=p95_ms([sum(counts) for counts in by_bucket]),
+        queued=int(max(point.maximum for point in of(Metric.QUEUED))),
+    )
+
+
+def _histograms(name: GroupName, points: Mapping[Series, list[Point]]) -> dict[float, list[float]]:
+    """Return the histogram of the response times for each step that had requests."""
+    size = len(BOUNDS_MS) + 1
+    histograms: dict[float, list[float]] = {}
+    for index in range(size):
+        for point in points.get(Series(Metric.REQUESTS_BY_TIME, name, str(index)), ()):
+            histograms.setdefault(point.time, [0] * size)[index] = point.weight
+    return histograms
 
 
 def _plots(
@@ -449,7 +479,12 @@ def _plots(
 ) -> Iterator[Plot]:
     availability = [_uptime_percent(known, start, start + steps.step) for start in steps]
     yield Plot(metric="availability_percent", lines={name: availability})
+    if histograms := _histograms(name, points):
+        percentiles = [p95_ms(histograms.get(start, ())) for start in steps]
+        yield Plot(metric="p95_ms", lines={USERS: percentiles})
     for metric in Metric:
+        if metric is Metric.REQUESTS_BY_TIME:
+            continue
         title, scale = ("error_percent", 100) if metric is Metric.ERROR_RATIO else (metric.value, 1)
         lines = {
             series.source: list(map({point.time: scale * point.mean for point in line}.get, steps))

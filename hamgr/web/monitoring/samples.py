@@ -5,13 +5,17 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from hamgr.model.spec import ClusterSpec
+from hamgr.model.traffic import RequestCounts, added
 from hamgr.model.types import GroupName
 from hamgr.ports import BackendState, BackendStatus
 from hamgr.status.model import (
     ClusterStatus,
+    GroupRow,
 )
 
 _BACKEND_SEPARATOR = " to "
+USERS = "users"
+"""The source of the series that describe all proxies of a group."""
 
 
 class Metric(StrEnum):
@@ -23,6 +27,10 @@ class Metric(StrEnum):
     THROUGHPUT_PER_S = auto()
     LAG_BYTES = auto()
     WEIGHT = auto()
+    REQUESTS_PER_S = auto()
+    QUEUED = auto()
+    REQUESTS_BY_TIME = auto()
+    """The source is the index of a histogram's bucket, and the weight the number of requests."""
 
 
 class Series(NamedTuple):
@@ -52,6 +60,9 @@ class Sampler:
 
     def __init__(self) -> None:
         self._totals: dict[Series, tuple[float, float]] = {}
+        self._requests: dict[tuple[GroupName, str, str], RequestCounts] = {}
+        """The last counters of each proxy, by group, service and node."""
+        self._sampled_at: float | None = None
 
     def sample(
         self, spec: ClusterSpec, status: ClusterStatus, now_s: float
@@ -71,7 +82,44 @@ class Sampler:
             if count > earlier_count and amount >= earlier_amount:  # Counters restart from 0.
                 increase = count - earlier_count
                 values[series] = Sample((amount - earlier_amount) / increase, increase)
+        elapsed_s = 0 if self._sampled_at is None else now_s - self._sampled_at
+        self._sampled_at = now_s
+        for group in status.groups:
+            values.update(self._traffic(group, elapsed_s))
         return values
+
+    def _traffic(self, group: GroupRow, elapsed_s: float) -> Iterator[tuple[Series, Sample]]:
+        """Yield the sums over a group's proxies."""
+        increases = []
+        queued = 0
+        for row in group.services:
+            if row.traffic:
+                key = (group.name, row.name, row.node)
+                total = row.traffic.total
+                increases.append(_increase(self._requests.get(key, total), total))
+                self._requests[key] = total
+                queued += row.traffic.queued
+        if not (increases and elapsed_s):
+            return
+        counts = added(increases)
+        rate = Sample(counts.requests / elapsed_s, elapsed_s)
+        yield Series(Metric.REQUESTS_PER_S, group.name, USERS), rate
+        yield Series(Metric.QUEUED, group.name, USERS), Sample(queued)
+        if counts.requests:
+            errors = Sample(counts.errors / counts.requests, counts.requests)
+            yield Series(Metric.ERROR_RATIO, group.name, USERS), errors
+        for index, count in enumerate(counts.buckets):
+            if count:
+                yield Series(Metric.REQUESTS_BY_TIME, group.name, str(index)), Sample(1, count)
+
+
+def _increase(old: RequestCounts, new: RequestCounts) -> RequestCounts:
+    """Return the new requests and errors, or none if the counters have restarted from 0."""
+    buckets = tuple(now - then for then, now in zip(old.buckets, new.buckets, strict=False))
+    errors = new.errors - old.errors
+    if min(errors, *buckets) < 0:
+        return RequestCounts()
+    return RequestCounts(buckets=buckets, errors=errors)
 
 
 def _totals(

@@ -1,5 +1,6 @@
 """A real HAProxy's requests reach the figures and the access log, and its queue is judged."""
 
+import asyncio
 import json
 import signal
 import socket
@@ -12,6 +13,8 @@ from http.client import HTTPConnection
 import pytest
 
 from hamgr.drivers.balancer.settings import parse_endpoint
+from hamgr.drivers.checks.probes import ProbeHandler
+from hamgr.drivers.checks.settings import Probe
 from hamgr.model.traffic import BUSY_HEADER, p95_ms
 from tests.integration.balancers.support import NODES, free_port, running_backends, running_balancer
 from tests.integration.field.support import wait_until
@@ -103,7 +106,7 @@ def test_frozen_worker_delays_no_request_and_its_successor_logs(site):
 
 
 def test_waiting_requests_are_noticed_before_any_ends(site):
-    site.start("default-server maxconn 1", "timeout queue 60s")
+    site.start(keys='access_log = true\nmax_requests = 1\nqueue_timeout = "1m"')
     with ThreadPoolExecutor() as pool:
         pool.submit(site.get, "/sleep/12000")
         wait_until(lambda: site.balancer.backends[site.backend].connections, "the server is busy")
@@ -127,6 +130,30 @@ def test_refusals_are_not_blamed_on_the_server_but_its_errors_are(site):
     wait_until(lambda: site.get("/error") and site.balancer.details.problem, "errors are reported")
 
 
+def test_generated_queue_gives_refusals_and_its_hung_server_a_fault(site):
+    limits = 'max_requests = 1\nqueue_timeout = "1s"\nresponse_timeout = "10s"'
+    site.start(keys=f"access_log = true\n{limits}")
+    with ThreadPoolExecutor() as pool:
+        statuses = [each.status for each in pool.map(site.get, ["/sleep/30000"] * 3)]
+    assert sorted(statuses) == [503, 503, 504]
+    traffic = site.traffic(lambda each: each.total.requests == 3)
+    assert (traffic.total.refused, traffic.total.faults) == (2, 1)
+    assert traffic.is_congested and not traffic.gets_answers
+
+
+def test_answer_on_a_route_is_no_evidence_about_the_main_server(site):
+    port = parse_endpoint(site.backend)[1]
+    site.balancer.up = {"n1": True}
+    site.balancer.start(
+        f'listen = "{site.listen}"\nbackends = {{ group = "app", port = {port} }}\n'
+        f'measure_requests = true\nroutes = [{{ path = "/bus", port = {port} }}]'
+    )
+    assert site.get("/bus/peek").status == 200
+    assert not site.traffic(lambda each: each.total.requests).gets_answers
+    site.get("/business")
+    site.traffic(lambda each: each.gets_answers)
+
+
 def test_timeout_is_a_fault_and_the_busy_page_is_a_refusal(site):
     page = f"status 503 content-type text/plain string busy hdr {BUSY_HEADER} 1"
     keys = 'access_log = true\nresponse_timeout = "1s"'
@@ -136,3 +163,7 @@ def test_timeout_is_a_fault_and_the_busy_page_is_a_refusal(site):
     site.get("/busy")
     traffic = site.traffic(lambda each: each.total.refused)
     assert traffic.is_congested and not traffic.gets_answers
+    for path, is_busy in (("/busy", True), ("/error", False)):
+        probe = Probe(kind="http", target=f"http://{site.listen}{path}", timeout_s=30)
+        sample = asyncio.run(ProbeHandler(lambda _: None).sample(probe))
+        assert sample.error and sample.is_busy == is_busy

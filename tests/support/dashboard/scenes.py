@@ -28,6 +28,7 @@ from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan, Leader, Plan, Request, Voters
 from hamgr.model.snapshot import GroupView, PeerView, ServiceView
 from hamgr.model.spec import ClusterSpec, GroupSpec
+from hamgr.model.traffic import BOUNDS_MS, ProxyTraffic, RequestCounts
 from hamgr.model.types import SECOND, InstanceState, MemberState, Phase
 from hamgr.options.times import format_time
 from hamgr.ports import BackendState, BackendStatus, DetailValue, KernelAddress, ServiceDetails
@@ -78,6 +79,21 @@ def large_document() -> str:
     return "".join((CRM, *nodes, *groups))
 
 
+def request_counts(by_time_ms: dict[int, int], **counts: int) -> RequestCounts:
+    """Return a histogram. The keys must be among BOUNDS_MS."""
+    return RequestCounts(buckets=(*(by_time_ms.get(each, 0) for each in BOUNDS_MS), 0), **counts)
+
+
+USUAL = ProxyTraffic(recent=request_counts({50: 256, 250: 116}, errors=1), gets_answers=True)
+CONGESTED = ProxyTraffic(
+    recent=request_counts({20_000: 600, 30_000: 200}, errors=200, refused=200),
+    queued=40,
+    is_congested=True,
+    gets_answers=True,
+)
+TIMED_OUT = "no answer in 10 s"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Scene:
     """A cluster with faults. Each group runs on the first of its nodes that is up."""
@@ -92,6 +108,8 @@ class Scene:
     """The error of each clone group whose services have failed on all nodes."""
     waiting: dict[str, Reason] = field(default_factory=dict)
     """Why a group does not start."""
+    traffic: dict[str, ProxyTraffic] = field(default_factory=dict)
+    """What the proxies on each node report. The default is USUAL."""
     lagging: tuple[str, ...] = ()
     commit_error: str = ""
     """The fault of a storage system that all members use."""
@@ -216,7 +234,7 @@ class Scene:
             },
             service_details={
                 self.database: {"db": self._database(node, now, lasted_s)},
-                proxy: {balancer: self._pool(self._probes.expected.needs[proxy][0])},
+                proxy: {balancer: self._pool(node, self._probes.expected.needs[proxy][0])},
             },
         )
 
@@ -282,7 +300,13 @@ class Scene:
                 if (error := (lost | self.probe_errors).get(target.name)) is None:
                     yield replace(result, passed_ago_s=1.0)
                 elif error:
-                    yield replace(result, failures=9, failing_for_s=lasted_s, error=error)
+                    yield replace(
+                        result,
+                        failures=9,
+                        failing_for_s=lasted_s,
+                        error=error,
+                        is_busy=error == TIMED_OUT,
+                    )
 
     def _member(self, node: str) -> MemberSummary:
         if node in self.down:
@@ -314,7 +338,7 @@ class Scene:
             values |= {backups.BACKUP_ERROR: self.backup_error} if self.backup_error else {}
         return ServiceDetails(values=values, problem=member.problem)
 
-    def _pool(self, servers: str) -> ServiceDetails:
+    def _pool(self, node: str, servers: str) -> ServiceDetails:
         active = self.placed[servers].active
         backends = (
             BackendStatus(
@@ -325,7 +349,7 @@ class Scene:
             )
             for n in self.config.group[servers].nodes
         )
-        return ServiceDetails(backends=tuple(backends))
+        return ServiceDetails(backends=tuple(backends), traffic=self.traffic.get(node, USUAL))
 
 
 _UNFENCED = Code.UNFENCED(node="n1", cause=Code.TEXT(detail="ipmi1: connection timed out"))
@@ -359,6 +383,9 @@ SCENES = {
         document=_APP,
         crashed={"crm-app": "the unit exited with status 1"},
         probe_errors={"check crm-users": "HTTP status 503"},
+    ),
+    "app-saturated": Scene(
+        document=_APP, traffic={"n1": CONGESTED}, probe_errors={"check crm-users": TIMED_OUT}
     ),
     "large": Scene(document=large_document(), down=("n17",)),
 }

@@ -1,0 +1,75 @@
+"""What an application's users get from all proxies, and whether its servers are saturated."""
+
+from collections.abc import Iterator, Sequence
+
+from hamgr.model.probes import ExpectedApplication
+from hamgr.model.traffic import SILENCE_S, WINDOW_S, ProxyTraffic, TrafficFigures, added, p95_ms
+from hamgr.status.codes import DESCRIPTIONS
+from hamgr.status.formatting import format_duration, plural
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import GroupRow, Problem, ProblemCode, Requirement, degraded, failed
+
+
+def proxies_of(application: ExpectedApplication, groups: Sequence[GroupRow]) -> list[ProxyTraffic]:
+    """Return the reports of an application's proxies on all nodes whose status is known."""
+    own = (group for group in groups if group.name in application.parts.get("proxy", ()))
+    return [row.traffic for group in own for row in group.services if row.traffic]
+
+
+def current_figures(proxies: Sequence[ProxyTraffic]) -> TrafficFigures | None:
+    """Return the figures of the last WINDOW_S, or None if no proxy reports."""
+    if not proxies:
+        return None
+    counts = added([each.recent for each in proxies])
+    return TrafficFigures(
+        requests_per_s=round(counts.requests / WINDOW_S, 2),
+        error_percent=round(100 * counts.errors / counts.requests, 2) if counts.requests else None,
+        p95_ms=p95_ms(counts.buckets),
+        queued=sum(each.queued for each in proxies),
+    )
+
+
+def describe_traffic(figures: TrafficFigures) -> str:
+    """Return current figures as one line."""
+    if figures.p95_ms is None:
+        return f"none finished in the last minute, {figures.queued} queued"
+    return (
+        f"{figures.requests_per_s:g}/s, {figures.error_percent:g} % errors, "
+        f"95 % within {format_duration(figures.p95_ms / 1000)}, {figures.queued} queued"
+    )
+
+
+def queue_problems(
+    inputs: StatusInputs, groups: Sequence[GroupRow], others: Sequence[Requirement]
+) -> Iterator[Problem]:
+    """Yield one problem for each application whose queue no outage in `others` explains."""
+    down = {each.about.group for each in others if each.is_outage}
+    for application in inputs.expected.applications:
+        proxies = proxies_of(application, groups)
+        # More workers would not help servers that wait for their database, for example.
+        needed = {*application.groups} - {application.backup_group}
+        needed.difference_update(application.parts.get("scheduler", ()))
+        if any(each.is_congested for each in proxies) and down.isdisjoint(needed):
+            yield _queue_problem(application, proxies)
+
+
+def _queue_problem(application: ExpectedApplication, proxies: Sequence[ProxyTraffic]) -> Problem:
+    """Servers count as merely saturated only while they demonstrably complete requests."""
+    name = application.name
+    subject = application.parts["servers"][0]
+    counts = added([each.recent for each in proxies])
+    queue = (
+        f"{plural(sum(each.queued for each in proxies), 'request')} queued, "
+        f"{counts.refused} refused in the last minute"
+    )
+    read_log = f"read `hamgr app logs {name}`"
+    if counts.faults > counts.requests - counts.errors:
+        text = f"the servers of {name} fail most requests or answer too late: {queue}"
+        return failed(ProblemCode.SERVICE_PROBLEM, subject, text, read_log)
+    if not any(each.gets_answers for each in proxies):
+        # Until `response_timeout`, a proxy cannot tell long requests from hung servers.
+        text = f"{name} is saturated or hung: no server has answered for {SILENCE_S} s, {queue}"
+        enlarge = DESCRIPTIONS[ProblemCode.SATURATED].remedy
+        remedy = f"{read_log}; if long requests occupy all workers, {enlarge}"
+        return failed(ProblemCode.SATURATED, subject, text, remedy)
+    return degraded(ProblemCode.SATURATED, subject, f"{name} is saturated: {queue}")
