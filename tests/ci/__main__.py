@@ -12,7 +12,7 @@ LOGS = suites.ROOT / "build/ci"
 BUDGET_S = 30 * 60
 COMPONENT_SUITES = ("deadman", "network", "zookeeper", "systemd")
 LAB_SUITES = ("lab", "fencing")
-EVERY_RUN = (*COMPONENT_SUITES, *LAB_SUITES, "acceptance")
+EVERY_RUN = (*COMPONENT_SUITES, *LAB_SUITES, "acceptance", "overload")
 """The suites that have tests marked `ci`."""
 
 
@@ -41,6 +41,7 @@ def lanes(selected: Sequence[str]) -> list[list[Stage]]:
         integration("components", "ci", COMPONENT_SUITES, 3 * 60),
         integration("labs", "ci", LAB_SUITES, 4 * 60),
         integration("acceptance", "ci", ["acceptance"], 10 * 60),
+        integration("overload", "ci", ["overload"], 4 * 60),
         *(integration(f"suite-{s}", "affected", [s], suites.SECONDS[s]) for s in selected),
     ]
     return [

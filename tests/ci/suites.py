@@ -130,7 +130,10 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "tests/support": _ALL,
     "tests/support/databases": _DATABASES,
     "vagrant": ("vagrant",),
-    **{f"tests/integration/{suite}": () for suite in ("acceptance", "deadman", "network")},
+    **{
+        f"tests/integration/{suite}": ()
+        for suite in ("acceptance", "deadman", "network", "overload")
+    },
     **{f"tests/integration/{suite}": (suite,) for suite in SECONDS},
 }
 """The suites that a change below a path can affect, the most affected first.

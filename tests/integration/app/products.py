@@ -6,10 +6,11 @@ import http.client
 import json
 import re
 import secrets
+import socket
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, ClassVar
 from urllib.parse import urlencode, urlsplit
@@ -267,34 +268,40 @@ class OdooSession:
         task = self.call("ir.cron", "create", {"name": "Test", "model_id": model, "code": "pass"})
         return lambda: bool(self.call("ir.cron", "read", [task], ["lastcall"])[0]["lastcall"])
 
-    def receive_messages(self) -> None:
-        """Open a WebSocket (RFC 6455), and post two messages that must arrive on it."""
-        browser, (channel, *_) = self._browser, self.call("discuss.channel", "search", [])
+    @contextmanager
+    def websocket(self) -> Iterator[socket.socket]:
+        """Open a WebSocket (RFC 6455)."""
+        browser = self._browser
         handshake = (
             f"GET /websocket HTTP/1.1\r\nHost: {browser.hostname}\r\n"
             f"Origin: https://{browser.hostname}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
             f"Cookie: session_id={browser.cookies['session_id']}\r\nSec-WebSocket-Version: 13\r\n"
             f"Sec-WebSocket-Key: {base64.b64encode(secrets.token_bytes(16)).decode()}\r\n\r\n"
         )
-        data = {"channels": [f"discuss.channel_{channel}"], "last": 0}
-        event = json.dumps({"event_name": "subscribe", "data": data}).encode()
         with browser.connect() as stream:
-
-            def expect(text: str) -> None:
-                received = b""
-                while text.encode() not in received:
-                    if not (part := stream.recv(65536)):
-                        raise OSError(f"the WebSocket was closed after {received[:200]!r}")
-                    received += part
-
             stream.settimeout(20)
             stream.sendall(handshake.encode())
-            expect(" 101 ")
-            stream.sendall(bytes((0x81, 0x80 | len(event), 0, 0, 0, 0)) + event)
-            for _ in range(2):  # The subscription itself can find the first, without LISTEN.
-                text = secrets.token_hex(8)
-                self.call("discuss.channel", "message_post", [channel], body=text)
-                expect(text)
+            self._expect(stream, " 101 ")
+            yield stream
+
+    def receive_messages(self, stream: socket.socket) -> None:
+        """Post two messages that must arrive on a WebSocket."""
+        channel, *_ = self.call("discuss.channel", "search", [])
+        data = {"channels": [f"discuss.channel_{channel}"], "last": 0}
+        event = json.dumps({"event_name": "subscribe", "data": data}).encode()
+        stream.sendall(bytes((0x81, 0x80 | len(event), 0, 0, 0, 0)) + event)
+        for _ in range(2):  # The subscription itself can find the first, without LISTEN.
+            text = secrets.token_hex(8)
+            self.call("discuss.channel", "message_post", [channel], body=text)
+            self._expect(stream, text)
+
+    @staticmethod
+    def _expect(stream: socket.socket, text: str) -> None:
+        received = b""
+        while text.encode() not in received:
+            if not (part := stream.recv(65536)):
+                raise OSError(f"the WebSocket was closed after {received[:200]!r}")
+            received += part
 
 
 class Odoo(Product):
@@ -332,8 +339,8 @@ class Odoo(Product):
     def assert_notifies(self, session: Session) -> None:
         def arrives() -> bool:
             assert isinstance(session, OdooSession)
-            with suppress(*ERRORS):
-                session.receive_messages()
+            with suppress(*ERRORS), session.websocket() as stream:
+                session.receive_messages(stream)
                 return True
             return False
 
