@@ -108,10 +108,14 @@ def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: Grou
         text = f"primary {text}, " + (
             f"replicated to {listed(replicas)}" if replicas else "no replica"
         )
+    checks = [
+        each.name for node in status.nodes for each in node.checks or () if each.group in subjects
+    ]
     problems = [
         each
         for each in status.problems
-        if _is_fault_of(each, subjects) and not (name == "database" and each.code in _ABOUT_JOBS)
+        if _is_fault_of(each, [*subjects, *checks])
+        and not (name == "database" and each.code in _ABOUT_JOBS)
     ]
     health = overall_health(problems) if nodes else Health.FAILED
     lost = {node.name for node in status.nodes if not node.alive}

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from hamgr.model.probes import ExpectedApplication
 from hamgr.model.traffic import SILENCE_S, WINDOW_S, ProxyTraffic, TrafficFigures, added, p95_ms
 from hamgr.status.codes import DESCRIPTIONS
-from hamgr.status.formatting import format_duration, plural
+from hamgr.status.formatting import format_duration, listed, plural
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Problem, ProblemCode, Requirement, degraded, failed
 
@@ -49,8 +49,39 @@ def queue_problems(
         # More workers would not help servers that wait for their database, for example.
         needed = {*application.groups} - {application.backup_group}
         needed.difference_update(application.parts.get("scheduler", ()))
-        if any(each.is_congested for each in proxies) and down.isdisjoint(needed):
+        if not down.isdisjoint(needed):
+            continue
+        if any(each.is_congested for each in proxies):
             yield _queue_problem(application, proxies)
+        else:
+            yield from _silent_servers(inputs, application, proxies)
+
+
+def _silent_servers(
+    inputs: StatusInputs, application: ExpectedApplication, proxies: Sequence[ProxyTraffic]
+) -> Iterator[Problem]:
+    """Report the servers whose checks wait for a worker.
+
+    Such a check fails only after `response_timeout`. Until then, a hung server would count as
+    healthy, because the other servers keep the queue empty.
+    """
+    silent = {
+        node: check.group
+        for node, agent in sorted(inputs.agents.items())
+        for check in agent.checks
+        if check.is_unanswered and check.group in application.groups
+    }
+    if silent:
+        name = application.name
+        text = f"{name} is saturated or hung on {listed([*silent])}: no worker has become free"
+        is_served = any(each.gets_answers for each in proxies)
+        problem = degraded if is_served else failed
+        yield problem(ProblemCode.SATURATED, min(silent.values()), text, _remedy_if_hung(name))
+
+
+def _remedy_if_hung(name: str) -> str:
+    enlarge = DESCRIPTIONS[ProblemCode.SATURATED].remedy
+    return f"read `hamgr app logs {name}`; if long requests occupy all workers, {enlarge}"
 
 
 def _queue_problem(application: ExpectedApplication, proxies: Sequence[ProxyTraffic]) -> Problem:
@@ -69,7 +100,5 @@ def _queue_problem(application: ExpectedApplication, proxies: Sequence[ProxyTraf
     if not any(each.gets_answers for each in proxies):
         # Until `response_timeout`, a proxy cannot tell long requests from hung servers.
         text = f"{name} is saturated or hung: no server has answered for {SILENCE_S} s, {queue}"
-        enlarge = DESCRIPTIONS[ProblemCode.SATURATED].remedy
-        remedy = f"{read_log}; if long requests occupy all workers, {enlarge}"
-        return failed(ProblemCode.SATURATED, subject, text, remedy)
+        return failed(ProblemCode.SATURATED, subject, text, _remedy_if_hung(name))
     return degraded(ProblemCode.SATURATED, subject, f"{name} is saturated: {queue}")

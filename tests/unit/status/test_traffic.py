@@ -14,6 +14,8 @@ from hamgr.admin.changes.trial_rules import TrialAssessment, new_trial
 from hamgr.cli import render
 from hamgr.control import Timeline
 from hamgr.model.traffic import ProxyTraffic
+from hamgr.model.types import CheckState
+from hamgr.ports import CheckStatus
 from hamgr.status.build import build_status
 from hamgr.status.causes import by_cause
 from hamgr.status.inputs import StatusInputs
@@ -131,3 +133,27 @@ def test_trial_passes_only_while_the_servers_answer(traffic, passes):
     for now in range(200):
         trial.observe(status, now, now)
     assert (trial.has_passed, trial.has_failed) == (passes, not passes)
+
+
+@pytest.mark.parametrize(
+    ("state", "is_unanswered", "code"),
+    [(CheckState.PASSING, True, "saturated"), (CheckState.FAILING, False, "check_failing")],
+)
+def test_one_hung_or_broken_server_is_reported_although_users_are_served(
+    state, is_unanswered, code
+):
+    agent = observe(traffic=IDLE | {"n1": ProxyTraffic(gets_answers=True)}).agent
+    check = CheckStatus(
+        name="crm-health",
+        kind="http",
+        group="crm-app",
+        service="web",
+        state=state,
+        selects_backends=True,
+        is_unanswered=is_unanswered,
+    )
+    status = build_status(StatusInputs.from_agent(replace(agent, checks=(check,))))
+    assert [each.code for each in status.problems] == [code]
+    assert {part.name: part.health for part in status.applications[0].parts}[
+        "servers"
+    ] == "degraded"
