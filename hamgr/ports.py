@@ -719,6 +719,8 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Empty if it is not known."""
     user_id: int | None = None
     """The ID of the application's user, if the nodes share files."""
+    shipped: str = ""
+    """During the installation: a hash of the files with which the shared directories start."""
     problems: tuple[str, ...] = ()
     """Each has the form "CAUSE; REMEDY"."""
     is_unfinished: bool = False

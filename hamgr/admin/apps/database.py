@@ -16,6 +16,7 @@ from typing import Any
 from msgspec import structs
 
 from hamgr.adapters.process.masking import masked
+from hamgr.admin.apps import shipped
 from hamgr.admin.apps.generated import client_environment
 from hamgr.admin.apps.node import current_configuration
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
@@ -190,6 +191,8 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
     if is_finished:
         show("kept the existing database")
         return
+    for name in app.profile.directory:
+        shipped.fill(app, Path(app.files), name)
     for step in app.profile.commands.initialize:
         run_step(app, step.run, step.stdin, secrets)
     server.sql(f"DROP ROLE {server.marker};")

@@ -9,9 +9,11 @@ from typing import NamedTuple
 from hamgr.admin.apps.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import (
     ADMIN_PASSWORD,
+    ADOPTED_SUFFIX,
     APACHE_SPARE_WORKERS,
     DATABASE_PASSWORD,
     RUN_ROOT,
+    SHIPPED_SUFFIX,
     Application,
 )
 from hamgr.config.apps.profile import SESSIONS, SHIPPED
@@ -29,6 +31,10 @@ _UPLOAD_RULES = r"""<Directory "{path}">
     <FilesMatch "(?i)\.ph(ar|p[0-9s]?|t|tml)(\.|$)">
         Require all denied
     </FilesMatch>
+</Directory>"""
+_CLOSED_DIRECTORY = """<Directory "{path}">
+    AllowOverride None
+    Require all denied
 </Directory>"""
 
 
@@ -258,6 +264,10 @@ def _shared_directory_rules(app: Application) -> Iterator[str]:
     # Apache compares the path before it resolves links, so each link needs its own rule.
     for path in (app.files, *links(app)) if app.profile.directory else ():
         yield _UPLOAD_RULES.format(path=path)
+    # The application's own rules do not match a renamed directory, which can have its passwords.
+    for path in links(app):
+        for suffix in (ADOPTED_SUFFIX, SHIPPED_SUFFIX):
+            yield _CLOSED_DIRECTORY.format(path=path + suffix)
     if SESSIONS in app.profile.directory:
         yield f"php_value session.save_path {app.files}/{SESSIONS}"
         yield "php_value session.gc_probability 1"  # Debian's timer cleans only the default path.

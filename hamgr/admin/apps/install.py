@@ -246,6 +246,8 @@ class AppChanges:
 
     def initialize(self, draft: AppDraft) -> None:
         """Create and fill the database, unless that has been done."""
+        if not draft.app.state.profile:
+            _require_same_shipped_files(draft.app, self._client().inputs())
         self.progress("initializing the application")
         group, shown, shown_at = draft.app.group("db"), "", time.monotonic()
 
@@ -401,6 +403,22 @@ def _obstacle(app: Application, groups: list[GroupName], inputs: StatusInputs) -
     if app.group("proxy") in groups and {*served}.isdisjoint(groups):
         return f"{app.url} does not pass the profile's health check yet"
     return ""
+
+
+def _require_same_shipped_files(app: Application, inputs: StatusInputs) -> None:
+    """Only one node's files are copied, so the application would lack those of the others."""
+    nodes: dict[str, list[str]] = {}
+    for node, agent in sorted(inputs.agents.items()):
+        report = agent.apps.get(app.name)
+        if report and report.shipped:
+            nodes.setdefault(report.shipped, []).append(node)
+    if len(nodes) > 1:
+        sides = " than on ".join(", ".join(each) for each in nodes.values())
+        raise AppError(
+            f"{' or '.join(app.shipped_paths.values())} has other files on {sides}; give all nodes "
+            "the files with which the application is to start, run `systemctl start hamgr-apps` on "
+            "each, and repeat this command"
+        )
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:

@@ -17,15 +17,24 @@ from pathlib import Path
 from msgspec import DecodeError, Struct, json
 
 from hamgr.adapters.store import StoredConfiguration, load_configuration
-from hamgr.admin.apps import generated
+from hamgr.admin.apps import generated, shipped
 from hamgr.admin.apps.generated import GeneratedFile
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files, host
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import COPIES, KEY_FILE, NEXT_REVISION, REPORT, ROOT, Application
+from hamgr.config.apps.application import (
+    ADOPTED_SUFFIX,
+    COPIES,
+    KEY_FILE,
+    NEXT_REVISION,
+    REPORT,
+    ROOT,
+    SHIPPED_SUFFIX,
+    Application,
+)
 from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import MARIADB
+from hamgr.config.apps.table import INITIALIZING, MARIADB
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
@@ -102,11 +111,14 @@ class NodeFiles:
     def keep_old(self, names: Iterable[str]) -> None:
         """Rename what an adopted installation has in the place of generated files and links."""
         for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
-            path, kept = self._root / name[1:], self._root / f"{name[1:]}.before-hamgr"
-            if os.path.lexists(path) and not os.path.lexists(kept):
-                with directory_of(path) as parent:
-                    os.rename(path.name, kept.name, src_dir_fd=parent, dst_dir_fd=parent)
-                sync_directory(path.parent)
+            _set_aside(self._root / name[1:], ADOPTED_SUFFIX)
+
+    def keep_shipped(self, names: Iterable[str]) -> None:
+        """Rename the directories with files that are in the place of links."""
+        for name in names:
+            path = self._root / name[1:]
+            if path.is_dir() and not path.is_symlink() and any(path.iterdir()):
+                _set_aside(path, SHIPPED_SUFFIX)
 
     def retain(self, paths: Container[str]) -> None:
         """Delete the other files and links, unless they have been edited or are the operator's."""
@@ -134,6 +146,14 @@ class NodeFiles:
         with suppress(OSError):
             self._file.unlink()
             self._file.parent.rmdir()
+
+
+def _set_aside(path: Path, suffix: str) -> None:
+    kept = path.with_name(path.name + suffix)
+    if os.path.lexists(path) and not os.path.lexists(kept):
+        with directory_of(path) as parent:
+            os.rename(path.name, kept.name, src_dir_fd=parent, dst_dir_fd=parent)
+        sync_directory(path.parent)
 
 
 def _edited(name: str, file: GeneratedFile) -> str:
@@ -222,11 +242,7 @@ def _set_up_member(
     if not software_file(app).exists():  # The operator has installed this node's software.
         NodeSoftware(releases=app.stored_releases).save(app)
     if app.product == MARIADB:
-        settings = config.group[app.group("db")].service[0].settings
-        if owner := _user(settings.user):
-            _create_directory(settings.data_directory, owner)
-            if place := app.database_backup.get("drill_directory"):  # A backup is first put there.
-                _create_directory(str(place), owner)
+        _create_mariadb_directories(config, app)
     own, units = NodeFiles(app.name), {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
@@ -236,6 +252,9 @@ def _set_up_member(
         wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
+    elif not (app.is_converting or (app.is_installed and prerequisites.is_set_up(app))):
+        # On a node that has served users, the files could be theirs, so `link` reports them.
+        own.keep_shipped(links)
     problems += (*own.link(links), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
         for marker in app.restart_markers:
@@ -248,7 +267,16 @@ def _set_up_member(
     except AppError as error:
         version, problems = "", [*problems, f"its version is unknown: {error}"]
     user_id = user.pw_uid if app.profile.directory else None
-    return AppReport(version=version, user_id=user_id, problems=tuple(problems))
+    content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
+    return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))
+
+
+def _create_mariadb_directories(config: Config, app: Application) -> None:
+    settings = config.group[app.group("db")].service[0].settings
+    if owner := _user(settings.user):
+        _create_directory(settings.data_directory, owner)
+        if place := app.database_backup.get("drill_directory"):  # A backup is first put there.
+            _create_directory(str(place), owner)
 
 
 def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.admin.apps import shipped
 from hamgr.admin.apps.database import LocalServer, await_pooler, read_application, show
 from hamgr.admin.apps.mirror import as_user
 from hamgr.admin.apps.repository import RESTORE_PREFIX, AppRepository, RestorePoint
@@ -122,6 +123,9 @@ class StagedFiles:
             self._directory.mkdir(0o700, exist_ok=True)
         show("restoring the files")
         restore_files(repository, point, self._new)
+        # A directory without backups starts anew, and may need the .htaccess file of its software.
+        for name in app.profile.directory.keys() - app.saved_directories:
+            shipped.fill(app, self._new, name)
         with as_user(self._user):
             # A session of the replaced data could belong to another user of the restored one.
             for name in app.profile.directory:

@@ -63,6 +63,9 @@ DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
 POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
 """Positions within an application's ports. Galera needs three."""
 QUEUE_OFFSET = PORTS - 1
+ADOPTED_SUFFIX = ".before-hamgr"
+SHIPPED_SUFFIX = ".shipped"
+"""With these, a node keeps what an old installation or the software had in the place of a link."""
 APACHE_WORKERS = 50
 APACHE_SPARE_WORKERS = 4
 """Apache's processes beyond its concurrency. They answer the checks while the others are busy."""
@@ -462,6 +465,17 @@ class Application:
             )
             for name, source in self.profile.templates.items()
         }
+
+    @property
+    def shipped_paths(self) -> dict[str, str]:
+        """For each directory with a `path`, where a node keeps the files that it had there."""
+        directories = () if self.image() else self.profile.directory.items()
+        return {name: each.path + SHIPPED_SUFFIX for name, each in directories if each.path}
+
+    @property
+    def is_converting(self) -> bool:
+        """Whether hand-written groups still run the application, and use its paths on all nodes."""
+        return self.is_adopting and bool(self.adoption.groups)
 
     @property
     def foreign_paths(self) -> set[str]:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from hamgr.config.apps.application import Application
+from hamgr.config.apps.application import SHIPPED_SUFFIX, Application
 from hamgr.config.apps.table import POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
 
@@ -190,8 +190,22 @@ def occupied_paths(app: Application) -> Iterator[str]:
             yield f"{path} exists, but hamgr must generate it; move it away"
     for path in (each.path for each in app.profile.directory.values() if each.path):
         with suppress(FileNotFoundError, PermissionError):
-            if not os.path.islink(path) and (not os.path.isdir(path) or os.listdir(path)):
-                yield f"{path} has files, but must become a link to {app.files}; move it away"
+            if cause := _why_occupied(app, path):
+                yield f"{path} must become a link to {app.files}, but {cause}"
+
+
+def _why_occupied(app: Application, path: str) -> str:
+    if os.path.islink(path) or not os.path.exists(path):
+        return ""
+    if not os.path.isdir(path):
+        return "is not a directory; move it away"
+    if os.path.ismount(path):
+        return "is a mount point; mount that file system elsewhere"
+    if app.is_converting and os.listdir(path):
+        return "has files that may be in use; move it away"
+    if os.path.lexists(path + SHIPPED_SUFFIX) and os.listdir(path):
+        return f"{path}{SHIPPED_SUFFIX} exists too; move one of them away"
+    return ""
 
 
 def occupied_ports(app: Application, own: Collection[int], node: str = "") -> Iterator[str]:

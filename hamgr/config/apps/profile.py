@@ -124,7 +124,9 @@ class ProfileDirectory(Struct, frozen=True, kw_only=True):
 
     path: Annotated[str, PLAIN_PATH] = ""
     """The place where the application expects the directory, if it cannot be configured. hamgr
-    puts a symbolic link there, or mounts the directory there if the profile has an `image`."""
+    puts a symbolic link there, or mounts the directory there if the profile has an `image`.
+    A directory that a node has there becomes `PATH.shipped`, and a new installation starts with
+    its files."""
     backup: bool = True
     """Whether the files would be needed after a restore. Sessions and caches are not."""
     old_paths: tuple[str, ...] = ()

@@ -1,0 +1,76 @@
+"""A shared directory whose `path` is missing, or has files of the application's software."""
+
+import os
+import pwd
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from hamgr.admin.apps import database, shipped
+from hamgr.admin.apps.node import NodeFiles
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.prerequisites import occupied_paths
+from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+FILES = {".htaccess": "Require all denied\n", "cache/.htaccess": "deny\n", "config.php": "shipped"}
+
+
+@pytest.fixture
+def app(tmp_path: Path) -> Application:
+    (tmp_path / "shared").mkdir()
+    user = pwd.getpwuid(os.getuid()).pw_name
+    profile = f'user = "{user}"\ndirectory.data.path = "{tmp_path}/data"\n{MINIMAL}'
+    text = stored_text(f'{TABLE}files.mount = "{tmp_path}/shared"\n', profile)
+    return valid(text).applications["crm"]
+
+
+def write(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def read(root: Path) -> dict[str, str]:
+    return {str(p.relative_to(root)): p.read_text() for p in root.rglob("*") if p.is_file()}
+
+
+def test_only_a_path_that_cannot_be_set_aside_is_refused(app: Application, tmp_path: Path):
+    assert not [*occupied_paths(app)]
+    (tmp_path / "data").touch()
+    assert [*occupied_paths(app)]
+    (tmp_path / "data").unlink()
+    write(tmp_path / "data", FILES)
+    assert not [*occupied_paths(app)]
+    write(Path(app.shipped_paths["data"]), FILES)
+    assert [*occupied_paths(app)]
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_only_a_new_installation_gets_the_files_and_nothing_is_replaced(
+    app: Application, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new: bool
+):
+    write(tmp_path / "data", FILES)
+    present = {"config.php": "own", "cache/entry": "own"}
+    write(tmp_path / "shared/data", present)
+    write(tmp_path / "shared/.hamgr-shipped/data", {".htaccess": "interrupted"})
+    node = NodeFiles("crm", tmp_path)
+    node.keep_shipped(["/data"])
+    assert not [*node.link({"/data": f"{app.files}/data"})]
+    monkeypatch.setattr(database, "await_pooler", Mock())
+    monkeypatch.setattr(database, "run_step", Mock())
+    database.initialize(app, Mock(has_role=lambda _: is_new), {"database.password": "x"})
+    assert read(tmp_path / "data") == (FILES | present if is_new else present)
+    assert read(Path(app.shipped_paths["data"])) == FILES
+
+
+def test_fingerprint_shows_a_file_that_only_one_node_has(app: Application):
+    source = Path(app.shipped_paths["data"])
+    write(source, FILES)
+    before = shipped.fingerprint(app)
+    os.utime(source / ".htaccess", (1, 1))
+    assert shipped.fingerprint(app) == before
+    write(source, {"cache/upload": ""})
+    assert shipped.fingerprint(app) != before
