@@ -87,6 +87,7 @@ PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Top level", "profile.toml", profile.AppProfile),
     ("Request", "health = { ... }", profile.HttpEvidence),
     ("Database", "[database]", profile.ProfileDatabase),
+    ("Workers", "[workers]", profile.ProfileWorkers),
     ("Server", "[server.NAME]", profile.ProfileServer),
     ("Service", "[service.NAME]", profile.ProfileService),
     ("Scheduler", "[scheduler.NAME]", profile.ProfileScheduler),

@@ -754,6 +754,13 @@ class Rehearsal(Struct, frozen=True, kw_only=True):
     """The value of REHEARSAL_ATTRIBUTE when the latest conclusive rehearsal began."""
 
 
+class Machine(Struct, frozen=True, kw_only=True):
+    """What a node's services can use, within the limits of its control groups."""
+
+    cores: int
+    memory_mib: int
+
+
 class NodeFacts(Struct, frozen=True, kw_only=True):
     """What the adapters observe on one node, for the rules in `hamgr.status`.
 
@@ -776,6 +783,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """journald has read no message for 10 seconds."""
     macs: tuple[str, ...] = ()
     """The MAC addresses with which this node answers for VIPs."""
+    machine: Machine | None = None
+    """The size of this node when the agent started."""
     apps: dict[str, AppReport] = {}
     """The applications that this node runs."""
     rehearsal: Rehearsal | None = None

@@ -137,7 +137,7 @@ def install(
         screen.echo(
             f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
         )
-        draft = cluster.share_files(draft)
+        draft = cluster.share_files(cluster.fit(draft))
         if not draft.app.is_installed:
             cluster.check(draft)
             _confirm(draft.app, yes)
@@ -207,7 +207,7 @@ def adopt(
         else:
             draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
             screen.echo("\n".join(_adoption_plan(draft)))
-            draft = cluster.share_files(draft)
+            draft = cluster.share_files(cluster.fit(draft))
             cluster.check_nodes(draft)
             if not yes:
                 screen.confirm("")

@@ -49,6 +49,7 @@ def recover_site(
         own = {key: value for key, value in keys.items() if not key.startswith(_PREFIX)}
         draft = cluster.recovery_draft(lost, own)
         if not draft.app.is_installed:
+            draft = cluster.fit(draft)
             cluster.check(draft)
             draft = cluster.prepare(draft)
             screen.echo(cluster.restore(draft, lost, accepts_version=accept_version))

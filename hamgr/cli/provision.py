@@ -325,6 +325,8 @@ def join(file: Path, check: bool, wanted: str | None, root: Path, no_start: bool
         is_live = not no_start and root == _SYSTEM_ROOT
         if (check or admission) and is_live:
             host.check(config, local)
+        if is_new:
+            _check_memory(config, local)
         if check:
             screen.echo(f"this machine can join as {local}")
             return
@@ -561,6 +563,15 @@ def _warn(text: str, config: Config) -> None:
 
 def _is_new_node(root: Path) -> bool:
     return root == _SYSTEM_ROOT and not os.path.exists(files.APPLIED)
+
+
+def _check_memory(config: Config, local: NodeName) -> None:
+    """Refuse a machine that would run out of memory once it has users. Raises ProvisionError."""
+    from hamgr.adapters.machine import read_machine
+    from hamgr.config.apps.sizing import missing_memory
+
+    for problem in missing_memory(config, local, read_machine()):
+        raise ProvisionError(f"{problem}; after a change of the settings, write a new bundle")
 
 
 def _check_adoption(config: Config, local: NodeName) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from hamgr.config.apps import application as names
+from hamgr.config.apps import sizing
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
 from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, RESTARTING, TESTING
@@ -26,8 +27,6 @@ Table = dict[str, Any]
 STOP_WITHIN = 4 * SECOND
 """The time that a scheduler or service gets to stop. Its unit is killed after half of it."""
 _MARIADB_DEFAULTS = {
-    # No pooler limits the connections, and each of up to 7 nodes runs 50 requests at once.
-    "max_connections": 500,
     # Otherwise a login would wait for DNS, although no account has a host name.
     "skip_name_resolve": True,
 }
@@ -167,15 +166,13 @@ def _database(app: Application) -> Table:
         "port": app.database_port,
         # This service exists first, so the filter is in place before any other port opens.
         "private_ports": app.internal_ports,
-        "parameters": dict(app.profile.database.parameters),
+        "parameters": sizing.database_parameters(app) | app.profile.database.parameters,
     }
     service |= {"backup": app.database_backup} if app.database_backup else {}
     instance = app.adoption.cluster or f"app-{app.name}"
     if app.product != POSTGRESQL and app.old_server:  # The server of Debian's package
         # Its accounts may need host names.
-        parameters = {"max_connections": _MARIADB_DEFAULTS["max_connections"]}
-        parameters |= service["parameters"]
-        return service | {"parameters": parameters, "group_port": app.port(names.GALERA_OFFSET)}
+        return service | {"group_port": app.port(names.GALERA_OFFSET)}
     if app.product != POSTGRESQL:
         own = {"pid_file": f"/run/mysqld/{instance}.pid"}
         return service | {
@@ -203,6 +200,9 @@ def _data(app: Application) -> Iterator[Table]:
             "database_group": app.group("db"),
             "listen": f"127.0.0.1:{listen}",
             "secrets": {app.database_user: app.secret_file(DATABASE_PASSWORD)},
+            "pool_size": sizing.pool_size(app),
+            # An idle client costs 2 kB, and a worker can keep several.
+            "max_connections": max(1000, 4 * sizing.pool_size(app)),
             "session_databases": [*map(app.render, app.profile.database.session_databases)],
             # One transaction can span a whole request, which loads code or saves an upload.
             "drain_timeout": "10s",

@@ -82,6 +82,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/config": ("agent", "lab", "operations"),
     "hamgr/config/apps": ("app",),
     "hamgr/config/expansion.py": ("app",),
+    "hamgr/config/overrides.py": ("app",),
     "hamgr/databases": _DATABASES,
     "hamgr/databases/backup": ("postgresql", "backup"),
     "hamgr/databases/bootstrap": _SELF_ELECTING,

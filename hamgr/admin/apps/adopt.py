@@ -82,6 +82,9 @@ class AppAdoption(AppChanges):
         if not adoption.product:
             app = replace(app, state=old.with_server(app))
         app = replace(app, state=old.with_facts(app, config, given))
+        if not app.is_adopting:
+            tuned = old.database_server(app, config).with_tuning(app.adoption)
+            app = replace(app, state=structs.replace(app.state, adoption=tuned))
         values = old.old_secrets(app, config, given)
         # In a cluster without applications, each draft encrypts with another key.
         state = structs.replace(app.state, secrets=state.secrets)

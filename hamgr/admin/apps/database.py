@@ -22,7 +22,7 @@ from hamgr.admin.apps.node import current_configuration
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
-from hamgr.config.apps.table import POSTGRESQL
+from hamgr.config.apps.table import POSTGRESQL, StoredAdoption
 from hamgr.config.schema import Config
 
 POOLER_WAIT_S = 120
@@ -127,6 +127,18 @@ class LocalServer:
         if result.returncode:
             raise AppError(f"the database server refused a step: {' '.join(result.stderr.split())}")
         return result.stdout.strip()
+
+    def with_tuning(self, adoption: StoredAdoption) -> StoredAdoption:
+        """Return `adoption` with the server's limit of connections and the size of its cache."""
+        if self._is_postgresql:
+            connections = self.sql("SHOW max_connections;")
+            cache = self.sql("SELECT pg_size_bytes(current_setting('shared_buffers'));")
+        else:
+            connections = self.sql("SELECT @@max_connections;")
+            cache = self.sql("SELECT @@innodb_buffer_pool_size;")
+        return structs.replace(
+            adoption, max_connections=int(connections), cache_mib=int(cache) >> 20
+        )
 
     def has_role(self, name: str) -> bool:
         """Return whether a role or an account exists."""

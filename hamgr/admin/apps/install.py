@@ -31,10 +31,11 @@ from hamgr.admin.provision import files
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
-from hamgr.config.apps import prerequisites
+from hamgr.config.apps import prerequisites, sizing
 from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application, backup_file
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
 from hamgr.config.apps.table import (
+    COPYING,
     INITIALIZING,
     PORTS,
     POSTGRESQL,
@@ -190,6 +191,28 @@ class AppChanges:
                 AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
         return AppDraft(name, text, validated(text), secrets, revision, adds_backup, is_new)
 
+    def fit(self, draft: AppDraft) -> AppDraft:
+        """Store the size that suits the application's smallest node, and show the result."""
+        app = draft.app
+        if not app.is_installed:
+            self._await_nodes(draft)
+        agents = self._client().inputs().agents
+        machines = {node: each.machine for node, each in agents.items() if each.machine}
+        if unknown := ", ".join(node for node in app.nodes if node not in machines):
+            if app.is_installed:
+                return draft  # The absent node may be the smallest.
+            raise AppError(f"the size of {unknown} is not known; repeat this command")
+        size = sizing.fitted(draft.config, app.name, machines)
+        stored = draft.config.stored
+        states = stored.app | {app.name: structs.replace(app.state, size=size)}
+        text = with_stored(draft.text, structs.replace(stored, app=states))
+        draft = replace(draft, text=text, config=validated(text))
+        # At this stage, the groups of the database and the pooler exist.
+        started = draft.config if app.is_installed else validated(draft.at_stage(COPYING))
+        values = sizing.description(started, app.name)
+        self.progress(f"for {size.cores} cores and {size.memory_mib / 1024:.1f} GiB: {values}")
+        return draft
+
     def share_files(self, draft: AppDraft) -> AppDraft:
         """Give the nodes of a known application the operator's new files.
 
@@ -210,13 +233,7 @@ class AppChanges:
 
     def check(self, draft: AppDraft, stage: str = RUNNING) -> None:
         """Have the application's nodes report what they lack for the finished installation."""
-
-        def absent(inputs: StatusInputs) -> str:
-            causes = ((node, absence(inputs.agents.get(node))) for node in draft.app.nodes)
-            return "; ".join(f"{node} {cause}" for node, cause in causes if cause)
-
-        if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
-            raise AppError(f"nothing was changed, because {cause}; bring all nodes online first")
+        self._await_nodes(draft)
         self.progress("checking the software, ports and addresses of all nodes")
         try:
             rehearse(self._client(), self._compare(draft.at_stage(stage), draft.revision))
@@ -312,6 +329,14 @@ class AppChanges:
         text = with_stored(tomlkit.dumps(tree), config.stored)
         diff = compare(self._client(), Path("the new configuration"), parse(text))
         self._commit(_usable(diff, revision), ApplyOptions(rollback=False, note="hamgr app remove"))
+
+    def _await_nodes(self, draft: AppDraft) -> None:
+        def absent(inputs: StatusInputs) -> str:
+            causes = ((node, absence(inputs.agents.get(node))) for node in draft.app.nodes)
+            return "; ".join(f"{node} {cause}" for node, cause in causes if cause)
+
+        if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
+            raise AppError(f"nothing was changed, because {cause}; bring all nodes online first")
 
     def _restart_database(self, app: Application) -> None:
         """Turn archiving on. If that fails, the status asks for the restart."""

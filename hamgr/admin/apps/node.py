@@ -16,12 +16,13 @@ from pathlib import Path
 
 from msgspec import DecodeError, Struct, json
 
+from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import StoredConfiguration, load_configuration
 from hamgr.admin.apps import generated, shipped
 from hamgr.admin.apps.generated import GeneratedFile
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files, host
-from hamgr.config.apps import prerequisites
+from hamgr.config.apps import prerequisites, sizing
 from hamgr.config.apps.application import (
     ADOPTED_SUFFIX,
     COPIES,
@@ -234,6 +235,7 @@ def _set_up_member(
 ) -> AppReport:
     problems = list(prerequisites.missing_software(app))
     is_complete = not problems
+    problems += sizing.missing_memory(config, node, read_machine())
     if not app.profile.user:
         _create_user(app)
     if (user := _user(app.user)) is None:

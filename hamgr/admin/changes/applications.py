@@ -40,7 +40,7 @@ def with_release(text: str, name: str, number: str, release: StoredRelease) -> s
     app = (config := _parsed(text)).application(name)
     if number in app.releases:
         return text
-    present = app.profile.settings | app.table.settings
+    present = app.settings
     release = replace(release, former_settings={key: present[key] for key in release.settings})
     return _edited(text, config, name, release.settings, app.stored_releases | {number: release})
 

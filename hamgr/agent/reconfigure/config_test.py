@@ -22,11 +22,12 @@ from typing import Any, NamedTuple
 from msgspec import DecodeError, json
 from msgspec.structs import replace
 
+from hamgr.adapters.machine import read_machine
 from hamgr.adapters.net.desired import resolve
 from hamgr.adapters.net.interfaces import NetworkState
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
-from hamgr.config.apps import prerequisites
+from hamgr.config.apps import prerequisites, sizing
 from hamgr.config.apps.application import GROUP_SUFFIXES, ROOT
 from hamgr.config.apps.software import missing_files
 from hamgr.config.apps.table import MARIADB
@@ -110,6 +111,9 @@ def _despite_unit(adopt: Callable[[], Iterable[Diagnosis]]) -> Iterable[Diagnosi
 
 
 def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int]) -> Iterator[str]:
+    # A node that is too small already must not block other changes.
+    if sizing.needed_mib(new, node) > sizing.needed_mib(old, node):
+        yield from sizing.missing_memory(new, node, read_machine())
     for name, app in new.applications.items():
         former = old.applications.get(name)
         former = former if former and node in former.nodes else None

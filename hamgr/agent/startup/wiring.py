@@ -17,6 +17,7 @@ from hamgr.adapters.drill.faults import LocalFaults, Surroundings
 from hamgr.adapters.drill.participant import DrillParticipant
 from hamgr.adapters.drill.results import DrillResults
 from hamgr.adapters.fence import Devices, FenceTestRecords
+from hamgr.adapters.machine import read_machine
 from hamgr.adapters.net.addresses import KernelAddresses
 from hamgr.adapters.net.interfaces import VipLocation, locate_vips
 from hamgr.adapters.net.vip import GroupVip
@@ -125,6 +126,7 @@ class Adapters:
             (config.zookeeper.ca_file, config.zookeeper.cert_file)
         )
         self.service_certificates = CertificateExpiry(service_certificates(config, startup.node))
+        self.machine = read_machine()
         self.apps = AppSetup(startup.node, config.applications.values())
         self.software = SoftwareGuard(
             startup.node, config.applications.values(), self._operation, self._update_exclusion
@@ -581,6 +583,7 @@ class _Diagnostics:
                 has_filter_failed=FILTER_FAILED.exists(),
                 is_journal_stalled=adapters.journal.is_stalled,
                 macs=adapters.addresses.macs(),
+                machine=adapters.machine,
                 apps=adapters.software.amended(adapters.apps.reports()),
                 rehearsal=adapters.rehearsals.result(),
                 full_file_systems=adapters.rehearsals.full_file_systems,

@@ -21,6 +21,7 @@ from hamgr.config.apps.profile import (
     ProfileDirectory,
     ProfileProcess,
     ProfileServer,
+    ProfileWorkers,
     is_inline,
 )
 from hamgr.config.apps.table import (
@@ -66,7 +67,11 @@ QUEUE_OFFSET = PORTS - 1
 ADOPTED_SUFFIX = ".before-hamgr"
 SHIPPED_SUFFIX = ".shipped"
 """With these, a node keeps what an old installation or the software had in the place of a link."""
-APACHE_WORKERS = 50
+_APACHE_WORKERS = ProfileWorkers(per_core=25, memory_mib=64)
+"""Apache's manual, "Performance Tuning", divides the memory by the size of a process. This one has
+half of PHP's default limit. Many share a core, because they also wait for clients and files."""
+_ASSUMED_CORES = 2
+"""Applies until an installation has measured the nodes."""
 APACHE_SPARE_WORKERS = 4
 """Apache's processes beyond its concurrency. They answer the checks while the others are busy."""
 
@@ -76,8 +81,12 @@ def parse_profile(text: str) -> AppProfile:
     """Return a profile that has been validated."""
     profile = convert(AppProfile, tomllib.loads(text), Issues({}))
     assert profile is not None, "the configuration is valid"
-    if any(each.document_root for each in profile.server.values()):
-        return structs.replace(profile, settings={WORKERS: APACHE_WORKERS, **profile.settings})
+    uses_apache = any(each.document_root for each in profile.server.values())
+    if uses_apache and not profile.workers and WORKERS not in profile.settings:
+        profile = structs.replace(profile, workers=_APACHE_WORKERS)
+    if profile.workers:
+        default = {WORKERS: _ASSUMED_CORES * profile.workers.per_core}
+        profile = structs.replace(profile, settings={**profile.settings, **default})
     return profile
 
 
@@ -419,9 +428,16 @@ class Application:
         own = (f"secret.{name}" for name in self.profile.secrets)
         return [DATABASE_PASSWORD, ADMIN_PASSWORD, *own]
 
+    @property
+    def settings(self) -> dict[str, Scalar]:
+        """The value of each setting: the table's, or else the derived one, or else the default."""
+        workers = self.state.size.workers
+        derived = {WORKERS: workers} if workers and self.profile.workers else {}
+        return {**self.profile.settings, **derived, **self.table.settings}
+
     def variables(self, process: str = "") -> dict[str, object]:
         """Return the variables that are not secret. `port` is that of `process`, or of `web`."""
-        ports, settings = self.ports, self.profile.settings | self.table.settings
+        ports = self.ports
         port = ports.get(process) or ports.get(MAIN_SERVER, 0)
         return {
             "name": self.name,
@@ -447,7 +463,7 @@ class Application:
             **{f"port.{name}": value for name, value in (ports | self.local_ports).items()},
             **{
                 f"settings.{name}": str(value).lower() if isinstance(value, bool) else value
-                for name, value in settings.items()
+                for name, value in self.settings.items()
             },
         }
 

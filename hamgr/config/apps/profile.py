@@ -10,7 +10,7 @@ from msgspec import Meta, Struct, field
 
 from hamgr.config.apps.table import PLAIN_PATH, POSTGRESQL
 from hamgr.model.types import SECOND
-from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, Pattern
+from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, Pattern, Range
 from hamgr.options.issues import closest_match
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.schedule import Schedule
@@ -55,6 +55,15 @@ class ProfileDatabase(Struct, frozen=True, kw_only=True):
     """PostgreSQL databases that need session pooling, as for `LISTEN`."""
     parameters: dict[str, Scalar] = field(default_factory=dict)
     """Parameters of the database server."""
+
+
+class ProfileWorkers(Struct, frozen=True, kw_only=True):
+    """Derives `settings.workers` from the smallest node. Apache's default is 25 of 64 MiB."""
+
+    per_core: Annotated[int, Meta(examples=["2"]), Range(1)]
+    """Workers for each core, if the memory suffices."""
+    memory_mib: Annotated[int, Meta(examples=["300"]), Range(1)]
+    """Average memory of a worker."""
 
 
 class ProfileProcess(Struct, frozen=True, kw_only=True):
@@ -227,6 +236,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     server that fails it gets no users while another one passes."""
     database: ProfileDatabase = ProfileDatabase()
     """See [Database](#database)."""
+    workers: ProfileWorkers | None = None
+    """See [Workers](#workers)."""
     server: dict[str, ProfileServer] = field(default_factory=dict)
     """See [Server](#server)."""
     service: dict[str, ProfileService] = field(default_factory=dict)

@@ -124,9 +124,22 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
     units: tuple[str, ...] = ()
     directories: dict[str, str] = field(default_factory=dict)
     """The old path of each of the profile's directories."""
+    max_connections: int = 0
+    cache_mib: int = 0
+    """The tuning of the old database server, which hamgr does not reduce."""
     database_group: str = ""
     groups: tuple[str, ...] = ()
     """For a conversion: the hand-written group that stays, and those that are replaced."""
+
+
+class StoredSize(Struct, frozen=True, kw_only=True):
+    """The smallest node, and what `config.apps.sizing` has derived from it. 0 means no value."""
+
+    cores: int = 0
+    memory_mib: int = 0
+    workers: int = 0
+    cache_mib: int = 0
+    """The database's `shared_buffers` or `innodb_buffer_pool_size`."""
 
 
 class StoredRelease(Struct, frozen=True, kw_only=True):
@@ -160,6 +173,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """See `admin.apps.secrets`."""
     site: int = 0
     """The Unix time of `hamgr init --from-backup`. The site with the latest owns the backups."""
+    size: StoredSize = StoredSize()
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
     releases: dict[str, StoredRelease] = field(default_factory=dict)
     """By the number of the revision that has added them."""

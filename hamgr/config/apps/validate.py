@@ -42,6 +42,7 @@ _RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|
 _RESERVED_FILES = re.compile(
     r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|secret\..*"
 )
+_APACHE_LIMIT = re.compile(r"(?im)^\s*(MaxRequestWorkers|MaxClients|ServerLimit)\b")
 _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
 
 
@@ -164,9 +165,12 @@ def _check_profile(app: Application, outer: Issues) -> bool:
         outer.include(str(file), [syntax_issue(text, error)])
         return False
     issues = Issues(tree, cache(lambda: key_lines(text)))
-    if convert(AppProfile, tree, issues) is not None:
+    declared = convert(AppProfile, tree, issues)
+    if declared is not None:
         _check_parts(app, issues)
         _check_combinations(app.profile, issues)
+        if declared.workers and WORKERS in declared.settings:
+            issues.error(("settings", WORKERS), "is derived from [workers]; remove one of them")
         _check_concurrency(app, issues)
         _check_files(app, issues)
         for path, value in _strings(tree, ()):
@@ -222,7 +226,12 @@ def _check_combinations(profile: AppProfile, issues: Issues) -> None:
 
 
 def _check_concurrency(app: Application, issues: Issues) -> None:
-    for name in app.profile.server:
+    for name, server in app.profile.server.items():
+        if any(map(_APACHE_LIMIT.search, server.directives)):
+            issues.error(
+                ("server", name, "directives"),
+                "sets a number of workers that the proxy would not know; use settings.workers",
+            )
         with suppress(ValueError):
             if app.concurrency(name) >= 0:
                 continue

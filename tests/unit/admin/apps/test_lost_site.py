@@ -12,7 +12,7 @@ from hamgr.admin.apps.lost_site import AppRecovery, LostSite
 from hamgr.admin.apps.repository import SavedConfiguration, database_key
 from hamgr.admin.apps.secrets import AppError, AppSecrets
 from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import RUNNING, StoredAdoption
+from hamgr.config.apps.table import RUNNING, StoredAdoption, StoredSize
 from hamgr.config.load import parse
 from tests.unit.config.applications import CLUSTER, TABLE, stored_text
 
@@ -36,6 +36,7 @@ def site(tables: str = "", **adoption: Any) -> LostSite:
     text = stored_text(TABLE + BACKUP + tables)
     stored = parse(stored_text(TABLE)).config.stored  # type: ignore[union-attr]
     state = structs.replace(stored.app["crm"], adoption=StoredAdoption(**adoption))
+    state = structs.replace(state, size=StoredSize(cores=64, memory_mib=1 << 18, cache_mib=1 << 15))
     text = with_stored(text, structs.replace(stored, app={"crm": state}))
     files = {ALERTS_FILE: "json://host\n", "/etc/pg.key": "own\n"}
     secrets = AppSecrets(copies={"/old.key": PASSPHRASE})
@@ -75,6 +76,7 @@ def test_the_application_returns_without_what_only_the_old_machines_had() -> Non
     assert (backup.repository, backup.retention_days) == ("/new/database", 30)
     assert found.secrets.copies[backup.encryption_key_file].strip() == database_key(PASSPHRASE)
     assert found.secrets.seed == lost.saved.secrets.seed and ALERTS_FILE in found.secrets.copies
+    assert "shared_buffers" not in database.service[0].settings.parameters
     assert "/old.key" not in found.secrets.copies
     assert found.app.vip == "10.0.0.200" and found.app.is_recovering
 
