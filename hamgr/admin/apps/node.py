@@ -5,13 +5,14 @@ every few minutes. Each run does only what is missing, so an interrupted one nee
 that somebody else has changed is reported, and never overwritten or deleted.
 """
 
+import errno
 import hashlib
 import os
 import pwd
 import shlex
 import sys
 from collections.abc import Container, Iterable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, json
@@ -153,8 +154,29 @@ def _set_aside(path: Path, suffix: str) -> None:
     kept = path.with_name(path.name + suffix)
     if os.path.lexists(path) and not os.path.lexists(kept):
         with directory_of(path) as parent:
-            os.rename(path.name, kept.name, src_dir_fd=parent, dst_dir_fd=parent)
+            _rename(parent, path.name, parent, kept.name)
         sync_directory(path.parent)
+
+
+def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
+    """Rename an entry without following links. The parents are descriptors of directories."""
+    try:
+        os.rename(name, new_name, src_dir_fd=parent, dst_dir_fd=new_parent)
+        return
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+    # An overlay file system cannot rename a directory of its image, but can rename the files in it.
+    with ExitStack() as stack:
+        source = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+        stack.callback(os.close, source)
+        os.mkdir(new_name, os.fstat(source).st_mode & 0o755, dir_fd=new_parent)
+        target = os.open(new_name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=new_parent)
+        stack.callback(os.close, target)
+        for entry in os.listdir(source):
+            _rename(source, entry, target, entry)
+        os.fsync(target)
+    os.rmdir(name, dir_fd=parent)
 
 
 def _edited(name: str, file: GeneratedFile) -> str:

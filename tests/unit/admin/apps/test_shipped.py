@@ -1,5 +1,6 @@
 """A shared directory whose `path` is missing, or has files of the application's software."""
 
+import errno
 import os
 import pwd
 from pathlib import Path
@@ -74,3 +75,17 @@ def test_fingerprint_shows_a_file_that_only_one_node_has(app: Application):
     assert shipped.fingerprint(app) == before
     write(source, {"cache/upload": ""})
     assert shipped.fingerprint(app) != before
+
+
+def test_directory_in_the_image_of_an_overlay_is_set_aside(
+    app: Application, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    def rename(name: str, new_name: str, **parents: int) -> None:
+        if name in ("data", "cache"):
+            raise OSError(errno.EXDEV, name)
+        os.replace(name, new_name, **parents)
+
+    write(tmp_path / "data", FILES)
+    monkeypatch.setattr(os, "rename", rename)
+    NodeFiles("crm", tmp_path).keep_shipped(["/data"])
+    assert read(Path(app.shipped_paths["data"])) == FILES and not (tmp_path / "data").exists()
