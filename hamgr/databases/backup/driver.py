@@ -40,12 +40,15 @@ class BackupDriver(ReplicatedDriver[SettingsT]):
         super().__init__(context)
         # Unlike a missing entry of `secrets`, a missing one of these must not prevent a promotion.
         self._backup_secrets = ServiceSecrets()
+        self._loaded: dict[ServiceKey, Service] = {}
+        """The services as they were when their secrets were last read."""
         self._extra_runs: dict[ServiceKey, ExtraRuns] = {}
 
     async def start(self) -> None:
         """Read the secrets of the repositories, and start the workers."""
         local = (each for each in self.services.values() if self.context.node in each.nodes)
         await self._backup_secrets.load(map(_with_backup_secrets, local))
+        self._loaded = dict(self.services)
         await super().start()
 
     async def close(self) -> None:
@@ -54,6 +57,10 @@ class BackupDriver(ReplicatedDriver[SettingsT]):
         await super().close()
 
     def _configuration(self, service: Service, *, may_pause: bool) -> Configure:
+        if self._backup_secrets.error(_with_backup_secrets(service)):
+            # A new `backup` table is configured before `start` reads its secrets. If the worker got
+            # it meanwhile, it would report that they cannot be read.
+            service = self._loaded.get(service.key, service)
         secrets = self._backup_secrets.values(_with_backup_secrets(service))
         configure = super()._configuration(service, may_pause=may_pause)
         return replace(configure, secrets=configure.secrets | secrets)

@@ -4,12 +4,14 @@ import asyncio
 import os
 import signal
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.databases.postgresql.driver import PostgresqlDriver
+from hamgr.databases.runtime.driver import ReplicatedDriver
 from hamgr.model.effects import RunService
 from hamgr.model.events import ServiceScored
 from hamgr.model.types import SECOND, ServiceAction
@@ -93,5 +95,27 @@ def test_without_a_worker_only_the_exit_of_the_server_is_a_failure(monkeypatch, 
             assert (await act("monitor")).ok is bool(processes)
             assert driver.details[KEY].problem
             assert (await act("prepare")).ok
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("exists", [True, False])
+def test_worker_gets_a_new_backup_table_only_after_its_key_was_read(exists, tmp_path, monkeypatch):
+    monkeypatch.setattr(ReplicatedDriver, "start", AsyncMock())
+    key = tmp_path / "backup.key"
+    if exists:
+        key.touch(0o600)
+        key.write_text("secret")
+    table = f'backup = {{ repository = "/mnt/backups", encryption_key_file = "{key}" }}'
+    config = parse(CONFIG.replace("promotable", f"{table}, promotable")).config
+
+    async def main():
+        async with running() as (driver, _, _):
+            await driver.start()
+            driver.configure(service_configs(config))
+            early = driver._configuration(driver.services[KEY], may_pause=True)
+            assert not early.settings.get("backup")
+            await driver.start()
+            assert driver._configuration(driver.services[KEY], may_pause=True).settings["backup"]
 
     asyncio.run(main())
