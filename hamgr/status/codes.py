@@ -344,8 +344,8 @@ DESCRIPTIONS = {
         Trait.HARMS_GROUP | Trait.DURING_FIRST_COPY | Trait.ENDS_WITH_NODE,
     ),
     ProblemCode.ARCHIVE_FAILING: Description(
-        "A database that archives its log does so successfully.",
-        "repair the archive or `archive_command`; the server's log has the error",
+        "A database that archives its log does so successfully, and so could its replicas.",
+        "repair the repository or `archive_command`; the server's log has the error",
         Trait.HARMS_GROUP,
     ),
     ProblemCode.NOT_RECOVERABLE: Description(

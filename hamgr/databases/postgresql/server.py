@@ -192,14 +192,13 @@ class PostgresServer:
             periodic.refusals.schema_change,
             periodic.refusals.sessions,
             periodic.slot_warning,
-            self._access.warning,
         )
         details = {
             **self._repairs.progress,
             TRANSACTIONS: str(periodic.transactions or ""),
             PENDING_RESTART: ", ".join(periodic.pending_restart),
             LOGICAL_SLOTS: periodic.logical_slots,
-            ARCHIVE_ERROR: periodic.archiver.problem,
+            ARCHIVE_ERROR: periodic.archiver.problem or self._access.warning,
             UNARCHIVED_BYTES: str(periodic.archiver.waiting_bytes or ""),
             **self._monitor.details(),
             WARNING: next(filter(None, warnings), ""),

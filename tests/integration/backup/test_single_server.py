@@ -34,7 +34,7 @@ from hamgr.model.database.backups import (
     TaskResult,
     TaskState,
 )
-from hamgr.model.database.summary import ARCHIVE_ERROR, WARNING
+from hamgr.model.database.summary import ARCHIVE_ERROR
 from hamgr.model.types import SECOND
 from hamgr.options.backup import DAY
 from hamgr.options.times import format_time
@@ -678,7 +678,7 @@ async def test_recovery_preloads_the_libraries_that_are_installed(machine: Backe
 async def test_replica_reports_that_it_cannot_use_the_repository(machine: BackedUp) -> None:
     async def expect_warning(is_expected: bool) -> None:
         assert (await machine.act("monitor")).ok
-        await machine.wait(lambda own: (WARNING in own.details) is is_expected)
+        await machine.wait(lambda own: (ARCHIVE_ERROR in own.details) is is_expected)
 
     async with machine.backed_up():
         assert (await machine.act("demote", 1)).ok
@@ -693,7 +693,7 @@ async def test_replica_reports_that_it_cannot_use_the_repository(machine: Backed
         machine.directory("repository")
         await expect_warning(True)
         await machine.promote(2)
-        await machine.wait(lambda own: WARNING not in own.details)
+        await machine.wait(lambda own: "replica" not in own.details.get(ARCHIVE_ERROR, ""))
 
 
 @in_event_loop

@@ -41,7 +41,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.files import sync_tree
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot
-from hamgr.model.database.summary import WARNING
+from hamgr.model.database.summary import ARCHIVE_ERROR
 from hamgr.options.times import format_time
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class MariadbBackups(BackupTasks):
 
     def details(self) -> dict[str, str]:
         """Return the values for `hamgr status`."""
-        details = self._monitor.details() | {WARNING: self._access.warning}
+        details = self._monitor.details() | {ARCHIVE_ERROR: self._access.warning}
         return {name: value for name, value in details.items() if value}
 
     def role(self) -> tuple[object, bool, bool]:
