@@ -204,6 +204,8 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """The periods for which `outages` is complete."""
     online: tuple[MonotonicPeriod, ...] = ()
     """The parts of `running` in which the agent was in contact with a majority of the voters."""
+    shutdowns: dict[NodeName, Instant] = {}
+    """When each peer last said that it was shutting down in order."""
 
 
 LINKS = "links"

@@ -712,6 +712,14 @@ class Protection(StrEnum):
     WATCHDOG = "watchdog"
 
 
+class AnnouncedWork(Struct, frozen=True, kw_only=True):
+    """A command on this node is installing, adopting or changing an application."""
+
+    app: str
+    stopped: tuple[GroupName, ...] = ()
+    """The groups that need not serve meanwhile."""
+
+
 class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of an application's software and generated files on one node."""
 
@@ -787,6 +795,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The size of this node when the agent started."""
     apps: dict[str, AppReport] = {}
     """The applications that this node runs."""
+    announcements: tuple[AnnouncedWork, ...] = ()
     rehearsal: Rehearsal | None = None
     """None for version 0.3."""
     full_file_systems: tuple[str, ...] = ()

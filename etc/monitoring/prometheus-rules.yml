@@ -16,6 +16,7 @@ groups:
         expr: >
           max by (cluster, group) (hamgr_group_active_nodes) == 0
           unless max by (cluster, group) (hamgr_group_maintenance) == 1
+          unless max by (cluster, group) (hamgr_group_planned_down) == 1
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -32,6 +33,7 @@ groups:
         expr: >
           max by (cluster, member)
           (hamgr_member_alive and on (cluster, node) hamgr_in_contact == 1) == 0
+          unless max by (cluster, member) (hamgr_member_planned_down) == 1
         for: 30s
         labels: {severity: warning}
         annotations:
@@ -47,6 +49,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }} has the problem {{ $labels.code }}; see hamgr status"
+
+      - alert: HamgrPlannedWorkSlow
+        expr: max by (cluster, code) (hamgr_planned_problems) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Planned work still causes {{ $labels.code }}; see hamgr status"
 
       - alert: HamgrAnomaly
         expr: max by (cluster, signal) (hamgr_anomalies) > 0

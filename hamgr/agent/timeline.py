@@ -63,6 +63,7 @@ class TimelineRecorder:
         self._reports: dict[Hashable, tuple[GroupReport, ...]] = {}
         """The reports last seen in each stream of heartbeats, to notice changes cheaply."""
         self._last_seen: dict[NodeName, Instant] = {}
+        self._shutdowns: dict[NodeName, Instant] = {}
         self._changed_at: Instant | None = None
         self._running, self._online = _Periods(), _Periods()
         self._serving: dict[GroupName, NodeName] = {}
@@ -75,6 +76,8 @@ class TimelineRecorder:
         changed = False
         if isinstance(event, HeartbeatReceived):
             self._last_seen[event.heartbeat.sender] = now
+            if event.heartbeat.shutting_down:
+                self._shutdowns[event.heartbeat.sender] = now
             changed = self._has_changed("", event.heartbeat)
         for effect in effects:
             if isinstance(effect, SendHeartbeat):
@@ -95,6 +98,7 @@ class TimelineRecorder:
             running=self._running.since(self._complete_since),
             # A lease outlasts the contact with the majority by up to its duration.
             online=self._online.since(self._complete_since, self._timing().lease),
+            shutdowns=dict(self._shutdowns),
         )
 
     def _has_changed(self, recipient: Hashable, heartbeat: Heartbeat) -> bool:

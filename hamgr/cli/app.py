@@ -141,10 +141,12 @@ def install(
         if not draft.app.is_installed:
             cluster.check(draft)
             _confirm(draft.app, yes)
-            draft = cluster.prepare(draft)
-            cluster.initialize(draft)
-        _have_passphrase_saved(draft, yes)
-        problems = cluster.open(draft)
+        with cluster.announced(draft):
+            if not draft.app.is_installed:
+                draft = cluster.prepare(draft)
+                cluster.initialize(draft)
+            _have_passphrase_saved(draft, yes)
+            problems = cluster.open(draft)
     screen.echo("\n".join(summary(draft, problems)))
 
 
@@ -211,8 +213,10 @@ def adopt(
             cluster.check_nodes(draft)
             if not yes:
                 screen.confirm("")
-            draft = cluster.take_over(draft)
-        problems = cluster.open(draft)
+        with cluster.announced(draft):
+            if not draft.app.is_installed:
+                draft = cluster.take_over(draft)
+            problems = cluster.open(draft)
         _have_passphrase_saved(draft, yes)  # Users must not wait for the answer.
     screen.echo("\n".join(summary(draft, problems)))
 

@@ -51,9 +51,11 @@ def recover_site(
         if not draft.app.is_installed:
             draft = cluster.fit(draft)
             cluster.check(draft)
-            draft = cluster.prepare(draft)
-            screen.echo(cluster.restore(draft, lost, accepts_version=accept_version))
-        problems = cluster.open(draft)
+        with cluster.announced(draft):
+            if not draft.app.is_installed:
+                draft = cluster.prepare(draft)
+                screen.echo(cluster.restore(draft, lost, accepts_version=accept_version))
+            problems = cluster.open(draft)
     screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
 
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator
 from datetime import datetime
+from functools import partial
 
 from msgspec.structs import replace
 from rich.text import Text
@@ -36,8 +37,8 @@ COLOURS = {
 }
 PROBLEM_LINES_MAX = 10
 """The lines that problems may fill on a terminal, unless --verbose is given."""
-CONSEQUENCES_MAX = 2
-"""The consequences that are shown there for one problem."""
+CAUSE_LINES_MAX = 5
+"""The lines for one cause with all its consequences, unless --verbose is given."""
 
 
 def applications(status: ClusterStatus, width: int | None) -> Iterator[Text]:
@@ -68,19 +69,14 @@ def without_applications(status: ClusterStatus) -> ClusterStatus:
 
 def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     """Return the health, the problems with their remedies, the last failover and the backups."""
-
-    def line(text: str, style: str = "") -> Text:
-        indent = " " * max(4, len(text) - len(text.lstrip()) + 2)
-        return Text(printable(wrap(text, width, indent)), style)
-
+    line = partial(_line, width=width)
     lines = [line(f"{status.health}: {_headline(status)}", f"bold {COLOURS[status.health]}")]
-    used, causes = 0, by_cause(status.problems)
-    is_brief = bool(width) and not verbose
+    causes = by_cause(status.problems)
     for index, cause in enumerate(causes):
-        entry = [line(*each) for each in _cause_lines(cause, is_brief=is_brief, verbose=verbose)]
-        used += sum(len(each.plain.splitlines()) for each in entry)
-        if index and is_brief and used > PROBLEM_LINES_MAX:
-            lines.append(line(f"  and {len(causes) - index} more; use --verbose"))
+        entry = cause_lines(cause, width, verbose=verbose)
+        if index and width and not verbose and _height([*lines[1:], *entry]) > PROBLEM_LINES_MAX:
+            codes = listed(dict.fromkeys(each.problem.code for each in causes[index:]), 2)
+            lines.append(line(f"  and {len(causes) - index} more ({codes}); use --verbose"))
             break
         lines += entry
     if last := status.last_failover:
@@ -100,30 +96,64 @@ def summary(status: ClusterStatus, width: int | None, *, verbose: bool) -> Text:
     return Text("\n").join([*lines, *map(line, _backup_lines(status))])
 
 
-def _cause_lines(cause: RootCause, *, is_brief: bool, verbose: bool) -> Iterator[tuple[str, str]]:
-    """Yield the text and the style of each line."""
+def cause_lines(cause: RootCause, width: int | None, *, verbose: bool = False) -> list[Text]:
+    """Return a cause, its remedy, and the consequences that fit into CAUSE_LINES_MAX lines.
 
-    def described(problem: Problem) -> str:
-        since = problem.violated_for_s
-        label = f"{problem.code}, for {format_duration(since)}" if since else problem.code
-        return f"{problem.text} [{label}]"
-
-    yield f"  {described(cause.problem)}", COLOURS[cause.severity]
-    yield f"    remedy: {cause.problem.remedy}", ""
-    urgent_first = sorted(
+    Lines count as they are wrapped to `width`. The cause, its remedy and the first remedy that can
+    end an outage are never cut, so they alone can exceed the limit on a narrow terminal.
+    """
+    line = partial(_line, width=width)
+    lines = [
+        line(f"  {_described(cause.problem)}", COLOURS[cause.severity]),
+        line(f"    remedy: {cause.problem.remedy}"),
+    ]
+    remaining = sorted(
         cause.consequences,
-        key=lambda each: (cause.shows_remedy(each), cause.is_repetition(each)),
+        key=lambda each: (
+            not each.is_planned,
+            cause.shows_remedy(each),
+            each.code is ProblemCode.NO_SAFE_CANDIDATE,
+            cause.is_repetition(each),
+        ),
         reverse=True,
     )
-    shown = urgent_first[: CONSEQUENCES_MAX if is_brief else None]
-    for each in shown:
+    has_urgent_remedy = False
+    while remaining:
+        each = remaining[0]
         is_repetition = cause.is_repetition(each)
-        yield f"    {'likewise' if is_repetition else 'also'}: {described(each)}", ""
+        entry = [line(f"    {'likewise' if is_repetition else 'also'}: {_described(each)}")]
         has_own_remedy = is_repetition and each.remedy != cause.problem.remedy
         if verbose or has_own_remedy or cause.shows_remedy(each):
-            yield f"      remedy: {each.remedy}", ""
-    if omitted := len(cause.consequences) - len(shown):
-        yield f"    and {plural(omitted, 'more consequence')}; use --verbose", ""
+            entry.append(line(f"      remedy: {each.remedy}"))
+        room = CAUSE_LINES_MAX - 1 if remaining[1:] else CAUSE_LINES_MAX
+        if not verbose and _height([*lines, *entry]) > room:
+            if cause.shows_remedy(each) and not has_urgent_remedy:
+                lines.append(line(f"    for {each.about.group}: {each.remedy}"))
+            break
+        has_urgent_remedy |= cause.shows_remedy(each)
+        lines += entry
+        del remaining[0]
+    if remaining and _height(lines) < CAUSE_LINES_MAX:
+        lines.append(line(f"    and {plural(len(remaining), 'more consequence')}; use --verbose"))
+    return lines
+
+
+def _described(problem: Problem) -> str:
+    labels = [str(problem.code)]
+    if problem.is_planned:
+        labels.append("planned")
+    if problem.violated_for_s:
+        labels.append(f"for {format_duration(problem.violated_for_s)}")
+    return f"{problem.text} [{', '.join(labels)}]"
+
+
+def _line(text: str, style: str = "", *, width: int | None) -> Text:
+    indent = " " * max(4, len(text) - len(text.lstrip()) + 2)
+    return Text(printable(wrap(text, width, indent)), style)
+
+
+def _height(lines: list[Text]) -> int:
+    return sum(len(each.plain.splitlines()) for each in lines)
 
 
 def _backup_lines(status: ClusterStatus) -> Iterator[str]:
@@ -132,7 +162,7 @@ def _backup_lines(status: ClusterStatus) -> Iterator[str]:
         return "none" if seconds is None else f"{format_duration(max(0, seconds))} ago"
 
     for group in status.groups:
-        for row in (each for each in group.services if backups.RECOVERABLE_UNTIL in each.details):
+        for row in (each for each in group.services if each.details.get(backups.RECOVERABLE_UNTIL)):
             value = row.details.get
             yield (
                 f"{group.name}/{row.name} is recoverable from {value(backups.RECOVERABLE_FROM)} to "
@@ -155,6 +185,8 @@ def _headline(status: ClusterStatus) -> str:
     cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
     if any(each.code is ProblemCode.NO_QUORUM for each in problems):
         text = f"{status.node} has lost contact with the majority of {cluster}"
+    elif problems and all(each.is_planned for each in problems):
+        text = f"{cluster} has planned work in progress"
     elif down := [each.name for each in status.groups if each.name in outage_origins(status)]:
         text = f"{cluster} has an outage of {', '.join(down)}"
     elif any(each.state is RequirementState.VIOLATED for each in problems):

@@ -47,6 +47,8 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """Each "APPLICATION/NODE" that may keep its former software for now (rule 35.11)."""
     planned_until: int = 0
     """The Unix time until which an outage of the operation's application is planned."""
+    restarting: dict[str, str] = {}
+    """The groups of the latest restart, each with its node, or with "" if it stops on all."""
     ended_at: int = 0
     """The Unix time of the result, rounded up; 0 if it is not known."""
 

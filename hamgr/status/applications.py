@@ -166,7 +166,7 @@ def _backups(
     if not (reports and can_judge(status)):
         return row(Health.UNKNOWN, "no primary reports a backup")
     if not reports[0].get(RECOVERABLE_UNTIL):
-        return row(overall_health(findings), f"{scope}; the period begins with the next backup")
+        return row(Health.DEGRADED, "the latest changes are recoverable only after the next backup")
     start, end = (str(reports[0].get(key)) for key in (RECOVERABLE_FROM, RECOVERABLE_UNTIL))
     age_s = max(0, (datetime.fromisoformat(now) - datetime.fromisoformat(end)).total_seconds())
     return row(overall_health(findings), f"{scope} from {start} to {format_duration(age_s)} ago")

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from hamgr.model.database.backups import BACKUP_JOB
+from hamgr.model.types import CheckState, GroupName
 from hamgr.status.codes import ProblemCode as Code
 from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
@@ -27,6 +29,12 @@ class Scope(Enum):
     SAME_SERVICE = auto()
     NEEDED_GROUP = auto()
     """The cause is an outage of a group that the consequence's group needs."""
+    COLOCATED_GROUP = auto()
+    """The cause concerns a group that the consequence's group needs on the same node."""
+    ALL_BACKENDS = auto()
+    """The cause is a check that passes on no node of a group that the consequence's group needs."""
+    BACKUPS = auto()
+    """Both concern the backups of one application or database."""
     HOLDER = auto()
     """The cause concerns a node that has the group's grant, or has not released it."""
     MEMBER = auto()
@@ -46,6 +54,9 @@ _NO_ZOOKEEPER = {Code.ZOOKEEPER_UNAVAILABLE, Code.NO_LEADER}
 _LOST_PEERS = {Code.NODE_OFFLINE, Code.ZOOKEEPER_SERVER_STOPPED, Code.LEASE_EXPIRED}
 _NOT_RUNNING = {Code.GROUP_NOT_RUNNING, Code.NO_SAFE_CANDIDATE}
 _NEEDS_OTHERS = {Code.GROUP_NOT_RUNNING, Code.NO_BACKEND, Code.SERVICE_CRASHING, *_NO_ANSWER}
+_JOBS = {Code.JOB_FAILED, Code.JOB_OVERDUE}
+_LOCAL_EFFECTS = {Code.SERVICE_PROBLEM, Code.NODE_INELIGIBLE, Code.CHECK_FAILING}
+_NO_BACKUP = {Code.ARCHIVE_FAILING, Code.NOT_RECOVERABLE, *_JOBS}
 
 RULES: tuple[tuple[set[Code], Scope, set[Code]], ...] = (
     ({Code.NO_QUORUM}, Scope.ANY, {Code.ISOLATED}),
@@ -54,19 +65,27 @@ RULES: tuple[tuple[set[Code], Scope, set[Code]], ...] = (
     ({Code.GROUP_UNMONITORED, *_NOT_RUNNING}, Scope.HOLDER, {Code.NODE_OFFLINE}),
     ({Code.SERVICE_PROBLEM}, Scope.FILE_COPY, {Code.NODE_OFFLINE}),
     (_NO_ADDRESS | _NO_ANSWER, Scope.SAME_GROUP, _NO_ADDRESS),
-    ({Code.SERVICE_PROBLEM, *_NEEDS_OTHERS}, Scope.NEEDED_GROUP, _OUTAGES),
+    ({Code.NO_SUCCESSOR, *_LOCAL_EFFECTS, *_NEEDS_OTHERS, *_JOBS}, Scope.NEEDED_GROUP, _OUTAGES),
+    (_LOCAL_EFFECTS, Scope.COLOCATED_GROUP, {Code.NODE_INELIGIBLE, *_FAULTS}),
     ({Code.GROUP_STOPPED}, Scope.NEEDED_GROUP, {Code.GROUP_STOPPED}),
     ({Code.NOT_REPLICATING}, Scope.SAME_GROUP, _NOT_RUNNING),
     ({Code.REHEARSAL_FAILED}, Scope.SAME_NODE, {Code.FILE_SYSTEM_FULL}),
     (_FAULTS, Scope.SAME_SERVICE, _LASTING_FAULTS),
     ({Code.SERVICE_PROBLEM}, Scope.SAME_SERVICE, {Code.SERVICE_PROBLEM}),
-    ({Code.SERVICE_PROBLEM, Code.NODE_INELIGIBLE}, Scope.SAME_GROUP_AND_NODE, _FAULTS),
+    (_LOCAL_EFFECTS, Scope.SAME_GROUP_AND_NODE, _FAULTS),
+    ({Code.CHECK_FAILING}, Scope.SAME_SERVICE, {Code.CHECK_FAILING}),
     ({Code.NODE_INELIGIBLE}, Scope.SAME_NODE, {Code.CHECK_FAILING, Code.STATE_DISK_FAILED}),
     ({Code.GROUP_NOT_RUNNING}, Scope.SAME_GROUP, {Code.NO_SAFE_CANDIDATE}),
     ({Code.GROUP_NOT_RUNNING, *_NO_SPARE}, Scope.SAME_GROUP, {Code.NODE_INELIGIBLE, *_FAULTS}),
     (_NOT_RUNNING | _NO_SPARE, Scope.MEMBER, {Code.NODE_OFFLINE}),
     (_NO_ANSWER, Scope.SAME_GROUP, _OUTAGES - {Code.END_TO_END_FAILING}),
-    ({Code.NOT_RECOVERABLE}, Scope.SAME_GROUP, {Code.ARCHIVE_FAILING}),
+    ({Code.END_TO_END_FAILING, Code.NO_BACKEND}, Scope.ALL_BACKENDS, {Code.CHECK_FAILING}),
+    (_NO_BACKUP, Scope.BACKUPS, {Code.ARCHIVE_FAILING}),
+    ({Code.NOT_RECOVERABLE, *_JOBS}, Scope.BACKUPS, {Code.JOB_FAILED}),
+    ({Code.NOT_RECOVERABLE}, Scope.BACKUPS, {Code.NOT_RECOVERABLE}),
+    ({Code.ARCHIVE_FAILING}, Scope.BACKUPS, {Code.NOT_RECOVERABLE}),
+    ({Code.NODE_INELIGIBLE}, Scope.SAME_GROUP, {Code.NODE_INELIGIBLE}),
+    ({Code.NOT_RECOVERABLE}, Scope.SAME_GROUP, {Code.GROUP_NOT_RUNNING}),
 )
 """Consequences, where to look, and their causes. The first rule that finds a cause applies.
 
@@ -137,8 +156,9 @@ def with_causes(
             if effect.code in effects
             for key, cause in violated.items()
             if cause.code in causes and _is_related(scope, cause, effect, inputs)
+            if effect.is_planned or not cause.is_planned
             if cause.code is not effect.code
-            or scope is Scope.NEEDED_GROUP
+            or scope in (Scope.NEEDED_GROUP, Scope.COLOCATED_GROUP)
             or position[key] < position[effect.key]
         )
         for key in chain(violated.keys() & {effect.cause}, presumed):
@@ -149,6 +169,16 @@ def with_causes(
         replace(each, cause=first_cause(each.key) if each.key in direct else "")
         for each in problems
     )
+
+
+def groups_of(problem: Problem, inputs: StatusInputs) -> set[GroupName]:
+    """Return the first part of a problem's subject or, for a check, the groups that it runs for."""
+    about = problem.about
+    if problem.code is not Code.CHECK_FAILING:
+        return {about.group}
+    agent = inputs.agents.get(about.node)
+    checks = agent.checks if agent else ()
+    return {each.group for each in checks if each.name == about.group and each.group}
 
 
 def _is_related(scope: Scope, cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
@@ -163,15 +193,51 @@ def _is_related(scope: Scope, cause: Problem, effect: Problem, inputs: StatusInp
         case Scope.SAME_NODE:
             return origin.node == target.node
         case Scope.SAME_GROUP_AND_NODE:
-            return (origin.group, origin.node) == (target.group, target.node)
+            return origin.node == target.node and origin.group in groups_of(effect, inputs)
         case Scope.SAME_SERVICE:
             return (origin.group, origin.service) == (target.group, target.service)
         case Scope.NEEDED_GROUP:
-            return cause.is_outage and origin.group in inputs.expected.needs.get(target.group, ())
+            needs = (inputs.expected.needs.get(each, ()) for each in groups_of(effect, inputs))
+            return cause.is_outage and origin.group in chain(*needs)
+        case Scope.COLOCATED_GROUP:
+            dependents = inputs.spec.dependents.get(origin.group, ()) if inputs.spec else ()
+            is_dependent = not groups_of(effect, inputs).isdisjoint(dependents)
+            return origin.node == target.node and is_dependent
+        case Scope.ALL_BACKENDS:
+            checks = (each for agent in inputs.agents.values() for each in agent.checks)
+            states = {each.state for each in checks if each.name == origin.group}
+            needed = groups_of(cause, inputs) & {*inputs.expected.needs.get(target.group, ())}
+            return bool(needed) and CheckState.PASSING not in states
+        case Scope.BACKUPS:
+            return _share_backups(cause, effect, inputs)
         case Scope.HOLDER:
             plan = inputs.group_plan(target.group)
             return any(each and each.node == origin.node for each in (plan.holder, *plan.unclean))
-        case Scope.MEMBER:
-            return is_member
-        case Scope.FILE_COPY:
-            return is_member and (target.group, target.service) in inputs.expected.replicated_files
+        case Scope.MEMBER | Scope.FILE_COPY:
+            has_copies = (target.group, target.service) in inputs.expected.replicated_files
+            return is_member and (scope is Scope.MEMBER or has_copies)
+
+
+def _share_backups(cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
+    """A primary that cannot archive explains the others. A replica only tests its access."""
+
+    def is_replica(problem: Problem) -> bool:
+        holder = inputs.group_plan(problem.about.group).holder
+        return bool(problem.about.service and holder and holder.node != problem.about.node)
+
+    if cause.code is not effect.code:
+        is_primary = effect.code is Code.ARCHIVE_FAILING and not is_replica(effect)
+        if is_primary or is_replica(cause):
+            return False
+    return _backup_owner(cause, inputs) == _backup_owner(effect, inputs) != ""
+
+
+def _backup_owner(problem: Problem, inputs: StatusInputs) -> str:
+    """Return the application, or else the group, of a problem. It is "" for any other job."""
+    expected = inputs.expected
+    jobs = {f"{group}/{BACKUP_JOB.format(service)}" for group, service in expected.backups}
+    jobs |= {f"{each.backup_group}/{each.backup_job}" for each in expected.applications}
+    if problem.code in _JOBS and problem.subject not in jobs:
+        return ""
+    group = problem.about.group
+    return next((each.name for each in expected.applications if group in each.groups), group)

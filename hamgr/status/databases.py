@@ -7,11 +7,19 @@ from msgspec.structs import replace
 
 from hamgr.control import AgentStatus
 from hamgr.model.database import remedies
-from hamgr.model.database.backups import BACKUP_CHECK, BACKUP_ERROR, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import (
+    BACKUP_CHECK,
+    BACKUP_ERROR,
+    BACKUP_JOB,
+    BACKUP_NEEDED,
+    LAST_BACKUP,
+    RECOVERABLE_UNTIL,
+)
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import ANY_NODE, LAST_FLUSH, PENDING_RESTART, WRITE_ERROR, Summary
 from hamgr.model.types import GroupName, ObservedState
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_rows
 from hamgr.status.model import (
     GroupRow,
     Problem,
@@ -99,7 +107,7 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
     for row in group.services:
         is_database = (group.name, row.name) in inputs.expected.databases
         if (group.name, row.name) in inputs.expected.backups:
-            yield from _recoverable(f"{group.name}/{row.name}", row)
+            yield from _recoverable(inputs, group.name, row)
         if not is_database or row.node not in (group.active or ()):
             continue
         subject, agent = f"{group.name}/{row.name}", inputs.agents.get(row.node)
@@ -110,10 +118,21 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
                 yield _has_ready_replica(subject, summary)
 
 
-def _recoverable(subject: str, row: ServiceRow) -> Iterator[Requirement]:
+def _awaits_first_backup(inputs: StatusInputs, group: GroupName, row: ServiceRow) -> bool:
+    """Return whether the repository works, and the first backup has not failed."""
+    if row.details.get(LAST_BACKUP) or not row.details.get(BACKUP_NEEDED):
+        return False
+    subject = f"{group}/{BACKUP_JOB.format(row.name)}"
+    jobs = (each for each in job_rows(inputs) if each.subject == subject)
+    return not any(each.failure or each.last_success for each in jobs)
+
+
+def _recoverable(inputs: StatusInputs, group: GroupName, row: ServiceRow) -> Iterator[Requirement]:
+    subject = f"{group}/{row.name}"
     if error := row.details.get(BACKUP_ERROR):
-        yield degraded(ProblemCode.NOT_RECOVERABLE, subject, f"backups of {subject}: {error}")
-    elif RECOVERABLE_UNTIL in row.details:
+        problem = degraded(ProblemCode.NOT_RECOVERABLE, subject, f"backups of {subject}: {error}")
+        yield replace(problem, is_planned=_awaits_first_backup(inputs, group, row))
+    elif row.details.get(RECOVERABLE_UNTIL):
         yield met(ProblemCode.NOT_RECOVERABLE, subject)
     elif step := row.details.get(BACKUP_CHECK):
         text = f"the primary of {subject} has not verified the backups yet; it {step}"

@@ -27,7 +27,8 @@ def file_backup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
         if found := _defect(application, job, now):
             text = f"backups of the files and configuration of {application.name}: {found[0]}"
             finding = degraded(ProblemCode.NOT_RECOVERABLE, job.subject, text, found[1])
-            yield replace(finding, cause=f"{ProblemCode.JOB_FAILED}/{job.subject}")
+            cause = f"{ProblemCode.JOB_FAILED}/{job.subject}"
+            yield replace(finding, cause=cause, is_planned=not (job.last_success or job.failure))
         else:
             yield met(ProblemCode.NOT_RECOVERABLE, job.subject)
 

@@ -225,7 +225,7 @@ class Requirement(Struct, frozen=True, kw_only=True):
     cause: str = ""
     """The key of the problem from which this one presumably follows, or "". See `causes`."""
     is_planned: bool = False
-    """An operation causes the problem, or is about to end it. Its alert is delayed."""
+    """Planned work causes the problem, or is about to end it. Its alert is delayed."""
 
     @property
     def about(self) -> Subject:

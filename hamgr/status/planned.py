@@ -1,130 +1,258 @@
-"""Marks the problems that a rolling restart or an application's downtime is expected to cause.
+"""Marks the problems that planned work is expected to cause.
 
-They keep their severity, so the health is unchanged. Only their remedy and their alerts differ.
+Each kind of work only says what it interrupts, as a `Work`. One rule then decides for all of them.
+The problems keep their severity, so the health is unchanged. Only their remedy and their alerts
+differ. All work has a time limit, after which its problems count like any others.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 
 from msgspec import MsgspecError, json
 from msgspec.structs import replace
 
-from hamgr.model.operation import OperationState
+from hamgr.control import OutageCause
+from hamgr.model.operation import Operation, OperationState
 from hamgr.model.probes import ProbeKind
-from hamgr.model.restarts import OPERATION, TARGET_STEP, WEB, ZOOKEEPER
-from hamgr.model.types import GroupName
+from hamgr.model.restarts import AGENT, OPERATION, TARGET_STEP, WEB, ZOOKEEPER
+from hamgr.model.types import SECOND, GroupName, InstanceState, MemberState, NodeName
+from hamgr.status.causes import groups_of
 from hamgr.status.codes import ProblemCode as Code
+from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import Health, Problem, RequirementState
 from hamgr.status.probes import subject_of
 from hamgr.status.restarts import Pending, needs_agent_restart
 
+REBOOT_S = 300.0
+"""The time in which a node must return after an orderly shutdown."""
+SETTLE_S = 120.0
+"""The time in which a node must catch up after a reboot, or after it has handed a group over."""
 _RUNNING = "`hamgr {}` is running; `hamgr operation wait` shows the progress"
 _OF_UPGRADES = (Code.NODE_INELIGIBLE, Code.NO_SUCCESSOR, Code.APP_SETUP, Code.PENDING_RESTART)
+_OF_INSTALLATIONS = (Code.APP_SETUP, Code.CONFIG_MISMATCH, Code.NOT_RECOVERABLE)
+_OF_INSTANCES = (
+    Code.NODE_INELIGIBLE,
+    Code.SERVICE_PROBLEM,
+    Code.NOT_REPLICATING,
+    Code.CHECK_FAILING,
+)
+_OF_AGENTS = (
+    Code.NODE_OFFLINE,
+    Code.NODE_NOT_READY,
+    Code.NODE_STATUS_MISSING,
+    Code.NODE_SUSPECTED,
+    Code.LEASE_EXPIRED,
+)
+_NO_SPARE = (Code.NO_SUCCESSOR, Code.NO_READY_REPLICA)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Work:
+    """What some planned work interrupts at present."""
+
+    remedy: str
+    node: NodeName = ""
+    """The node on which `groups` and `units` stop or start, or "" for any."""
+    groups: Collection[GroupName] = ()
+    """They must keep serving from other nodes."""
+    units: Collection[str] = ()
+    """Any of AGENT, WEB and ZOOKEEPER."""
+    stopped: Collection[GroupName] = ()
+    """The groups that may have an outage."""
+    warnings: Collection[tuple[Code, str]] = ()
+    """Further expected warnings, each with the first part of its subject."""
+    is_downtime: bool = False
+    """The work replaces the data of `stopped`, so their services may even fail."""
 
 
 def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Problem, ...]:
     """Return the problems in their order, with `is_planned` set. They must have their causes."""
-    problems = _with_changing_software(problems, inputs)
-    if downtime := _downtime(inputs):
-        title, groups = downtime
-        # A server fails its checks while it starts again.
-        checks = [c.name for a in inputs.agents.values() for c in a.checks if c.group in groups]
-        own = {each.key for each in problems if each.about.group in (*groups, *checks)}
-        # What follows from the failure of a node is not planned.
-        planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
-        return _marked(problems, planned, _RUNNING.format(title))
-    if inputs.spec is None or (step := _current_step(inputs)) is None:
+    if not problems or inputs.agent is None:
         return tuple(problems)
-    target, groups = step
-    warnings = [each for each in problems if each.severity is Health.DEGRADED]
-    planned = {each.key for each in warnings if _is_expected(each, target, groups, inputs)}
-    no_spare = (Code.NO_SUCCESSOR, Code.NO_READY_REPLICA)
-    planned |= {each.key for each in warnings if each.code in no_spare and each.cause in planned}
-    remedy = f"hamgr is restarting {target}; `hamgr operation wait` shows the progress"
-    return _marked(problems, planned, remedy)
-
-
-def _marked(problems: Sequence[Problem], planned: set[str], remedy: str) -> tuple[Problem, ...]:
+    remedies = {
+        each.key: work.remedy
+        for source in (_switchovers, _reboots, _installations, _operations)
+        for work in source(inputs)
+        for each in problems
+        if _is_expected(each, work, inputs)
+    }
+    outages = {each.key for each in problems if each.is_outage} & remedies.keys()
+    for each in problems:
+        if each.cause in outages and each.code.has(Trait.SYMPTOM):
+            remedies[each.key] = remedies[each.cause]
+    # What follows from a failure is not planned, even if the work could have caused it too.
+    planned = {*remedies, *(each.key for each in problems if each.is_planned)}
     return tuple(
-        replace(each, is_planned=True, remedy=remedy) if each.key in planned else each
+        replace(each, is_planned=True, remedy=remedies[each.key])
+        if each.key in remedies and (each.cause or each.key) in planned
+        else each
         for each in problems
     )
 
 
-def _with_changing_software(problems: Sequence[Problem], inputs: StatusInputs) -> Sequence[Problem]:
-    """Mark what follows from taking a node out of an application, which an upgrade does."""
-    for request in inputs.records.requests if inputs.records else ():
-        operation, is_running = request.operation, request.operation_state is OperationState.RUNNING
-        if operation and is_running and operation.name in ("app upgrade", "app downgrade"):
-            name = operation.arguments.get("app")
-            groups = [f"{name}{suffix}" for suffix in ("", "-app", "-services", "-jobs")]
-            own = {p.key for p in problems if p.about.group in groups and p.code in _OF_UPGRADES}
-            planned = {each.key for each in problems if own >= {each.key, each.cause or each.key}}
-            return _marked(problems, planned, _RUNNING.format(operation.title))
-    return problems
+# The kinds of work
 
 
-def _downtime(inputs: StatusInputs) -> tuple[str, list[GroupName]] | None:
-    """Return the operation whose downtime is within its plan, and its application's groups."""
-    for request in inputs.records.requests if inputs.records else ():
-        operation = request.operation
-        if operation and operation.checkpoint.planned_until and inputs.agent:
-            now = datetime.fromisoformat(inputs.agent.wall_clock).timestamp()
-            is_running = request.operation_state is OperationState.RUNNING
-            if is_running and now < operation.checkpoint.planned_until:
-                name, apps = operation.arguments.get("app"), inputs.expected.applications
-                groups = [g for app in apps if app.name == name for g in app.groups]
-                return operation.title, groups or [str(operation.arguments.get("group"))]
-    return None
+def _switchovers(inputs: StatusInputs) -> Iterator[Work]:
+    """Yield the time in which a former primary becomes a replica."""
+    databases = {group for group, _ in inputs.expected.databases}
+    for agent in inputs.agents.values():
+        latest = {each.group: each for each in agent.timeline.outages if each.group in databases}
+        for move in latest.values():
+            is_recent = agent.timeline.now - move.began < SETTLE_S * SECOND
+            if is_recent and move.cause is OutageCause.PLANNED and move.target != move.origin:
+                remedy = f"wait; {move.origin} has just handed {move.group} over"
+                yield Work(remedy=remedy, node=move.origin, groups=[move.group])
 
 
-def _current_step(inputs: StatusInputs) -> tuple[Pending, list[GroupName]] | None:
-    """Return the latest target of a running restart, and the groups that it interrupts."""
+def _reboots(inputs: StatusInputs) -> Iterator[Work]:
+    groups = [each.name for each in inputs.spec.groups] if inputs.spec else []
+    members = inputs.records.members if inputs.records else {}
+    for observer in inputs.agents.values():
+        for node, at in observer.timeline.shutdowns.items():
+            if node in members and members[node].state is MemberState.DEAD:
+                continue
+            ago_s = (observer.timeline.now - at) / SECOND
+            agent = inputs.agents.get(node)
+            up_s = agent.process.started_ago_s if agent else 0.0
+            if up_s > ago_s:  # This is still the agent that shuts down.
+                up_s = 0.0
+            if up_s < SETTLE_S and ago_s - up_s < REBOOT_S:
+                remedy = f"wait if {node} is restarting, or else run `systemctl start hamgr` there"
+                yield Work(remedy=remedy, node=node, groups=groups, units=(AGENT, WEB, ZOOKEEPER))
+
+
+def _installations(inputs: StatusInputs) -> Iterator[Work]:
+    for node, agent in inputs.agents.items():
+        for each in agent.announcements:
+            groups = _application_groups(inputs, each.app)
+            subjects = ("", each.app, *groups)
+            yield Work(
+                remedy=f"wait for the command on {node} that sets {each.app} up",
+                groups=groups,
+                stopped=each.stopped,
+                warnings=[(code, name) for code in _OF_INSTALLATIONS for name in subjects],
+            )
+
+
+def _operations(inputs: StatusInputs) -> Iterator[Work]:
     for request in inputs.records.requests if inputs.records else ():
         operation = request.operation
         if operation is None or request.operation_state is not OperationState.RUNNING:
             continue
-        if operation.name != OPERATION or operation.cancelled_by or operation.checkpoint.failure:
-            continue
-        results = operation.checkpoint.results
-        count = sum(TARGET_STEP.format(index) in results for index in range(len(results)))
-        chosen = results.get(TARGET_STEP.format(count - 1), "")
-        try:
-            target, groups = json.decode(chosen, type=tuple[Pending, list[GroupName]])
-        except MsgspecError:  # No target has been chosen yet, or none is left.
-            continue
-        return target, groups
-    return None
+        yield from _application_work(operation, inputs)
+        if not (operation.cancelled_by or operation.checkpoint.failure):
+            yield from _restarts(operation, inputs)
 
 
-def _is_expected(
-    problem: Problem, target: Pending, groups: Sequence[GroupName], inputs: StatusInputs
-) -> bool:
-    assert inputs.spec is not None
-    is_here, is_interrupted = problem.about.node == target.node, problem.about.group in groups
+def _application_work(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
+    assert inputs.agent is not None
+    remedy = _RUNNING.format(operation.title)
+    app = str(operation.arguments.get("app"))
+    if operation.name == "app restart":
+        yield Work(remedy=remedy, warnings=[(Code.APP_SETUP, app)])
+    if operation.name in ("app upgrade", "app downgrade"):
+        names = [f"{app}{suffix}" for suffix in ("", "-app", "-services", "-jobs")]
+        yield Work(remedy=remedy, warnings=[(code, n) for code in _OF_UPGRADES for n in names])
+    until = operation.checkpoint.planned_until
+    groups = _application_groups(inputs, app) or [str(operation.arguments.get("group"))]
+    if until or operation.name == "database restore":
+        # After the downtime, the replicas copy the new data, and it needs a new backup.
+        databases = [group for group, _ in inputs.expected.databases if group in groups]
+        backups = [(Code.NOT_RECOVERABLE, group) for group in groups]
+        yield Work(remedy=remedy, groups=databases, warnings=backups)
+    if until and datetime.fromisoformat(inputs.agent.wall_clock).timestamp() < until:
+        yield Work(remedy=remedy, stopped=groups, is_downtime=True)
+
+
+def _restarts(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
+    remedy = _RUNNING.format(operation.title)
+    for group, node in operation.checkpoint.restarting.items():
+        yield Work(remedy=remedy, node=node, groups=[group], stopped=[] if node else [group])
+    if operation.name != OPERATION:
+        return
+    results = operation.checkpoint.results
+    count = sum(TARGET_STEP.format(index) in results for index in range(len(results)))
+    chosen = results.get(TARGET_STEP.format(count - 1), "")
+    try:
+        target, groups = json.decode(chosen, type=tuple[Pending, list[GroupName]])
+    except MsgspecError:  # No target has been chosen yet, or none is left.
+        return
+    yield Work(
+        remedy=f"hamgr is restarting {target}; `hamgr operation wait` shows the progress",
+        node=target.node,
+        groups=groups,
+        units=(AGENT, WEB) if needs_agent_restart(inputs, target) else (target.name,),
+    )
+
+
+def _application_groups(inputs: StatusInputs, name: str) -> list[GroupName]:
+    return [g for each in inputs.expected.applications if each.name == name for g in each.groups]
+
+
+# The rule
+
+
+def _is_expected(problem: Problem, work: Work, inputs: StatusInputs) -> bool:
+    code = problem.code
+    groups = groups_of(problem, inputs)
+    is_stopped = not groups.isdisjoint(work.stopped)
+    is_warning = problem.severity is Health.DEGRADED
+    if is_stopped and work.is_downtime:
+        return is_warning or problem.is_outage
+    if any(_has_failed(group, problem, inputs) for group in groups):
+        return False
+    if is_stopped and (code.has(Trait.OUTAGE) or code in (*_OF_INSTANCES, *_NO_SPARE)):
+        return True
+    if not is_warning:
+        return False
+    return (code, problem.about.group) in work.warnings or _is_interrupted(problem, work, inputs)
+
+
+def _has_failed(group: GroupName, problem: Problem, inputs: StatusInputs) -> bool:
+    """Return whether a service of the group has recently failed on the problem's node."""
+    view = inputs.group_view(group, problem.about.node)
+    if problem.code is Code.CHECK_FAILING and view and view.up:
+        return True  # The start has ended, so it does not explain the check's result.
+    return any(
+        each.failures or each.state in (InstanceState.FAILED, InstanceState.BLOCKED)
+        for each in (view.services if view else ())
+    )
+
+
+def _is_interrupted(problem: Problem, work: Work, inputs: StatusInputs) -> bool:
+    """Return whether a warning is about something that the work stops or starts."""
+    about = problem.about
+    groups = groups_of(problem, inputs)
+    is_here = work.node in ("", about.node)
+    is_in_groups = not groups.isdisjoint(work.groups)
     match problem.code:
-        case (
-            Code.NODE_OFFLINE
-            | Code.NODE_NOT_READY
-            | Code.NODE_STATUS_MISSING
-            | Code.NODE_SUSPECTED
-            | Code.LEASE_EXPIRED
-        ):
-            return is_here and needs_agent_restart(inputs, target)
+        case code if code in _OF_AGENTS:
+            return is_here and AGENT in work.units
         case Code.WEB_UNAVAILABLE:
-            return is_here and (target.name == WEB or needs_agent_restart(inputs, target))
-        case Code.NODE_INELIGIBLE | Code.SERVICE_PROBLEM | Code.NOT_REPLICATING:
-            return is_here and is_interrupted
-        case Code.CHECK_FAILING:
-            return is_here and bool(groups)
+            return is_here and WEB in work.units
+        case Code.ZOOKEEPER_SERVER_STOPPED:
+            return ZOOKEEPER in work.units and _is_server_on(work.node, problem, inputs)
+        case Code.CHECK_FAILING if not groups:  # It may test any service of its node.
+            return is_here and bool(work.groups and work.units)
+        case code if code in _OF_INSTANCES:
+            # Every node reports that a copy of the files is missing.
+            is_copy = (about.group, about.service) in inputs.expected.replicated_files
+            return is_in_groups and (is_here or is_copy)
+        case code if code in _NO_SPARE:
+            return is_in_groups
         case Code.NOT_RECOVERABLE:  # After a switchover, the new primary verifies the backups.
-            return is_interrupted and problem.state is RequirementState.UNKNOWN
-        case Code.ZOOKEEPER_SERVER_STOPPED if target.name == ZOOKEEPER:
-            probed = [
-                subject_of(e) for e in inputs.expected.targets if e.kind is ProbeKind.ZOOKEEPER
-            ]
-            hosts = inputs.spec.servers
-            is_complete = len(probed) == len(hosts)
-            return is_complete and (problem.subject, target.node) in zip(probed, hosts, strict=True)
+            return is_in_groups and problem.state is RequirementState.UNKNOWN
     return False
+
+
+def _is_server_on(node: NodeName, problem: Problem, inputs: StatusInputs) -> bool:
+    assert inputs.agent is not None
+    targets = [each for each in inputs.expected.targets if each.kind is ProbeKind.ZOOKEEPER]
+    hosts = inputs.agent.spec.servers
+    if len(targets) == len(hosts):
+        return (problem.subject, node) in zip(map(subject_of, targets), hosts, strict=True)
+    names = (node, *inputs.agent.rings.get(node, ()))
+    return any(each.host in names and subject_of(each) == problem.subject for each in targets)

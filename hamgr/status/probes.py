@@ -37,6 +37,10 @@ _FAILURES = {
     ProbeKind.CHECK: "a test request from {nodes} fails (check {endpoint}): {error}",
     ProbeKind.ZOOKEEPER: "the ZooKeeper server {endpoint} fails the probe from {nodes}: {error}",
 }
+_SOME_REQUESTS_FAIL = (
+    "look for a backend with errors in `hamgr status --verbose`, and read its application's log"
+)
+"""Each test request can reach another server. A network fault also fails the other probes."""
 Results = dict[NodeName, ProbeStatus]
 
 
@@ -172,7 +176,8 @@ def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iter
         yield met(code, subject, min(ages))
         for node in sorted(failing.keys() & members):
             text = f"{_describe(target, {node: failing[node]})}, unlike another node"
-            yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text)
+            remedy = _SOME_REQUESTS_FAIL if target.kind is ProbeKind.CHECK else ""
+            yield degraded(ProblemCode.PATH_FAILING, f"{target.group}/{node}", text, remedy)
     elif failing and not _is_observer_partitioned(inputs, target, failing):
         remedy = "" if target.kind is ProbeKind.CHECK else f"{DESCRIPTIONS[code].remedy}; {opt_out}"
         text = _describe(target, failing)

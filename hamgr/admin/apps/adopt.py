@@ -21,6 +21,7 @@ from pathlib import Path
 
 from msgspec import structs
 
+from hamgr.adapters.announcements import announced
 from hamgr.admin.apps import old_installation as old
 from hamgr.admin.apps.database import LocalServer, await_pooler
 from hamgr.admin.apps.install import SETTLE_S, AppChanges, AppDraft
@@ -145,8 +146,9 @@ class AppAdoption(AppChanges):
         self.progress("restarting the database under hamgr; users wait for it")
         if draft.app.product == POSTGRESQL and not draft.app.is_adopting:
             server.sql("CHECKPOINT;")  # Otherwise users would wait for it during the restart.
-        draft = self._apply(draft, draft.at_stage(RESTARTING), test=False)
-        self._await(draft.app, ("db",))
+        with announced(draft.name, self.timeout_s, (draft.app.group("db"),)):
+            draft = self._apply(draft, draft.at_stage(RESTARTING), test=False)
+            self._await(draft.app, ("db",))
         old.resume(draft.app, server)
         return draft
 

@@ -8,7 +8,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ import tomlkit
 from msgspec import structs
 
 from hamgr.adapters import restic
+from hamgr.adapters.announcements import announced
 from hamgr.admin.apps.certificate import with_certificate
 from hamgr.admin.apps.repository import AppRepository, database_key, prepare_directory
 from hamgr.admin.apps.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
@@ -63,6 +64,8 @@ FIRST_USER_ID = 60800
 """Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
 NODES_WAIT_S, SETTLE_S, POLL_S, PROGRESS_S = 120.0, 60.0, 1.0, 5.0
 FAILURES_MAX = 3
+FIRST_INSTALLATION_S = 6 * 3600.0
+"""An installation or adoption that takes longer raises an alert. It may have to copy all data."""
 _UNFINISHED = (
     "the installation is not finished: {}\n"
     "see `hamgr status` and `hamgr app logs`, remove the cause, and repeat this command"
@@ -253,6 +256,17 @@ class AppChanges:
         return rehearse(self._client(), diff).adoption
 
     # ---- The installation
+
+    def announced(self, draft: AppDraft) -> AbstractContextManager[None]:
+        """Have the status call the effects of the block planned. What has users must serve them."""
+        app = draft.app
+        if app.is_installed:
+            # The limit allows for the revision, and for the restart of each database member.
+            within_s = self.timeout_s * (1 + len(app.nodes))
+            return announced(app.name, within_s, (app.group("backup"),))
+        in_use = ("db",) if app.adoption.node and not app.is_recovering else ()
+        stopped = tuple(app.group(each) for each in GROUP_SUFFIXES if each not in in_use)
+        return announced(app.name, FIRST_INSTALLATION_S, stopped)
 
     def prepare(self, draft: AppDraft) -> AppDraft:
         """Have the nodes generate their files, and start all that the application builds on."""

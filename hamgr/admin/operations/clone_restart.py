@@ -108,6 +108,7 @@ class CloneRestart:
         text = f"{label}: draining and restarting"
         if text not in run.checkpoint.log:
             run.require(obstacle)  # Another instance may have failed during the moves.
+        run.save(restarting={self.group: node})
         began = time.monotonic()
         request = run.request(text, RequestKind.RESTART, RETRY_S, group=self.group, node=node)
         run.require(lambda inputs: self._unfinished(inputs, node, request, balancers, began))

@@ -3,6 +3,7 @@
 import time
 from functools import partial
 
+from hamgr.admin.operations.clone_restart import RETRY_S
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.admin.operations.rehearsal import require_start
@@ -10,8 +11,9 @@ from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.database import SETTLE_S, DatabaseClient, DatabaseError, describe
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, MemberSummary
-from hamgr.model.types import GroupName, NodeName
+from hamgr.model.types import GroupName, NodeName, RequestKind
 from hamgr.status.inputs import StatusInputs
+from hamgr.status.restarts import summary_of
 
 
 class RestartDatabase(Procedure, frozen=True):
@@ -46,14 +48,14 @@ class RestartDatabase(Procedure, frozen=True):
         A replica cannot lower a limit before its primary has, so it may need a second restart.
         """
         if self.node:
-            self.restart(run, self.node, f"restarting {self.node}")
+            self._hand_over_and_restart(run, self.node, f"restarting {self.node}")
             return f"restarted {self.node}"
         restarted: list[NodeName] = []
         for suffix, pending in (("", self.pending), (" again", True)):
             done: list[NodeName] = []
             choose = partial(self._next, run, done, pending)
             while node := run.remember(f"member {len(done)}{suffix}", choose):
-                self.restart(run, node, f"restarting {node}{suffix}")
+                self._hand_over_and_restart(run, node, f"restarting {node}{suffix}")
                 done.append(node)
             restarted += done
         return f"restarted {', '.join(restarted) or 'no member'}"
@@ -79,6 +81,26 @@ class RestartDatabase(Procedure, frozen=True):
             return True
         return bool(member.parsed.pending_restart or (own and own.has_old_settings))
 
+    def _hand_over_and_restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
+        run.remember(f"{text}: move", partial(self._hand_over, run, node, text))
+        self.restart(run, node, text)
+
+    def _hand_over(self, run: OperationAttempt, node: NodeName, text: str) -> None:
+        """Move the role of a self-electing primary, which would otherwise lose it by a failover."""
+        inputs = run.inputs()
+        group, service = self._find(inputs)
+        summary = summary_of(inputs, f"{group}/{service}")
+        holder = inputs.group_plan(group).holder
+        if not (summary and summary.self_electing and holder and holder.node == node):
+            return
+        try:
+            step = f"moving {group} away before {text}"
+            run.request(step, RequestKind.SWITCHOVER, RETRY_S, group=group)
+        except OperationError:
+            # MySQL refuses a primary with a higher version, but elects one when the last leaves.
+            if run.cancelled_by:
+                raise
+
     def restart(self, run: OperationAttempt, node: NodeName, text: str) -> None:
         """Run the steps that restart one member in its role. `text` is their unique name."""
 
@@ -97,6 +119,8 @@ class RestartDatabase(Procedure, frozen=True):
                 run.require(self.obstacle)
             if earlier_order and int(last_order() or 0) > int(earlier_order):
                 return ""  # The restart has ended while the leader changed.
+            group, _ = self._find(run.inputs())
+            run.save(restarting={group: node})
             try:
                 DatabaseClient(run.run_dir, *self._find(run.inputs())).operate("restart", node)
             except (DatabaseError, AgentDown, AgentRefused) as error:

@@ -185,6 +185,8 @@ def stop_groups(
     # The way back after the failure of a node must not wait for an operator. The next holder of
     # that node's groups still waits for their end (rule 13.3).
     must_confirm = not (temporary or run.checkpoint.failure)
+    if temporary:
+        run.save(restarting=dict.fromkeys(names, ""))
     for stage in _stop_stages(cluster_of(run.inputs()), names):
         text = f"stopping {', '.join(stage)}"
         if temporary:

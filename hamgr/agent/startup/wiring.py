@@ -7,6 +7,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 
+from hamgr.adapters import announcements
 from hamgr.adapters.attributes.gossip import AttributeGossip
 from hamgr.adapters.attributes.persistence import FILE, AttributeFile, FileCopy, boot_id
 from hamgr.adapters.attributes.replication import SharedAttributes
@@ -585,6 +586,7 @@ class _Diagnostics:
                 macs=adapters.addresses.macs(),
                 machine=adapters.machine,
                 apps=adapters.software.amended(adapters.apps.reports()),
+                announcements=tuple(announcements.current()),
                 rehearsal=adapters.rehearsals.result(),
                 full_file_systems=adapters.rehearsals.full_file_systems,
                 restarts=adapters.restarts.facts,

@@ -243,10 +243,14 @@ class DashboardView:
         details = (
             row.details for row in group.services if row.name == service and row.node in active
         )
+        # The period of an application's database also depends on the backups of its files.
+        related = {g for a in self.status.applications if group.name in a.groups for g in a.groups}
         findings = (
             each
             for each in (*self.status.problems, *self.status.met)
-            if each.code is ProblemCode.NOT_RECOVERABLE and each.subject == name
+            if each.code is ProblemCode.NOT_RECOVERABLE
+            if each.subject == name
+            or (each.about.group in related and each in self.status.problems)
         )
         summary = next(filter(None, views), None)
         return DatabaseView(

@@ -85,9 +85,11 @@ class EventLog:
             if kind is EntryKind.OUTAGE and subject in self._stalls:
                 began = min(began, self._stalls[subject].began)
             entry = previous.get((kind, subject))
-            # A problem that outlasts the planned work must not remain excused by its entry.
-            if entry is None or entry.text.startswith(PLANNED) != text.startswith(PLANNED):
+            if entry is None:
                 entry = new_entry(kind, subject, began, text)
+            elif entry.text.startswith(PLANNED) != text.startswith(PLANNED):
+                # A problem that outlasts the planned work must not remain excused by its entry.
+                entry = new_entry(kind, subject, entry.ended, text)
             self._open[kind, subject] = entry = replace(entry, ended=now)
             self.add(entry)
         local = agents.get(status.node or "")

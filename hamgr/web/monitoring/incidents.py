@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from hamgr.model.event_log import Entry, EntryKind
+from hamgr.model.event_log import PLANNED, Entry, EntryKind
 from hamgr.model.types import GroupName
 from hamgr.status.formatting import format_duration, listed
 from hamgr.web.monitoring.availability import Interval
@@ -62,6 +62,10 @@ def incidents(
         for began, ended, _ in (part for part in parts if part.state == "down"):
             near = (e for e in causes if e.subject == group and abs(e.began - began) <= _RELATED_S)
             text = next((each.text for each in near), "")
+            if text.startswith(PLANNED):  # An outage that has overrun its plan is a failure.
+                later = (e for e in causes if e.subject == group)
+                lasting = (e for e in later if began <= e.began <= min(e.ended, ended) - _BRIEF_S)
+                text = next((e.text for e in lasting if not e.text.startswith(PLANNED)), text)
             kind = EntryKind.OUTAGE
             events.append(
                 Entry(id="", kind=kind, subject=group, began=began, ended=ended, text=text)
@@ -94,9 +98,10 @@ def interruptions(entries: Sequence[Entry]) -> frozenset[str]:
 
 def distinct_entries(entries: Sequence[Entry]) -> Iterator[Entry]:
     """Yield the first entry of each event."""
-    seen_until: dict[tuple[str, str, int], float] = {}
+    seen_until: dict[tuple[str, str, int, bool], float] = {}
     for entry in entries:
-        key = "" if entry.epoch else entry.kind, entry.subject, entry.epoch
+        is_planned = entry.text.startswith(PLANNED)
+        key = "" if entry.epoch else entry.kind, entry.subject, entry.epoch, is_planned
         is_unique = entry.epoch or entry.kind is EntryKind.CONFIGURATION
         if key not in seen_until or (not is_unique and entry.began > seen_until[key]):
             yield entry
@@ -125,8 +130,19 @@ def _incident(events: Sequence[Entry], last_contact: float) -> Incident:
         cause=cause or f"no node was running {listed(down_s)}",
         down_until={each.subject: each.ended for each in outages},
         is_confirmed=is_confirmed,
-        is_planned={each.kind for each in moves} == {EntryKind.SWITCHOVER}
-        and all(each.ended - each.began < _BRIEF_S for each in outages),
+        is_planned=_is_planned(events),
         down_s=down_s,
         problems=tuple(dict.fromkeys(e.subject for e in events if e.kind is EntryKind.PROBLEM)),
+    )
+
+
+def _is_planned(events: Sequence[Entry]) -> bool:
+    """Return whether planned work explains all moves, and everything else that has lasted."""
+    others = [
+        each
+        for each in events
+        if each.kind is not EntryKind.SWITCHOVER and not each.text.startswith(PLANNED)
+    ]
+    return len(others) < len(events) and all(
+        each.kind is EntryKind.OUTAGE and each.ended - each.began < _BRIEF_S for each in others
     )

@@ -20,6 +20,7 @@ from hamgr.ports import BackendState, BackendStatus
 from hamgr.status.model import (
     ClusterStatus,
     Health,
+    ProblemCode,
 )
 from hamgr.web.monitoring.anomalies import SIGNALS
 from hamgr.web.monitoring.collector import Collector, PollResult
@@ -38,7 +39,10 @@ class Family(Enum):
     AGENT_UP = "1 if the local agent responds.", ()
     IN_CONTACT = "1 if this node reaches a majority of the voters or has a lease.", ()
     HEALTH = "1 for the cluster's current health, and 0 for the other states.", ("state",)
-    PROBLEMS = "The number of problems in `hamgr status`.", ("code", "severity")
+    PROBLEMS = "The number of unplanned problems in `hamgr status`.", ("code", "severity")
+    PLANNED_PROBLEMS = "The number of problems from planned work.", ("code",)
+    MEMBER_PLANNED_DOWN = "1 while the member restarts in order.", ("member",)
+    GROUP_PLANNED_DOWN = "1 during a planned outage of the group.", _GROUP
     LEADER = "1 if this node is the leader.", ()
     FAILURE_TOLERANCE = "The number of further voters that can fail.", ()
     MEMBER_ALIVE = "1 if this node considers the member alive.", ("member",)
@@ -120,9 +124,7 @@ def current_values(collector: Collector) -> Iterator[Value]:
     yield Value(Family.BROKEN_INTEGRATIONS, len(collector.broken_integrations))
     for health in Health:
         yield Value(Family.HEALTH, status.health is health, (health.value,))
-    problems = Counter((each.code.value, each.severity.value) for each in status.problems)
-    for labels, count in problems.items():
-        yield Value(Family.PROBLEMS, count, labels)
+    yield from _problem_values(status)
     if agent is None or agent.snapshot is None:
         return
     yield from _node_values(observation, agent)
@@ -137,6 +139,19 @@ def current_values(collector: Collector) -> Iterator[Value]:
     anomalies = Counter(anomaly.signal for anomaly in agent.web.anomalies)
     for signal in SIGNALS:
         yield Value(Family.ANOMALIES, anomalies[signal.name], (signal.name,))
+
+
+def _problem_values(status: ClusterStatus) -> Iterator[Value]:
+    planned = [each for each in status.problems if each.is_planned]
+    others = Counter((p.code.value, p.severity.value) for p in status.problems if not p.is_planned)
+    for labels, count in others.items():
+        yield Value(Family.PROBLEMS, count, labels)
+    for code, count in Counter(each.code.value for each in planned).items():
+        yield Value(Family.PLANNED_PROBLEMS, count, (code,))
+    for node in {each.subject for each in planned if each.code is ProblemCode.NODE_OFFLINE}:
+        yield Value(Family.MEMBER_PLANNED_DOWN, 1, (node,))
+    for group in {each.about.group for each in planned if each.is_outage}:
+        yield Value(Family.GROUP_PLANNED_DOWN, 1, (group,))
 
 
 def _node_values(observation: PollResult, agent: AgentStatus) -> Iterator[Value]:

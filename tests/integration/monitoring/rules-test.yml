@@ -56,3 +56,18 @@ tests:
           - {labels: '{alertname="HamgrNoQuorum"}', value: 1}
           - {labels: '{alertname="HamgrProblem"}', value: 1}
           - {labels: '{alertname="HamgrUnmonitored"}', value: 1}
+
+  - name: planned work fires only if it is slow
+    interval: 1m
+    input_series:
+      - {series: 'hamgr_in_contact{cluster="c",node="n2"}', values: 1x40}
+      - {series: 'hamgr_member_alive{cluster="c",node="n2",member="n1"}', values: 0x40}
+      - {series: 'hamgr_member_planned_down{cluster="c",node="n2",member="n1"}', values: 1x40}
+      - {series: 'hamgr_group_active_nodes{cluster="c",node="n2",group="g"}', values: 0x40}
+      - {series: 'hamgr_group_planned_down{cluster="c",node="n2",group="g"}', values: 1x40}
+      - {series: 'hamgr_planned_problems{cluster="c",node="n2",code="group_stopped"}', values: 1x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - expr: *firing
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="HamgrPlannedWorkSlow"}', value: 1}]

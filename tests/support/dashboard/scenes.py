@@ -114,6 +114,7 @@ class Scene:
     commit_error: str = ""
     """The fault of a storage system that all members use."""
     backup_error: str = ""
+    has_common_period: bool = True
     files_age_s: float = 130
     is_scan_slow: bool = False
     files_error: str = ""
@@ -335,6 +336,8 @@ class Scene:
                 backups.LAST_BACKUP: format_time(now - 19000),
                 backups.LAST_PROVEN_RESTORE: format_time(now - 3 * 86400),
             }
+            if not self.has_common_period:
+                values[backups.RECOVERABLE_FROM] = format_time(now - 30)
             values |= {backups.BACKUP_ERROR: self.backup_error} if self.backup_error else {}
         return ServiceDetails(values=values, problem=member.problem)
 

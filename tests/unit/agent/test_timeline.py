@@ -46,3 +46,4 @@ def test_cause_of_an_outage(
     cluster.advance(3 * SECOND)
     outages = recorder.timeline(cluster.now).outages
     assert [(outage.origin, outage.cause) for outage in outages] == [("n1", cause)]
+    assert ("n1" in recorder.timeline(cluster.now).shutdowns) == (cause is OutageCause.PLANNED)

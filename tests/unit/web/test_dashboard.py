@@ -322,3 +322,14 @@ def test_overview_shows_an_application_as_one_thing_before_its_problem(http, tmp
     assert [*parts][:3] == ["address", "proxy", "servers"] and "data-group" not in page
     assert {name for name, level in parts.items() if level != "healthy"} == {"servers"}
     assert page.index("data-part") < page.index("data-problem")
+
+
+@pytest.mark.parametrize(
+    "faults", [{}, {"is_scan_slow": True}, {"files_error": "full"}, {"has_common_period": False}]
+)
+def test_backups_are_green_only_with_a_period_for_database_and_files(faults, http, tmp_path):
+    with serve(Scene(document=SCENES["app"].document, **faults), tmp_path) as site:
+        page = http.get(site.url).text
+    for start in ('id="backups"', 'data-part="backups"'):
+        level = re.search(rf'(?s){start}.*?class="badge (\w+)"', page)[1]
+        assert level == ("degraded" if faults else "healthy")

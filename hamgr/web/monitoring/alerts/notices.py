@@ -24,10 +24,11 @@ OVERFLOW = "too_many_alerts"
 """The key of the condition that stands for those beyond the size of the delivery record."""
 _LISTED_MAX = 20
 _OUTAGES = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
-STEP_GRACE_S = 180.0
-"""Added to the delay for a problem that a step of a rolling restart causes."""
+_SLOW = (ProblemCode.PENDING_RESTART, ProblemCode.NOT_REPLICATING, ProblemCode.NOT_RECOVERABLE)
+STEP_GRACE_S = 300.0
+"""Added to the delay for a problem that a step of planned work causes."""
 PENDING_GRACE_S = 1800.0
-"""Added to the delay for a process that waits for its automatic restart."""
+"""Added to the delay for an automatic restart, a replica's first copy, or the first backup."""
 
 
 class Notice(Struct, frozen=True, kw_only=True):
@@ -165,7 +166,7 @@ def _grace_s(key: str) -> float:
         return math.inf  # The status stops calling it planned when the operation overruns.
     if code in (ProblemCode.NODE_INELIGIBLE, ProblemCode.APP_SETUP):
         return math.inf  # The rehearsal of an upgrade lasts as long as a restore.
-    return PENDING_GRACE_S if code == ProblemCode.PENDING_RESTART else STEP_GRACE_S
+    return PENDING_GRACE_S if code in _SLOW else STEP_GRACE_S
 
 
 def _shortened(key: str) -> str:

@@ -7,6 +7,7 @@ it fails or reaches no receiver, another node continues from the same record.
 A node that has lost contact with the cluster sends only a notice about that.
 """
 
+import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -74,6 +75,8 @@ class AlertPolicy:
         self._contact_changed_at: float | None = None
         self._has_reported_no_contact = False
         self._present_since: dict[str, float] = {}
+        self._planned_at: dict[str, float] = {}
+        """When planned work last explained each present condition."""
         self._absent_since: dict[str, float] = {}
 
     def delivered(self, record: DeliveryRecord) -> None:
@@ -115,6 +118,10 @@ class AlertPolicy:
             heading = "too many alerts fire, so these problems have none; run `hamgr status`"
             current[OVERFLOW] = combined(heading, surplus)
         self._present_since = {key: self._present_since.get(key, now_s) for key in current}
+        self._planned_at = {
+            key: now_s if each.grace_s else self._planned_at.get(key, -math.inf)
+            for key, each in current.items()
+        }
         self._absent_since = {
             key: self._absent_since.get(key, now_s)
             for key in self._record.firing
@@ -239,6 +246,8 @@ class AlertPolicy:
             key
             for key, since in self._present_since.items()
             if max(now_s - since, current[key].outage_s) >= self._delay_s + current[key].grace_s
+            # The evidence that all works again can arrive just after the end of planned work.
+            if current[key].grace_s or now_s - self._planned_at[key] >= self._delay_s
         ]
         for key in sorted(lasting, key=lambda each: current[each].severity != "critical"):
             if self._has_room(key, current[key]) and not self._is_reported(key, current, now_s):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hamgr.admin.operations import database, pending_restarts
 from hamgr.admin.operations.database import RestartDatabase
+from hamgr.admin.operations.groups import RestartGroup
 from hamgr.admin.operations.pending_restarts import RestartPending
 from hamgr.agent.startup.restarts import PendingRestarts
 from hamgr.client import agent
@@ -188,6 +189,34 @@ def test_restart_begins_with_the_broken_member(hosts, procedure):
     hosts.waiting = {"n3"}
     done(hosts.cluster, procedure)
     assert [each[0] for each in hosts.restarted] == ["n3", "n2", "n1"]
+
+
+@pytest.mark.parametrize("self_electing", [True, False])
+def test_only_a_self_electing_primary_hands_over_before_its_restart(hosts, self_electing):
+    def amend(status):
+        status = hosts._amend(status)
+        summary = replace(status.databases["db"]["sql"], self_electing=self_electing)
+        return replace(status, databases={"db": {"sql": summary}})
+
+    hosts.cluster.amend_status = amend
+    done(hosts.cluster, RestartDatabase("db"))
+    assert [each[0] for each in hosts.restarted] == ["n2", "n3", "n1"]
+    assert all(node != holder for node, _, holder in hosts.restarted) == self_electing
+
+
+@pytest.mark.parametrize("procedure", [RestartDatabase("db"), RestartGroup("lb")])
+def test_rolling_restart_explains_the_problems_of_one_node_at_a_time(hosts, procedure):
+    subjects = [f"{group}/{node}" for group in ("db", "lb") for node in NODES]
+    problems = [degraded(ProblemCode.NODE_INELIGIBLE, each, "") for each in subjects]
+    seen = set()
+
+    def observe():
+        inputs = StatusInputs.from_agent(hosts.cluster.status(None))
+        seen.add(tuple(each.subject for each in with_planned(problems, inputs) if each.is_planned))
+
+    hosts.cluster.on_save = observe
+    done(hosts.cluster, procedure)
+    assert seen == {(), *((f"{procedure.group}/{node}",) for node in NODES)}
 
 
 def test_first_failure_is_reported_and_only_an_operator_continues(hosts):

@@ -142,7 +142,7 @@ def test_successful_rolling_restart_raises_no_alert() -> None:
     assert not cluster.sent
 
 
-@pytest.mark.parametrize(("is_planned", "within_s"), [(True, 180), (False, 1)])
+@pytest.mark.parametrize(("is_planned", "within_s"), [(True, 300), (False, 11)])
 def test_effect_of_a_step_that_stalls_or_fails_is_reported(is_planned: bool, within_s: int) -> None:
     cluster, problem = Cluster(), planned(ProblemCode.NODE_NOT_READY, "n3")
     cluster.problems = [problem]
@@ -150,6 +150,18 @@ def test_effect_of_a_step_that_stalls_or_fails_is_reported(is_planned: bool, wit
     cluster.problems = [replace(problem, is_planned=is_planned)]
     cluster.run(within_s)
     assert cluster.sent == {("firing", problem.key): 1}
+
+
+def test_problem_that_ends_just_after_the_planned_work_is_not_reported() -> None:
+    cluster = Cluster()
+    problem = planned(ProblemCode.NODE_NOT_READY, "n3")
+    cluster.problems = [problem]
+    cluster.run(30)
+    cluster.problems = [replace(problem, is_planned=False, violated_for_s=30)]
+    cluster.run(3)
+    cluster.problems = []
+    cluster.run(30)
+    assert not cluster.sent
 
 
 def test_consequence_that_is_not_planned_is_reported_in_time() -> None:

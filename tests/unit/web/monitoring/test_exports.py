@@ -18,10 +18,13 @@ from hamgr.adapters.ecs_log import EcsHandler
 from hamgr.client.agent import AgentDown
 from hamgr.config.monitoring import DatadogSettings
 from hamgr.control import AgentStatus, MonotonicPeriod, Outage, OutageCause, Timeline
+from hamgr.model.reasons import Code
+from hamgr.ports import AnnouncedWork
 from hamgr.web.metrics import Exporter
 from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.datadog import DatadogReporter
 from hamgr.web.monitoring.metrics import Family, current_values
+from tests.support.dashboard.scenes import SCENES, Scene
 from tests.unit.status.cluster import on_holder, peer, snapshot, status
 
 pytestmark = pytest.mark.quick
@@ -158,3 +161,14 @@ def test_grafana_panels_use_existing_metrics_and_show_the_backends() -> None:
     text = (ROOT / "etc/monitoring/grafana-dashboard.json").read_text()
     used = {Family[name.upper()] for name in re.findall(r"hamgr_(\w+)", text)}
     assert used >= {family for family in Family if "backend" in family.labels}
+
+
+def test_planned_problems_are_counted_apart(node: Node) -> None:
+    scene = Scene(document=SCENES["app"].document, waiting={"crm-app": Code.PLAN_MISSED()})
+    agent = scene.status(1.9e9, 30, Timeline())
+    count = node.poll(agent)["hamgr_problems"]
+    installing = replace(agent, announcements=(AnnouncedWork(app="crm", stopped=("crm-app",)),))
+    values = node.poll(installing)
+    assert not values.get("hamgr_problems")
+    assert values["hamgr_planned_problems"] == count
+    assert values["hamgr_group_planned_down"]

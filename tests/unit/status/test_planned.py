@@ -1,0 +1,123 @@
+"""Which problems planned work explains, and which it must not hide."""
+
+import dataclasses
+import shutil
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.adapters import announcements
+from hamgr.control import Outage, OutageCause, Timeline
+from hamgr.model.event_log import PLANNED, EntryKind
+from hamgr.model.reasons import Code
+from hamgr.model.types import SECOND, CheckState, MemberState
+from hamgr.ports import AnnouncedWork, CheckStatus
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode, degraded
+from hamgr.status.planned import with_planned
+from hamgr.web.monitoring.availability import Interval
+from hamgr.web.monitoring.event_log import new_entry
+from hamgr.web.monitoring.incidents import incidents
+from tests.support.dashboard.scenes import SCENES
+from tests.unit.status.cluster import member
+
+pytestmark = pytest.mark.quick
+
+STARTING = Code.PLAN_MISSED()
+
+
+def agent_with(**faults):
+    return dataclasses.replace(SCENES["app"], **faults).status(1.9e9, 30, Timeline())
+
+
+def unplanned(agent):
+    problems = build_status(StatusInputs.from_agent(agent)).problems
+    assert problems
+    return {each.key for each in problems if not each.is_planned}
+
+
+def after_shutdown(ago_s, state=MemberState.LEFT, **faults):
+    agent = agent_with(down=("n1",), **faults)
+    snapshot = replace(agent.snapshot, members=agent.snapshot.members | {"n1": member(state)})
+    timeline = Timeline(now=ago_s * SECOND, shutdowns={"n1": 0})
+    return replace(agent, snapshot=snapshot, timeline=timeline)
+
+
+def test_reboot_is_planned_unless_the_node_stays_away_or_fails():
+    assert not unplanned(after_shutdown(200))
+    assert "node_offline/n1" in unplanned(after_shutdown(310))
+    assert "node_offline/n1" in unplanned(after_shutdown(60, MemberState.DEAD))
+
+
+@pytest.mark.parametrize(
+    ("faults", "key"),
+    [
+        ({"waiting": {"crm-db": STARTING}}, "group_not_running/crm-db"),
+        ({"lagging": ("n3",)}, "service_problem/crm-db/db/n3"),
+        ({"backup_error": "gone"}, "not_recoverable/crm-db/db"),
+    ],
+)
+def test_failure_during_a_reboot_is_not_planned(faults, key):
+    assert key in unplanned(after_shutdown(30, **faults))
+
+
+@pytest.mark.parametrize(
+    ("faults", "is_planned"),
+    [
+        ({"waiting": {"crm-app": STARTING}}, True),
+        ({"lagging": ("n3",)}, True),
+        ({"crashed": {"crm-app": "exit 1"}}, False),
+        ({"waiting": {"crm-db": STARTING}}, False),
+        ({"files_error": "no space"}, False),
+        ({"down": ("n1",)}, False),
+    ],
+)
+def test_adoption_explains_a_start_but_no_failure(faults, is_planned):
+    agent = agent_with(**faults)
+    adopting = replace(agent, announcements=(AnnouncedWork(app="crm", stopped=("crm-app",)),))
+    assert unplanned(agent)
+    assert unplanned(adopting) == (set() if is_planned else unplanned(agent))
+
+
+@pytest.mark.parametrize(
+    ("cause", "ago_s", "nodes"),
+    [
+        (OutageCause.PLANNED, 30, ["n3"]),
+        (OutageCause.PLANNED, 130, []),
+        (OutageCause.LOCAL_FAILURE, 30, []),
+    ],
+)
+def test_former_primary_has_time_to_become_a_replica(cause, ago_s, nodes):
+    move = Outage(group="crm-db", cause=cause, origin="n3", target="n1", began=0, ended=1)
+    agent = replace(agent_with(), timeline=Timeline(now=ago_s * SECOND, outages=(move,)))
+    problems = [degraded(ProblemCode.NOT_REPLICATING, f"crm-db/db/{n}", "") for n in ("n2", "n3")]
+    found = with_planned(problems, StatusInputs.from_agent(agent))
+    assert [each.about.node for each in found if each.is_planned] == nodes
+
+
+@pytest.mark.parametrize("waiting", [{}, {"crm-app": STARTING}])
+def test_failing_check_is_planned_only_while_its_server_starts(waiting):
+    check = CheckStatus(name="crm-web-ready", kind="tcp", group="crm-app", state=CheckState.FAILING)
+    work = AnnouncedWork(app="crm", stopped=("crm-app",))
+    agent = replace(agent_with(waiting=waiting), checks=(check,), announcements=(work,))
+    assert unplanned(agent) == (set() if waiting else {"check_failing/crm-web-ready/n2"})
+
+
+def test_announcement_ends_with_its_command_or_its_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(announcements, "DIRECTORY", tmp_path)
+    with announcements.announced("crm", 3600):
+        assert [each.app for each in announcements.current()] == ["crm"]
+        shutil.copy(next(tmp_path.iterdir()), tmp_path / "left-by-a-killed-command")
+    with announcements.announced("crm", 0):
+        assert not list(announcements.current())
+
+
+@pytest.mark.parametrize(("ended", "is_planned"), [(102, True), (200, False)])
+def test_downtime_is_an_incident_only_if_it_overruns(ended, is_planned):
+    entries = [
+        replace(new_entry(EntryKind.OUTAGE, "crm", 0, f"{PLANNED}stopped"), ended=100),
+        replace(new_entry(EntryKind.OUTAGE, "crm", 100, "stopped"), ended=ended),
+    ]
+    [incident] = incidents(entries, {"crm": [Interval(0, ended, "down")]}, 1000)
+    assert incident.is_planned == is_planned
