@@ -83,7 +83,7 @@ class DriverContext:
     driver creates it if needed. It may be mounted noexec."""
 
     topology_changed: Callable[[float], Awaitable[None]] = poll_topology
-    """Returns when `topology` may have changed, and at the latest after this many seconds."""
+    """Returns when `topology` or an attribute may have changed, or after this many seconds."""
     cluster_keys: Callable[[], tuple[bytes, ...]] = tuple
     """Returns the cluster keys, the signing key first. Derive keys of your own from them."""
     summary: Callable[[ServiceKey], Summary | None] = lambda service: None

@@ -190,7 +190,7 @@ class GroupController:
         )
 
     def wake(self) -> Instant:
-        """Return when `act` must be called even if no event arrives, or NEVER."""
+        """Return when `act` has other work than a monitor even if no event arrives, or NEVER."""
         wake = min(self.fencing.wake, self._rings.wake)
         for group in self.groups.values():
             wake = min(wake, group.unclean.wake, group.backoff.until or NEVER)
@@ -199,6 +199,16 @@ class GroupController:
             if not group.maintenance.is_on and not group.local.mode.is_frozen:
                 wake = min(wake, group.local.wake(), group.backoff.retry_at)
         return wake
+
+    def next_monitor(self, now: Instant) -> Instant:
+        """Return when the next monitor is due, or NEVER. An overdue one waits for an event."""
+        times = [group.next_monitor() for group in self.groups.values()]
+        return min((at for at in times if at > now), default=NEVER)
+
+    def is_routine(self, event: ev.ServiceAnswered) -> bool:
+        """Return whether a result only confirms that a working service still works."""
+        group = self.groups.get(event.group)
+        return group is not None and group.local.is_routine(event)
 
     def _plan(self, name: GroupName) -> GroupPlan | None:
         """Return the plan of a group.
@@ -430,6 +440,14 @@ class GroupController:
         effects += self._restart_clones(now)
         for group in groups:
             group.local.track_progress(now)
+        return effects
+
+    def begin_monitors(self, now: Instant) -> list[Effect]:
+        """Issue the monitors that are due, without the other work of `act`."""
+        effects: list[Effect] = []
+        for group in self.groups.values():
+            if now >= group.next_monitor():
+                effects += group.local.begin_monitors(now)
         return effects
 
     def _act_on_group(

@@ -62,6 +62,8 @@ BATCH_BURST: Duration = 250 * MILLISECOND
 Each evaluation uses up one batch delay. An idle engine has the full allowance, so the few
 evaluations of a single switchover are not delayed.
 """
+IDLE_AFTER = 2
+"""The number of failure timeouts without a change after which the engine is idle (rule 27.5)."""
 LOSSY_HEARTBEATS = 3
 """Heartbeats per interval while packets are being lost (rule 1.8). About ten then fit into
 `failure_timeout`. At 20% loss, the probability of losing all ten is 10^-7.
@@ -136,7 +138,11 @@ class Engine:
         self._changed = True
         """Something that can affect the plan has changed since the leader logic last ran."""
         self._wake_at: Instant = now
-        """The earliest timer of any component."""
+        """The earliest timer of any component, other than that of a monitor."""
+        self._monitor_at: Instant = NEVER
+        """When the next monitor is due."""
+        self._idle_from: Instant = now
+        """From when monitors need no evaluation, unless something changes."""
         self._evaluate_by: Instant = now
         """When the state is evaluated again even if nothing has changed."""
         self._batch_until: Instant = now
@@ -168,27 +174,22 @@ class Engine:
             if not is_new and not effects and now < self.deadline():
                 return effects
         elif not isinstance(event, ev.Tick):
-            self._changed = True
-            self._deadlines.note_result(event)
-            self._dispatch(event, now, effects)
+            self._apply(event, now, effects)
         if now >= self._deadlines.wake:
             self._fail_overdue_actions(now, effects)
-        is_urgent = is_timer_due or self._send_now
+        is_monitor_due = now >= self._monitor_at
+        is_urgent = is_timer_due or self._send_now or (is_monitor_due and not self.is_idle(now))
         is_needed = self._changed or not self._steady or now >= self._evaluate_by
         must_evaluate = is_urgent or (is_needed and self._now >= self._batch_until)
         self._is_postponed = is_needed and not must_evaluate
-        if self._is_postponed:
+        if must_evaluate:
+            self._evaluate(now, effects)
+        elif is_monitor_due:
+            effects += self.controller.begin_monitors(now)
+        if must_evaluate or is_monitor_due:
+            self._monitor_at = self.controller.next_monitor(self._now)
+        if must_evaluate or is_monitor_due or self._is_postponed:
             effects = self._deadlines.track(effects, now)
-        elif must_evaluate:
-            self.heartbeats.invalidate()
-            self._decide(now, effects)
-            self.evaluations += 1
-            effects = self._deadlines.track(effects, now)
-            self._steady = self._is_steady()
-            self._evaluate_by = now + self.view.detector.evaluation_interval()
-            self._batch_until = (
-                min(max(self._batch_until, now - BATCH_BURST), now) + self._batch_delay()
-            )
         if not self._ended:
             self._send_heartbeats(now, effects)
         may_move_timers = isinstance(event, ev.HeartbeatReceived | ev.Tick)
@@ -203,7 +204,44 @@ class Engine:
         if self._ended:
             return NEVER
         wake = min(self._wake_at, self._batch_until) if self._is_postponed else self._wake_at
-        return min(self._timer.next, self._next_extra, wake, self._deadlines.wake)
+        return min(self._timer.next, self._next_extra, wake, self._monitor_at, self._deadlines.wake)
+
+    def _apply(self, event: ev.ChangeEvent, now: Instant, effects: list[fx.Effect]) -> None:
+        """Process an event other than a heartbeat or a tick, and request an evaluation for it."""
+        is_routine = isinstance(event, ev.ServiceAnswered) and self.controller.is_routine(event)
+        self._deadlines.note_result(event)
+        self._dispatch(event, now, effects)
+        if not (is_routine or isinstance(event, ev.LoopDelayed)):
+            self._note_change(now)
+        if isinstance(event, ev.ServiceAnswered) and self.is_idle(now) and not effects:
+            due = self.controller.groups[event.group].next_monitor()
+            self._monitor_at = min(self._monitor_at, due)
+        else:
+            self._changed = True
+
+    def _evaluate(self, now: Instant, effects: list[fx.Effect]) -> None:
+        """Make all due decisions, and schedule the next evaluation."""
+        self.heartbeats.invalidate()
+        self._decide(now, effects)
+        self.evaluations += 1
+        self._steady = self._is_steady()
+        if self._send_now:
+            self._note_change(now)
+        self._evaluate_by = now + self.view.detector.evaluation_interval()
+        self._batch_until = (
+            min(max(self._batch_until, now - BATCH_BURST), now) + self._batch_delay()
+        )
+
+    def _note_change(self, now: Instant) -> None:
+        self._idle_from = now + IDLE_AFTER * self.view.timing.failure_timeout
+
+    def is_idle(self, now: Instant) -> bool:
+        """Return whether monitors can begin and succeed without an evaluation (rule 27.5).
+
+        A decision can enable another one that has no timer. For some time after a change, every
+        monitor therefore causes an evaluation, so that such a decision is not delayed.
+        """
+        return self._steady and not self._changed and now >= self._idle_from
 
     def _batch_delay(self) -> Duration:
         """Return the minimum spacing of evaluations that are not urgent, after a burst."""
@@ -444,6 +482,8 @@ class Engine:
             or was_complete != peer.reassembler.is_complete
             or (before.decision_fields != heartbeat.decision_fields)
         )
+        if self._changed:
+            self._note_change(now)
         if revision := superseding_revision(view, heartbeat):
             self._yield_to_recovery(peer.node, revision, now, effects)
         known = before.suspicions if before is not None else ()

@@ -304,11 +304,18 @@ class LocalGroup:
         # it. Unless it is stopped, it runs beside the holder's instance (rule 31.3).
         return not service.spec.has_status and self.spec.needs_confirmed_stop(service.spec)
 
+    def is_routine(self, event: ServiceAnswered) -> bool:
+        """Return whether a result changes nothing but the time of the service's next monitor."""
+        service = self._monitors.service(event.run)
+        return event.ok and service is not None and service.is_proven
+
+    def next_monitor(self) -> Instant:
+        """Return when the next monitor is due, or NEVER."""
+        return self._monitors.wake() if self.is_steady else NEVER
+
     def wake(self) -> Instant:
-        """Return when `tick` next has work to do, or NEVER."""
+        """Return when `tick` next has other work than a monitor, or NEVER."""
         wake = self._retry_at
-        if self.is_steady:
-            wake = min(wake, self._monitors.wake())
         if not self.is_active:
             for service in self.services:
                 wake = min(wake, service.next_retry())
@@ -496,6 +503,11 @@ class LocalGroup:
         if now >= self._retry_at or not self.is_active:
             self._retry_at = NEVER
             effects += self._advance(now)
+        return effects + self.begin_monitors(now)
+
+    def begin_monitors(self, now: Instant) -> list[fx.Effect]:
+        """Issue the monitors that are due."""
+        effects: list[fx.Effect] = []
         if self.is_steady and not self.mode.is_frozen:
             for service in self.services:
                 self._monitors.schedule_if_missing(service, now)

@@ -5,6 +5,7 @@ results reflect the view of one node, which can be outdated. Durations are in na
 """
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 
 from msgspec.structs import replace
 
@@ -716,6 +717,27 @@ def topology_version(engine: Engine) -> int | None:
     """
     is_prompt = engine.view.is_voter and len(engine.controller.groups) <= BATCH_ABOVE
     return engine.evaluations if is_prompt else None
+
+
+class TopologyCache:
+    """Shares one result of `cluster_topology` between the callers while the engine is idle."""
+
+    def __init__(self) -> None:
+        self._source: tuple[Engine, int] | None = None
+        self._topology = ClusterTopology(nodes=(), online=())
+
+    def get(self, engine: Engine, now: Instant) -> ClusterTopology:
+        """Return the present topology. If it is the same object as before, it has not changed."""
+        version = topology_version(engine)
+        # After a stall, the lease may have expired before the engine has handled its timer.
+        if version is None or now >= engine.deadline() or not engine.is_idle(now):
+            self._source = None
+            return cluster_topology(engine, now)
+        if self._source != (engine, version):
+            self._source = engine, version
+            topology = cluster_topology(engine, now)
+            self._topology = replace(topology, instances=cache(topology.instances))
+        return self._topology
 
 
 def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instance]:

@@ -11,7 +11,7 @@ from hamgr.engine.maintenance import LocalMaintenance
 from hamgr.engine.preparation import Preparation
 from hamgr.engine.replicas import ReplicaNotifier
 from hamgr.model.reasons import Reason
-from hamgr.model.types import GroupName
+from hamgr.model.types import NEVER, GroupName, Instant
 
 
 class ManagedGroup:
@@ -45,6 +45,12 @@ class ManagedGroup:
     def name(self) -> GroupName:
         """The name of the group."""
         return self.local.spec.name
+
+    def next_monitor(self) -> Instant:
+        """Return when the next monitor is due, or NEVER."""
+        if self.maintenance.is_on or self.local.mode.is_frozen:
+            return NEVER
+        return self.local.next_monitor()
 
 
 Groups = Mapping[GroupName, ManagedGroup]

@@ -370,6 +370,16 @@ class LocalService:
         )
 
     @property
+    def is_proven(self) -> bool:
+        """Whether the service works, so that a further successful monitor changes nothing."""
+        return (
+            self.has_worked
+            and self.is_confirmed
+            and self.observation is ProbeProgress.MONITORED
+            and not (self.failed_monitors or self.is_optional or self.is_suspended or self.action)
+        )
+
+    @property
     def is_removable(self) -> bool:
         """Whether the service was removed from the configuration and is verified to be stopped."""
         return self.is_orphan and self.is_in(Role.STOPPED)
@@ -793,6 +803,10 @@ class MonitorSchedule:
     def runs(self) -> list[int]:
         """The run IDs of the monitors in progress."""
         return list(self._running)
+
+    def service(self, run: int) -> LocalService | None:
+        """Return the service of a monitor in progress, or None if the run is not a current one."""
+        return self._running.get(run)
 
     def is_running(self, service: LocalService) -> bool:
         """Return whether a monitor of the service is in progress."""

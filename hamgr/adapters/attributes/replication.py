@@ -61,6 +61,8 @@ class SharedAttributes:
         self._is_admitted = True
         self._file = file
         self._listeners: list[Listener] = []
+        self.on_update: Callable[[], None] = lambda: None
+        """Called when an attribute of any node may have changed."""
         self.publish: Callable[[str], None] = lambda record: None
         """Called with the name of a record that needs to be written to ZooKeeper."""
         self.online: Callable[[], tuple[NodeName, ...]] = lambda: (node,)
@@ -385,6 +387,7 @@ class SharedAttributes:
 
     def _notify_listeners(self, before: Mapping[tuple[NodeName, str], str]) -> None:
         """Call the listeners for each difference from an earlier `_snapshot`."""
+        self.on_update()
         after = self._snapshot()
         for key in {**before, **after}:
             if before.get(key) != after.get(key):

@@ -71,7 +71,7 @@ from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.engine.cleanup import kill_delay
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import (
-    cluster_topology,
+    TopologyCache,
     is_service_up,
     may_be_in_maintenance,
     running_operation,
@@ -182,6 +182,8 @@ class Adapters:
         self._configure_watchdog()
         self._topology_version: int | None = None
         self._evaluated = asyncio.Event()
+        # Proxies remove a node whose attributes report a fault, which is no event of the engine.
+        attributes.on_update = self._wake_drivers
         self.drivers = create_drivers(startup, post, attributes, self._topology_changed)
         self.drivers.quiescing.connect(self.transport.channel)
         launcher = Launcher(config.cluster.name, startup.run_dir / "job-runs")
@@ -255,11 +257,12 @@ class Adapters:
         """Let the service drivers query the running engine for the cluster's nodes and service
         locations.
         """
+        topologies = TopologyCache()
 
         def topology() -> ClusterTopology:
             if (engine := current_engine()) is None:
                 return single_node_topology(self._node)
-            return cluster_topology(engine, time.monotonic_ns())
+            return topologies.get(engine, time.monotonic_ns())
 
         def is_up(group: GroupName, service: str) -> bool:
             engine = current_engine()
@@ -277,8 +280,11 @@ class Adapters:
         version = None if engine is None else topology_version(engine)
         if version != self._topology_version:
             self._topology_version = version
-            self._evaluated.set()
-            self._evaluated.clear()
+            self._wake_drivers()
+
+    def _wake_drivers(self) -> None:
+        self._evaluated.set()
+        self._evaluated.clear()
 
     async def _topology_changed(self, within_s: float) -> None:
         if self._topology_version is None or self._current_engine() is None:

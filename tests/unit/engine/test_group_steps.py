@@ -196,6 +196,7 @@ def test_failed_stop_is_retried_until_verified(faults: tuple[bool, ...]) -> None
         harness.succeed()
         harness.advance()
     assert not harness.group.is_active and not harness.up and harness.group.wake() == NEVER
+    assert harness.group.next_monitor() == NEVER
 
 
 def test_group_starts_in_order_and_stops_in_reverse() -> None:
@@ -333,7 +334,7 @@ def test_stop_cancels_the_retry_of_a_new_service() -> None:
     group.stop(CAUSE, 3 * SECOND)
     effects = group.addresses_removed(AddressesRemoved(group="crm", epoch=1, ok=True), 3 * SECOND)
     _succeed(group, effects, 3 * SECOND)
-    assert group.phase is Phase.INACTIVE and group.wake() == NEVER
+    assert group.phase is Phase.INACTIVE and group.wake() == group.next_monitor() == NEVER
 
 
 @pytest.mark.parametrize("found", [ObservedState.STARTED, ObservedState.UNKNOWN])

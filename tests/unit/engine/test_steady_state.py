@@ -6,10 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.engine.engine import Engine
+from hamgr.engine.inspect import TopologyCache
 from hamgr.model import effects as fx
 from hamgr.model.events import HeartbeatReceived
 from hamgr.model.heartbeat import Suspicion
 from hamgr.model.records import LEADER, PLAN, Leader, Request
+from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, Instant, Outcome
 from tests.unit.engine.cluster import REPLY_LATENCY, SPEC, Cluster, settled
 
@@ -132,3 +134,36 @@ def test_unchanged_heartbeat_is_evaluated_when_it_makes_a_suspicion_fresh(
     assert is_evaluated(1, old)
     assert is_evaluated(2, now)
     assert not is_evaluated(3, now)
+
+
+@pytest.fixture
+def monitored() -> Cluster:
+    """An idle cluster, in which n1 monitors a service several times per failure timeout."""
+    service = ServiceSpec(name="web", monitor_interval=50 * MILLISECOND)
+    group = replace(SPEC.groups[0], services=(service,))
+    cluster = settled(Cluster(replace(SPEC, groups=(group,))))
+    cluster.advance(3 * SECOND)
+    return cluster
+
+
+def test_only_a_failed_monitor_is_evaluated(monitored: Cluster, evaluations: list[Instant]) -> None:
+    """Rule 27.5."""
+    monitored.advance(4 * TIMING.failure_timeout)
+    assert len(evaluations) <= 4
+    monitored.lines.clear()
+    monitored.failing["n1", "monitor"] = 1
+    monitored.advance(50 * MILLISECOND + 2 * monitored.action_latency)
+    assert monitored.lines
+    assert not monitored.engines["n1"].is_idle(monitored.now)
+
+
+def test_shared_topology_follows_a_stall_and_a_failure(monitored: Cluster) -> None:
+    engine = monitored.engines["n1"]
+    topologies = TopologyCache()
+    first = topologies.get(engine, monitored.now)
+    assert topologies.get(engine, monitored.now) is first
+    assert not topologies.get(engine, monitored.now + TIMING.lease).quorate
+    assert "n3" in topologies.get(engine, monitored.now).reachable
+    monitored.crash("n3")
+    monitored.advance(TIMING.failure_timeout + MILLISECOND)
+    assert "n3" not in topologies.get(engine, monitored.now).reachable
