@@ -8,6 +8,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 
 _PROC = Path("/proc")
+_ROW_BYTES = 150
 _LISTEN = "0A"
 _FINISHED = (_LISTEN, "05", "06", "07")
 """Also FIN_WAIT2, TIME_WAIT and CLOSE, in which the peer has acknowledged all that was sent."""
@@ -31,9 +32,11 @@ def tcp_listeners(port: int, uid: int) -> Iterator[IPv4Address | IPv6Address]:
 def all_tcp_listeners(port: int) -> Iterator[tuple[IPv4Address | IPv6Address, int]]:
     """Yield the address and the user ID of each listener on a TCP port. Raises OSError."""
     for table in ("tcp", "tcp6"):
-        with contextlib.suppress(FileNotFoundError), open(_PROC / "net" / table) as file:
-            # The kernel lists the listeners before the connections, of which there may be many.
-            rows = map(str.split, islice(file, 1, None))
+        path = _PROC / "net" / table
+        with contextlib.suppress(FileNotFoundError), open(path, "rb", _ROW_BYTES) as file:
+            # The kernel lists the listeners first. To fill a larger buffer, it would search its
+            # whole table of connections, which takes milliseconds even if that is empty.
+            rows = (line.decode().split() for line in islice(file, 1, None))
             for row in takewhile(lambda row: row[3] == _LISTEN, rows):
                 host, _, number = row[1].partition(":")
                 if int(number, 16) == port:

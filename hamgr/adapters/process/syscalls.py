@@ -13,6 +13,7 @@ _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
 _PR_SET_TIMERSLACK = 29
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def memfd_create(name: str) -> int:
@@ -42,6 +43,11 @@ def setns(descriptor: int) -> None:
     _call("setns", descriptor, 0)
 
 
+def set_file_system_user(uid: int) -> int:
+    """Have only the calling thread access files as a user. Return the former ID (setfsuid(2))."""
+    return _call("setfsuid", uid)
+
+
 def set_timer_slack(nanoseconds: int) -> None:
     """Set the timer slack of this thread and of its future children. 0 is the default."""
     _call("prctl", _PR_SET_TIMERSLACK, nanoseconds, 0, 0, 0)
@@ -49,7 +55,7 @@ def set_timer_slack(nanoseconds: int) -> None:
 
 def _call(function: str, *arguments: int | bytes) -> int:
     converted = (ctypes.c_long(value) if isinstance(value, int) else value for value in arguments)
-    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*converted)
+    result: int = getattr(_libc, function)(*converted)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result

@@ -14,7 +14,9 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from functools import partial
 from importlib import import_module
+from queue import SimpleQueue
 from typing import Any, ClassVar, TypeVar
 
 from msgspec import Struct, msgpack
@@ -24,6 +26,7 @@ from hamgr.adapters.process import worker_protocol as protocol
 THREADS_MAX = 256
 """Number of threads at which the worker exits, because blocking calls are evidently hung."""
 
+_IDLE_THREADS_MAX = 8
 _CANCEL_AGAIN_S = 1.0
 
 ResultT = TypeVar("ResultT")
@@ -55,28 +58,54 @@ class Handler(ABC):
         """
 
 
+class _Threads:
+    """Reuses threads, because starting one costs more than most calls. No call is ever queued."""
+
+    def __init__(self) -> None:
+        self._idle: list[SimpleQueue[tuple[Callable[[], Any], Future[Any]]]] = []
+        """The inbox of each thread that waits for a call."""
+        os.register_at_fork(after_in_child=self._idle.clear)
+
+    def submit(self, function: Callable[[], ResultT]) -> Future[ResultT]:
+        outcome: Future[ResultT] = Future()
+        try:
+            inbox = self._idle.pop()
+        except IndexError:
+            if threading.active_count() >= THREADS_MAX:
+                os.write(2, f"{THREADS_MAX} blocking calls have not returned\n".encode())
+                os._exit(1)
+            inbox = SimpleQueue()
+            threading.Thread(target=self._serve, args=(inbox,), daemon=True).start()
+        inbox.put((function, outcome))
+        return outcome
+
+    def _serve(self, inbox: SimpleQueue[tuple[Callable[[], Any], Future[Any]]]) -> None:
+        is_kept = True
+        while is_kept:
+            function, outcome = inbox.get()
+            try:
+                finish = partial(outcome.set_result, function())
+            except BaseException as error:
+                finish = partial(outcome.set_exception, error)
+            is_kept = len(self._idle) < _IDLE_THREADS_MAX
+            if is_kept:
+                self._idle.append(inbox)
+            finish()
+            del function, outcome, finish  # They may refer to a connection or to much memory.
+
+
+_threads = _Threads()
+
+
 async def run_blocking(function: Callable[[], ResultT]) -> ResultT:
-    """Call a blocking function in a new thread, and return its result.
+    """Call a blocking function in a thread that has no other work, and return its result.
 
     A thread cannot be stopped, so a cancellation or timeout takes effect only when the function has
     returned. Until then the task keeps its locks, and nothing that follows the task can use the
     same connection or files. A caller that must not wait uses `abandonable` or `interrupt`.
     Unlike with `asyncio.to_thread`, a hung call never delays an unrelated one.
     """
-    if threading.active_count() >= THREADS_MAX:
-        os.write(2, f"{THREADS_MAX} blocking calls have not returned\n".encode())
-        os._exit(1)
-    outcome: Future[ResultT] = Future()
-    outcome.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            outcome.set_result(function())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return await wait_for_thread(outcome)
+    return await wait_for_thread(_threads.submit(function))
 
 
 async def wait_for_thread(
@@ -86,13 +115,21 @@ async def wait_for_thread(
 
     `on_cancel` is called at the first cancellation.
     """
-    result, task = asyncio.wrap_future(outcome), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
+    ended = asyncio.Event()
+
+    def wake(_: object) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop has closed.
+            loop.call_soon_threadsafe(ended.set)
+
+    outcome.add_done_callback(wake)
     cancellation: asyncio.CancelledError | None = None
     _waiting.add(task)
     try:
-        while not result.done():
+        while not ended.is_set():
             try:
-                await asyncio.wait([result])
+                await ended.wait()
             except asyncio.CancelledError as error:
                 if cancellation is None:
                     on_cancel()
@@ -100,9 +137,8 @@ async def wait_for_thread(
     finally:
         _waiting.discard(task)
     if cancellation is not None:
-        _ignore_outcome(result)
         raise cancellation
-    return result.result()
+    return outcome.result()
 
 
 async def abandonable(work: Coroutine[Any, Any, ResultT]) -> ResultT:

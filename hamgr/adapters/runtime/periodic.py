@@ -5,9 +5,21 @@ and calls `awake`, so a task normally runs then. Its own timer is only a fallbac
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 
 from hamgr.model.types import NEVER, SECOND, Instant
+
+_ORIGIN = time.monotonic()
+"""Differs between processes, so that they do not all need the CPU at the same moment."""
+
+
+def until_next_period(period_s: float) -> float:
+    """Return the seconds until the next multiple of a period, which are at most `period_s`.
+
+    The loops of a process that sleep for this time share their wake-ups.
+    """
+    return period_s - (time.monotonic() - _ORIGIN) % period_s
 
 
 class PeriodicTask:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 
 from hamgr.adapters.datagram.channel import Channel
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.agent.jobs.calls import JobCalls
 from hamgr.agent.jobs.execution import Launcher
 from hamgr.agent.jobs.job import LocalJob, Now
@@ -123,7 +124,7 @@ class JobScheduler:
                 self._configured.clear()
                 await self._configured.wait()
             self._advance()
-            await asyncio.sleep(FOLLOW_S)
+            await asyncio.sleep(until_next_period(FOLLOW_S))
 
     def _advance(self) -> None:
         now, topology = _now(), self.topology()

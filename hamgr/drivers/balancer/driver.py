@@ -73,7 +73,7 @@ from hamgr.ports import ServiceDetails
 HANDLER = "hamgr.drivers.balancer.worker:BalancerHandler"
 LAG_INTERVAL_S = 0.05
 """How often the driver of a balancer for replicas compares their lags with the last ones."""
-REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 5
+REPEAT_INTERVAL_S = OBSERVATION_TTL_S / 4
 UPDATE_TIMEOUT_S = 60.0
 HOLD_ANSWER_S = 2.0
 NOTICE_TIMEOUT_S = 1.3
@@ -124,6 +124,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         super().__init__(context)
         self._workers = ServiceWorkers(self._create_worker, self._keep_informed)
         self._settings: dict[ServiceKey, dict[str, Any]] = {}
+        self._answered_at: dict[ServiceKey, float] = {}
         self._log_directory = os.environ.get("HAMGR_LOG_DIR") or context.state_dir
 
     def configure(self, services: Sequence[ServiceConfig[SettingsT]]) -> None:
@@ -160,6 +161,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 worker = self._workers.ensure(service.key)
                 return self.monitor_without_worker(service, worker, error)
             return ActionResult(False, reason=str(error))
+        self._answered_at[service.key] = time.monotonic()
         return ActionResult(True, state)
 
     def observed_state(self, service: ServiceKey) -> ObservedState:
@@ -211,6 +213,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         sent, due = None, 0.0
         while True:
             update = self._update(self.services[key])
+            # Each action carries an update, so a service with a monitor needs no repetitions.
+            due = max(due, self._answered_at.get(key, 0.0) + REPEAT_INTERVAL_S)
             if update != sent or time.monotonic() >= due:
                 sent, due = update, time.monotonic() + REPEAT_INTERVAL_S
                 try:

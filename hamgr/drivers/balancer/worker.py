@@ -12,6 +12,7 @@ from http.client import HTTPConnection, HTTPException
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, abandonable, run_blocking
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.balancer.messages import BalancerAction, BalancerReport, Drain, Hold, Update
 from hamgr.drivers.balancer.pool import Backend
 from hamgr.drivers.balancer.provider import NotInstalledError
@@ -88,7 +89,7 @@ class BalancerHandler(Handler):
             await run_blocking(reconciler.step)
             self._push_report(reconciler)
             with suppress(TimeoutError):
-                async with asyncio.timeout(reconciler.interval_s):
+                async with asyncio.timeout(until_next_period(reconciler.interval_s)):
                     await self._changed.wait()
 
     def _push_report(self, reconciler: BalancerReconciler) -> None:
@@ -103,7 +104,8 @@ class BalancerHandler(Handler):
             latencies = await asyncio.gather(*(_measure(check, each) for each in targets))
             names = (each.name for each in targets)
             reconciler.record_probes(check, dict(zip(names, latencies, strict=True)))
-            await asyncio.sleep(check.interval / SECOND)
+            pause_s = check.interval / SECOND
+            await asyncio.sleep(pause_s if targets else until_next_period(pause_s))
 
 
 async def _measure(check: HealthCheck, backend: Backend) -> float | None:

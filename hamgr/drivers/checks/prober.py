@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 
 from hamgr.adapters.datagram.channel import Channel, Topic
 from hamgr.adapters.process.worker import WorkerError
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.checks.reachability import Complaint, ProbedGroup, Reachability
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import ProbeAnswer, ProbeBatch, ProbePlan, Question, ServerQuery
@@ -128,9 +129,12 @@ class Prober:
         )
 
     async def _follow(self) -> None:
+        placed_for = None
         while True:
             topology = self.topology()
-            self._placements = dict(placements(self.plan, topology))
+            if placed_for != (self.plan, topology):
+                placed_for = self.plan, topology
+                self._placements = dict(placements(self.plan, topology))
             inputs = (self.plan, self._placements, topology.reachable)
             if inputs != self._assigned_for:
                 self._assigned_for = inputs
@@ -140,7 +144,7 @@ class Prober:
                 reason = group.exclusion(self._placements.get(name), members, time.monotonic())
                 may_move = self.plan.move_after_s and name not in topology.maintenance
                 self._network.set_unreachable(name, reason if may_move else "")
-            await asyncio.sleep(FOLLOW_S)
+            await asyncio.sleep(until_next_period(FOLLOW_S))
 
     def _assign(self, wanted: list[Job]) -> None:
         for job in self._jobs.keys() - wanted:

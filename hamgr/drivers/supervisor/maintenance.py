@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.base import Driver
 from hamgr.drivers.settings import Monitor, ServiceConfig, ServiceKey
 from hamgr.model.effects import RunService
@@ -99,7 +100,9 @@ class MaintenanceMonitors:
     def _poll(self) -> None:
         if not self._services:
             return
-        self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._poll)
+        self._timer = asyncio.get_running_loop().call_later(
+            until_next_period(POLL_INTERVAL_S), self._poll
+        )
         topology = self._topology()
         instances = {
             key: instance

@@ -57,9 +57,18 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
         self._mount = cgroup.mount_point()
+        self._units: dict[ServiceKey, tuple[SettingsT, Unit | None]] = {}
+        """The last result of `unit`, which each monitor and each status needs, with its input."""
 
     def unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
         """Return the unit of a service, or None if it has no `profile`."""
+        settings, unit = self._units.get(service.key, (None, None))
+        if settings is not service.settings:
+            unit = self._define_unit(service)
+            self._units[service.key] = service.settings, unit
+        return unit
+
+    def _define_unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
         if (profile := self.profile(service.settings)) is None:
             return None
         name, mount = unit_name(service.key), self._mount

@@ -23,14 +23,17 @@ _PF_EXITING = 0x4
 
 def members(directory: str) -> list[int]:
     """Return the processes of a control group, which need not exist. Raises OSError."""
+    if not directory:
+        return []
     try:
-        text = Path(directory, "cgroup.procs").read_text() if directory else ""
+        with open(f"{directory}/cgroup.procs", "rb", buffering=0) as file:
+            text = file.read()
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ENODEV):
             raise
         return []
     # A process of another PID namespace appears as 0, which kill(2) takes for the caller's group.
-    return [int(pid) for pid in text.split() if pid != "0"]
+    return [int(pid) for pid in text.split() if pid != b"0"]
 
 
 def survivors(directory: str) -> list[int]:
@@ -54,6 +57,8 @@ def is_dying(pid: int) -> bool:
 def main_process(directory: str) -> int:
     """Return the first process of a control group whose parent is outside it, or 0."""
     pids = members(directory)
+    if len(pids) == 1:
+        return pids[0]
     return next((pid for pid in pids if _status(pid, "PPid") not in pids), 0)
 
 

@@ -240,3 +240,11 @@ def test_drain_learns_of_its_cancellation(call):
         await until(cancelled.is_set)
 
     run(scenario(), call)
+
+
+def test_consecutive_calls_start_no_further_threads():
+    async def threads():
+        return {await run_blocking(threading.current_thread) for _ in range(20)}
+
+    # The threads of earlier tests may end their calls meanwhile.
+    assert len(asyncio.run(threads())) < 10
