@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.bootstrap.membership import (
     JOIN_STAGGER,
     WORKING,
@@ -30,6 +31,8 @@ from hamgr.drivers.units.processes import send_signal
 EXCLUDED_S = 20.0
 """The time after which an arbitrator that the working members do not see is restarted."""
 _POLL_S, _RETRY_S, _STOP_S = 0.2, 2.0, 3.0
+_UNUSED_S = 1.0
+"""How often another node checks whether the configuration has made it the arbitrator."""
 
 
 class Arbitrator:
@@ -58,7 +61,7 @@ class Arbitrator:
                     self.error = str(error)
                     await asyncio.sleep(_RETRY_S)
                 joinable_since = time.monotonic_ns()
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(_POLL_S if is_chosen else until_next_period(_UNUSED_S))
 
     def _working(self) -> list[BootstrapObservation]:
         peers = self._member.peers(time.monotonic_ns()).values()

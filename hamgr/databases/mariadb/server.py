@@ -53,8 +53,9 @@ from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WA
 
 NO_QUORUM_S = 10.0
 """How long a member waits for its component to merge again, before it restarts."""
-APPLY_STALL_S = 3.0
-"""The time without progress after which a replica is ineligible (rule M20)."""
+APPLY_STALL_S = 2.6
+"""The observed time without progress after which a replica is ineligible (rule M20). An idle
+member sees its queue up to 0.4 s later than a busy one."""
 _CAUGHT_UP = 16
 """The length of the queue at which such a replica is eligible again."""
 _POLL_S = 0.05
@@ -86,6 +87,7 @@ class MariadbServer(SelfElectingServer):
     lock_file = "aria_log_control"
     log_name = ""
     pauses_for_schema_changes = True
+    has_change_test = True
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         super().__init__(configure, unit)
@@ -160,15 +162,16 @@ class MariadbServer(SelfElectingServer):
     def observe(self) -> BootstrapObservation:
         """Return the state of the running server."""
         seen, member = BootstrapObservation(), GaleraState()
+        command_line = self.command_line()
         try:
             if self.outside_pid():
                 seen = self._observe_standalone()
-            elif self.has_argument(options.RECOVER):
+            elif options.RECOVER in command_line:
                 seen = BootstrapObservation(problem="recovering the data")
-            elif self.has_argument(options.READ_ONLY_DATA):
+            elif options.READ_ONLY_DATA in command_line:
                 seen = self._observe_outside()
-            elif self.has_argument("--wsrep_on=ON"):
-                member = state.read(self._observer)
+            elif "--wsrep_on=ON" in command_line:
+                member = state.update(self._observer, self.state)
                 seen = replace(self._observe_member(member), is_writable=member.is_writable)
         except MariadbStatementError as error:
             if error.number != CR.CR_CONN_HOST_ERROR:
@@ -178,6 +181,20 @@ class MariadbServer(SelfElectingServer):
         finally:
             self._seen, self.state = seen, member
         return replace(seen, unreplicated=self._unreplicated.marks)
+
+    def is_unchanged(self) -> bool:
+        """Test the component and the writer's role. A member with a queue may be stalling."""
+        if self.state.queued or self.role.is_blocked:
+            return False
+        try:
+            return state.is_current(self._observer, self.state)
+        except MariadbStatementError as error:
+            if error.number != CR.CR_SERVER_LOST:
+                return False
+            # `observe` would wait for the timeout a second time before it reports the silence.
+            self._seen = BootstrapObservation()
+            self.state = GaleraState()
+            raise
 
     def _observe_standalone(self) -> BootstrapObservation:
         if (pid := self.pid()) != self._pid_with_data:  # Each query can add a line to its log.
@@ -541,8 +558,9 @@ class MariadbServer(SelfElectingServer):
     def maintain(self) -> None:
         """Restore the settings and the history if someone has changed them."""
         session, history = self._maintainer, self._position.history
-        for name, value in options.DURABLE.items():
-            if session.query(f"SELECT @@{name}") != [(value,)]:
+        [present] = session.query("SELECT " + ", ".join(f"@@{name}" for name in options.DURABLE))
+        for (name, value), found in zip(options.DURABLE.items(), present, strict=True):
+            if found != value:
                 session.query(f"SET GLOBAL {name} = %s", value)
         if self.state.votes < len(self.state.component):
             self._take_vote()

@@ -25,6 +25,12 @@ _STATUS = (
 )
 _VIEW = "SELECT cluster_status, cluster_conf_id FROM information_schema.wsrep_status"
 _MEMBERS = "SELECT uuid, name FROM information_schema.wsrep_membership"
+_IS_WRITABLE = "CONCAT(@@read_only) IN ('0', 'OFF')"
+_IS_CURRENT = f"""
+SELECT 1 FROM information_schema.wsrep_status, hamgr.writer
+WHERE node_status = 'synced' AND cluster_status = 'primary' AND @@global.wsrep_on AND id = 1
+AND (@@wsrep_cluster_name, cluster_conf_id, {_IS_WRITABLE}, term, member, successor) = %s
+"""
 _JOINING = "1"
 _PROVIDER_LOCK = threading.Lock()
 
@@ -65,6 +71,8 @@ class GaleraState(NamedTuple):
     """The server's queue is so long that flow control stops the writer."""
     component: dict[str, str] = {}
     """The names, by UUID, of the members of the primary component."""
+    view: int = -1
+    """The number of `component`, which rises with each change of the members."""
     claim: Claim = Claim()
 
     @property
@@ -80,16 +88,51 @@ class GaleraState(NamedTuple):
 def read(session: MariadbSession) -> GaleraState:
     """Return the state of a member."""
     [(cluster, replicates, is_writable)] = session.query(
-        "SELECT @@wsrep_cluster_name, @@global.wsrep_on, CONCAT(@@read_only) IN ('0', 'OFF')"
+        f"SELECT @@wsrep_cluster_name, @@global.wsrep_on, {_IS_WRITABLE}"
     )
+    status = _status(session, replicates=bool(replicates))
+    # The claim is read first, so that its members are not newer than the component.
+    claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
+    view, component = _component(session)
+    return status._replace(
+        cluster=cluster,
+        is_writable=bool(is_writable),
+        component=component,
+        view=view,
+        claim=Claim(*claims[0]) if claims else Claim(),
+    )
+
+
+def is_current(session: MariadbSession, last: GaleraState) -> bool:
+    """Return True if one query shows that a working member has the same component and role."""
+    if not (last.is_ready and last.claim.term) or last.is_unlisted:
+        return False
+    expected = (last.cluster, last.view, last.is_writable, *last.claim)
+    return bool(_optional(session, _IS_CURRENT, expected))
+
+
+def update(session: MariadbSession, last: GaleraState) -> GaleraState:
+    """Like `read`, but with fewer queries if only the counters of `last` have changed."""
+    if last.is_ready:
+        status = _status(session, replicates=True)
+        if status.member == last.member and is_current(session, last):
+            return status._replace(
+                cluster=last.cluster,
+                is_writable=last.is_writable,
+                component=last.component,
+                view=last.view,
+                claim=last.claim,
+            )
+    return read(session)
+
+
+def _status(session: MariadbSession, *, replicates: bool) -> GaleraState:
+    """Return the part of the state that Galera's status variables have."""
     status: dict[str, str] = dict(
         session.query("SHOW GLOBAL STATUS WHERE variable_name IN %s", _STATUS)
     )
-    # The claim is read first, so that its members are not newer than the component.
-    claims = _optional(session, "SELECT term, member, successor FROM hamgr.writer WHERE id = 1")
-    has_quorum = bool(replicates) and status.get("wsrep_cluster_status") == "Primary"
+    has_quorum = replicates and status.get("wsrep_cluster_status") == "Primary"
     return GaleraState(
-        cluster=cluster,
         member=status.get("wsrep_gcomm_uuid", ""),
         history=status.get("wsrep_cluster_state_uuid", ""),
         committed=int(status.get("wsrep_last_committed", 0)),
@@ -99,20 +142,18 @@ def read(session: MariadbSession) -> GaleraState:
         votes=int(status.get("wsrep_cluster_weight", 0)),
         has_quorum=has_quorum,
         is_ready=has_quorum and status.get("wsrep_ready") == "ON",
-        is_writable=bool(is_writable),
         is_joining=status.get("wsrep_local_state") == _JOINING,
         holds_back=status.get("wsrep_flow_control_requested") == "true",
-        component=_component(session),
-        claim=Claim(*claims[0]) if claims else Claim(),
     )
 
 
-def _component(session: MariadbSession) -> dict[str, str]:
-    """Read the members from the server's memory, because a dump can replace Galera's tables."""
+def _component(session: MariadbSession) -> tuple[int, dict[str, str]]:
+    """Read the view and its members from memory, because a dump can replace Galera's tables."""
     while True:
         view, members = session.query(_VIEW), session.query(_MEMBERS)
         if session.query(_VIEW) == view:
-            return dict(members) if view[0][0].lower() == "primary" else {}
+            [(status, number)] = view
+            return number, dict(members) if status.lower() == "primary" else {}
 
 
 def stored_component(session: MariadbSession) -> tuple[GaleraPosition, set[str]]:

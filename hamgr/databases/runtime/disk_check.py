@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.promotion.flush import CHECK_INTERVAL, FlushMonitor
 from hamgr.model.types import SECOND
 
@@ -47,7 +48,7 @@ class DiskCheck:
                 before = writes
             error = task.result()
             flush.checked(error or None)
-            await asyncio.sleep(CHECK_INTERVAL / SECOND)
+            await asyncio.sleep(until_next_period(CHECK_INTERVAL / SECOND))
 
     def run(self) -> str:
         """Return the error, or "". This blocks for as long as a disk hangs."""

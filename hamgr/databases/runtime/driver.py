@@ -21,6 +21,7 @@ from hamgr.adapters.process.worker import (
     WorkerLostError,
     WorkerTimeoutError,
 )
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.control import CommandError, ErrorCode
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.model import Policy
@@ -353,7 +354,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
                     if str(error) != last_error:
                         log.error("%s: cannot start replication: %s", configure.name, error)
                     last_error = str(error)
-            await asyncio.sleep(CONFIGURE_INTERVAL_S)
+            await asyncio.sleep(until_next_period(CONFIGURE_INTERVAL_S))
 
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         context, name = self.context, ".".join(service.key)

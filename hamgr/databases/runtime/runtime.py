@@ -56,8 +56,8 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._handle_task: Callable[[Task], TaskState] | None = None
         self._task_calls = self._transport.serve_tasks(self._serve_task)
         self._envelopes: dict[NodeName, Envelope[ReportT]] = {}
-        self._published = asyncio.Event()
-        """Set and replaced whenever the member may have changed."""
+        self._waiters: dict[asyncio.Event, Callable[[], object]] = {}
+        """The condition of each task that waits for a change of the member."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     def configure(self, configure: Configure) -> None:
@@ -144,9 +144,19 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         return refusal
 
     async def _until(self, condition: Callable[[], T | None]) -> T:
+        """Return the first result other than None. `condition` must have no side effects."""
         while (result := condition()) is None:
-            await self._published.wait()
+            await self._next_change(condition)
         return result
+
+    async def _next_change(self, condition: Callable[[], object] = lambda: True) -> None:
+        """Wait for a call of `_wake_waiters` at which `condition` does not return None."""
+        woken = asyncio.Event()
+        self._waiters[woken] = condition
+        try:
+            await woken.wait()
+        finally:
+            del self._waiters[woken]
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -155,8 +165,10 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         task.add_done_callback(exit_if_failed)
 
     def _wake_waiters(self) -> None:
-        published, self._published = self._published, asyncio.Event()
-        published.set()
+        # Testing a condition here costs much less than running the task that waits for it.
+        for woken, condition in self._waiters.items():
+            if condition() is not None:
+                woken.set()
 
 
 class RuntimeHandler(Handler, Generic[ServerT]):

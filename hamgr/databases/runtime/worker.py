@@ -175,7 +175,9 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             self._observe_soon()
         try:
             self._publish()
-            return await self._until(lambda: actions.poll(member, run, time.monotonic_ns()))
+            while (result := actions.poll(member, run, time.monotonic_ns())) is None:
+                await self._next_change()
+            return result
         except asyncio.CancelledError:
             actions.abort(member, run)
             self._observe_soon()
@@ -273,7 +275,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         task = asyncio.create_task(self._thread.run(server.perform(action)))
         task.add_done_callback(lambda _: self._wake_waiters())
         while not task.done() and not self._member.is_obsolete(action, time.monotonic_ns()):
-            await self._published.wait()
+            await self._next_change()
         task.cancel()
         await asyncio.wait([task])
         try:

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from hamgr.adapters.process.worker_server import run_blocking
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.summary import LOGIN_FAILS, LOGIN_REFUSED
 from hamgr.model.types import CRASH_WINDOW, CRASHES_MAX, Instant
@@ -57,7 +58,7 @@ class Evidence:
         while True:
             if not may_write():
                 self.last_flush, self._error, self.was_blocked = 0, "", False
-                await asyncio.sleep(COMMIT_INTERVAL_S / 5)
+                await asyncio.sleep(until_next_period(COMMIT_INTERVAL_S / 4))
                 continue
             self._committing_since = time.monotonic()
             try:
@@ -67,7 +68,7 @@ class Evidence:
                 self._error = f"a test commit has failed: {error}"
                 self.was_blocked = isinstance(error, CommitBlockedError)
             self._committing_since = None
-            await asyncio.sleep(COMMIT_INTERVAL_S)
+            await asyncio.sleep(until_next_period(COMMIT_INTERVAL_S))
 
     async def prove_logins(self, log_in: Callable[[], str], is_working: Callable[[], bool]) -> None:
         """Call the blocking `log_in` until cancelled. Open sessions hide a failure of new ones."""

@@ -62,6 +62,8 @@ class SelfElectingServer(ABC):
     """The log file in the data directory that version 0.2 may have left."""
     pauses_for_schema_changes: ClassVar[bool] = False
     """All commits wait for a schema change, so a test commit that waits is no reason to kill."""
+    has_change_test: ClassVar[bool] = False
+    """The class implements `is_unchanged`."""
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         self._unit = unit
@@ -84,6 +86,13 @@ class SelfElectingServer(ABC):
     @abstractmethod
     def observe(self) -> BootstrapObservation:
         """Return the state of the running server within a few seconds, even if it hangs."""
+
+    def is_unchanged(self) -> bool:
+        """Return True if a cheap test shows that `observe` would only find more transactions.
+
+        It never overlaps with `observe`, and an error counts as one of `observe`.
+        """
+        return False
 
     @abstractmethod
     def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison | None:
@@ -183,7 +192,10 @@ class SelfElectingServer(ABC):
 
     def outside_pid(self) -> int:
         """Return `pid` if hamgr did not start the server, or else 0."""
-        pid = 0 if members(self.config.cgroup) else self.pid()
+        if members(self.config.cgroup):
+            self._outside_pid = 0
+            return 0
+        pid = self.pid()
         with suppress(OSError):
             # A killed server can hold its lock for a moment after it has left the control group.
             pid = pid if pid and Path(f"/proc/{pid}/cmdline").read_bytes() else 0
@@ -224,11 +236,13 @@ class SelfElectingServer(ABC):
 
     def has_argument(self, argument: str) -> bool:
         """Return whether the running server was started with this argument."""
-        with suppress(OSError):
-            return argument.encode() in Path(f"/proc/{self.pid()}/cmdline").read_bytes().split(
-                b"\0"
-            )
-        return False
+        return argument in self.command_line()
+
+    def command_line(self) -> list[str]:
+        """Return the program and the arguments of the running server, or [] if none runs."""
+        with suppress(OSError), open(f"/proc/{self.pid()}/cmdline", "rb", buffering=0) as file:
+            return os.fsdecode(file.read()).split("\0")
+        return []
 
     async def exit_error(self) -> str:
         """Return why the server that this worker started has exited, or "" if it was meant to."""

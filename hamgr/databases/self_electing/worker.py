@@ -15,8 +15,10 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import abandonable, run_blocking
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.bootstrap.data_record import Comparison, DataRecord
 from hamgr.databases.bootstrap.membership import (
+    REPORT_TTL,
     WORKING,
     Action,
     BootstrapObservation,
@@ -49,6 +51,8 @@ log = logging.getLogger(__name__)
 POLL_S = 0.1
 """The time between observations. It adds to the time until the VIP follows an election."""
 REPORT_S = 0.5
+IDLE_AFTER_S = 5.0
+"""The time without a change of any member after which a cheap test replaces most observations."""
 MAINTAIN_S = 1.0
 ADOPTION_CHECK_S = 15.0
 SILENT_S = 1.5
@@ -118,6 +122,9 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         """The latest result of the server's `measure`, and the error of the background work."""
         self._evidence = Evidence()
         self._sent: BootstrapReport | None = None
+        self._changed_at = time.monotonic()
+        """When a member last changed in more than its transactions."""
+        self._heard_at: dict[NodeName, float] = {}
         self._logged: tuple[object, str] = (None, "")
         self._save_error = self._adoption_error = ""
         self._spawn(self._report_periodically())
@@ -186,6 +193,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     async def _promote(self, server: SelfElectingServer, switchover: bool) -> Result:
         error = ""
+        self._changed_at = time.monotonic()
         if switchover and not (self._is_primary() or self._member.awaits_copy):
             error = await self._switch_over(server)
         if self._is_primary():
@@ -254,8 +262,9 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     async def _watch(self, server: SelfElectingServer) -> None:
         member = self._member
+        is_idle = False
         while True:
-            await self._observe(server)
+            await self._observe(server, awaits_change=is_idle)
             seen, must_abstain = member.report.server, None
             if seen.phase in (*WORKING, ServerPhase.RECOVERING):
                 must_abstain = member.must_abstain(time.monotonic_ns())
@@ -268,7 +277,35 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                     seen.phase is ServerPhase.STOPPED and not member.report.action
                 ):
                     await server.unblock_peers()
-            await asyncio.sleep(POLL_S)
+            is_idle = server.has_change_test and self._is_idle()
+            if not is_idle:
+                await asyncio.sleep(POLL_S)
+
+    def _is_idle(self) -> bool:
+        """Return whether the member works, and no decision is about to become due.
+
+        A peer's silence starts the timeouts of several rules, which are evaluated at each
+        observation. It therefore ends the idle state. Any thread may call this.
+        """
+        now = time.monotonic()
+        report = self._member.report
+        if report.action or report.problem or report.server.phase not in WORKING:
+            return False
+        silences = [now - at for at in self._heard_at.copy().values()]
+        is_overdue = any(REPORT_S + POLL_S < each < IDLE_AFTER_S for each in silences)
+        return not is_overdue and now - self._changed_at > IDLE_AFTER_S
+
+    def _await_change(self, server: SelfElectingServer) -> None:
+        """Block until the server or a peer has changed, or the next report needs an observation."""
+        deadline = time.monotonic() + (until_next_period(REPORT_S) - POLL_S) % REPORT_S
+        while True:
+            time.sleep(until_next_period(POLL_S))
+            if time.monotonic() > deadline - POLL_S / 2 or not self._is_idle():
+                return
+            if shutil.disk_usage(server.settings.data_directory).free < FREE_BYTES_MIN:
+                return
+            if not server.is_unchanged():
+                return
 
     async def _supervise(self, server: SelfElectingServer) -> None:
         """Kill a hung server. This waits for no observation, action or disk.
@@ -287,7 +324,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 log.warning("%s: killing the server, because %s", self._config.name, reason)
                 server.kill()
                 self._publish()
-            await asyncio.sleep(REPORT_S / 2)
+            await asyncio.sleep(until_next_period(REPORT_S / 2))
 
     async def _supervise_starts(self, server: SelfElectingServer) -> None:
         """Kill a server that hangs while it starts (rule M26). The member then starts it again."""
@@ -298,7 +335,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 server.start_progress.reset()
             elif reason := await run_blocking(server.kill_if_start_hangs):
                 log.warning("%s: %s", self._config.name, reason)
-            await asyncio.sleep(MAINTAIN_S)
+            await asyncio.sleep(until_next_period(MAINTAIN_S))
 
     async def _check_adoption(self, server: SelfElectingServer) -> None:
         """Repeat the check of `config apply`, which may be outdated or may have been skipped."""
@@ -333,7 +370,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
                 self._save_error = ""
             except OSError as error:
                 self._note_unsaved(f"{error}; check the disk of the state directory")
-            await asyncio.sleep(SAVE_INTERVAL / SECOND)
+            await asyncio.sleep(until_next_period(SAVE_INTERVAL / SECOND))
 
     def _note_unsaved(self, cause: str) -> None:
         message = f"cannot save the position of the data, so a restore may go unnoticed: {cause}"
@@ -341,11 +378,18 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             log.warning("%s: %s", self._config.name, message)
         self._save_error = message
 
-    async def _observe(self, server: SelfElectingServer, completed: str | None = None) -> None:
+    async def _observe(
+        self,
+        server: SelfElectingServer,
+        completed: str | None = None,
+        *,
+        awaits_change: bool = False,
+    ) -> None:
         """Observe the server. `completed` is the error of an action that has just ended, or ""."""
         async with self._observing:
             record = self._member.keeper.record
-            observation, comparison = await run_blocking(partial(_compare, server, record))
+            wait = partial(self._await_change, server) if awaits_change else None
+            observation, comparison = await run_blocking(partial(_compare, server, record, wait))
             if observation.phase is ServerPhase.STOPPED and not observation.is_disk_full:
                 # A query that the exit has interrupted says nothing about its cause.
                 problem = await server.exit_error() or observation.problem
@@ -366,23 +410,27 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     async def _maintain(self, server: SelfElectingServer) -> None:
         while True:
-            await asyncio.sleep(MAINTAIN_S)
-            details = {}
-            if (phase := self._member.report.server.phase) in (*WORKING, ServerPhase.RECOVERING):
-                try:
-                    if phase in WORKING and not self._member.paused:
-                        await run_blocking(server.maintain)
-                        await run_blocking(server.record_adoption)
-                    details = await run_blocking(server.measure)
-                except (ServerError, OSError) as error:
-                    details = {ERROR: str(error)}
-            # The cluster key can also change in maintenance, and before the member has joined.
-            if phase in (*WORKING, ServerPhase.RECOVERING, ServerPhase.OUTSIDE):
-                try:
-                    await run_blocking(server.renew_certificates)
-                except (ServerError, OSError) as error:
-                    details.setdefault(ERROR, f"cannot renew the certificate: {error}")
-            self._measured = details
+            await asyncio.sleep(until_next_period(MAINTAIN_S))
+            self._measured = await run_blocking(partial(self._maintain_once, server))
+
+    def _maintain_once(self, server: SelfElectingServer) -> dict[str, str]:
+        """Keep the server's settings current, and return its details. This blocks."""
+        details = {}
+        if (phase := self._member.report.server.phase) in (*WORKING, ServerPhase.RECOVERING):
+            try:
+                if phase in WORKING and not self._member.paused:
+                    server.maintain()
+                    server.record_adoption()
+                details = server.measure()
+            except (ServerError, OSError) as error:
+                details = {ERROR: str(error)}
+        # The cluster key can also change in maintenance, and before the member has joined.
+        if phase in (*WORKING, ServerPhase.RECOVERING, ServerPhase.OUTSIDE):
+            try:
+                server.renew_certificates()
+            except (ServerError, OSError) as error:
+                details.setdefault(ERROR, f"cannot renew the certificate: {error}")
+        return details
 
     async def _run_step(self, server: SelfElectingServer, step: BootstrapStep) -> None:
         began = time.monotonic()
@@ -404,7 +452,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     async def _report_periodically(self) -> None:
         while True:
-            await asyncio.sleep(REPORT_S)
+            await asyncio.sleep(until_next_period(REPORT_S))
             self._publish(periodic=True)
 
     def _is_reachable(self, node: NodeName) -> bool:
@@ -414,7 +462,13 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         self, report: BootstrapReport, before: BootstrapReport | None, key: bytes
     ) -> None:
         self._member.receive(report, time.monotonic_ns())
-        self._publish()
+        now = time.monotonic()
+        was_absent = now - self._heard_at.get(report.node, now) >= REPORT_TTL / SECOND
+        self._heard_at[report.node] = now
+        if was_absent or before is None or _without_offsets(before) != _without_offsets(report):
+            self._changed_at = now
+        if not self._is_idle():
+            self._publish()
 
     def _publish(self, periodic: bool = False) -> None:
         """Begin the member's next step, and let the peers, the agent and waiters know its state."""
@@ -426,15 +480,10 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         if member.must_interrupt and self._action is not None:
             self._action.cancel()
             self._action = None
-        # The transactions of a working member change constantly, and can wait for the next report.
-        without_offsets = replace(
-            member.report,
-            server=replace(member.report.server, transactions=""),
-            record=DataRecord(member.report.record.generation),
-            progress=(),
-        )
+        without_offsets = _without_offsets(member.report)
         is_changed, self._sent = without_offsets != self._sent, without_offsets
         if is_changed:
+            self._changed_at = time.monotonic()
             self._log_changes()
         if is_changed or periodic:
             self._send()
@@ -507,11 +556,21 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             log.warning("%s: %s", name, report.problem)
 
 
+def _without_offsets(report: BootstrapReport) -> BootstrapReport:
+    """Omit the transactions, which change constantly and can wait for the next report."""
+    return replace(
+        report,
+        server=replace(report.server, transactions="", purged="", size_mb=0),
+        record=DataRecord(report.record.generation),
+        progress=(),
+    )
+
+
 def _compare(
-    server: SelfElectingServer, record: DataRecord
+    server: SelfElectingServer, record: DataRecord, wait: Callable[[], None] | None
 ) -> tuple[BootstrapObservation, Comparison | None]:
     """Observe the server, and compare its data with a record that is older than the observation."""
-    seen = _observe(server)
+    seen = _observe(server, wait)
     if seen.phase not in (*WORKING, ServerPhase.OUTSIDE, ServerPhase.ISOLATED):
         return seen, None
     try:
@@ -520,9 +579,11 @@ def _compare(
         return replace(seen, problem=seen.problem or f"cannot verify the data: {error}"), None
 
 
-def _observe(server: SelfElectingServer) -> BootstrapObservation:
+def _observe(server: SelfElectingServer, wait: Callable[[], None] | None) -> BootstrapObservation:
     began, is_outside, was_starting = time.monotonic(), False, server.is_starting
     try:
+        if wait is not None:
+            wait()
         is_outside = bool(server.outside_pid())
         if is_running := bool(server.pid()):
             observation = replace(server.observe(), is_outside_unit=is_outside)
