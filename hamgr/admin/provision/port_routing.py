@@ -9,16 +9,15 @@ import json
 import subprocess
 from collections.abc import Collection
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
-
-from hamgr.options.values import Address
 
 _ADMIT, _PROHIBIT, _END = 90, 91, 92
 """The priorities. An admitted address skips to `_END`, so that all other rules still apply."""
 _SETTINGS = Path("/proc/sys/net")
 
 
-def restrict(ports: Collection[int], admitted: Collection[Address]) -> None:
+def restrict(ports: Collection[int], admitted: Collection[IPv4Address | IPv6Address]) -> None:
     """Let these TCP ports answer only the admitted addresses, and this machine's own.
 
     Replaces the rules of an earlier call. Raises OSError, ValueError or CalledProcessError.

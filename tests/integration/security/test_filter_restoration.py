@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.admin.provision import port_routing
-from hamgr.admin.provision.quorum_filter import private_ports, private_ports_script, script
+from hamgr.admin.provision.filter_rules import private_ports, private_ports_script, script
 from hamgr.databases.runtime.client_hold import hold_script
 from tests.lab import netns
 from tests.support.limitations import expect, known_limitation
@@ -35,7 +35,7 @@ PROGRAM = """
 import asyncio, subprocess
 from hamgr.adapters.net.nftables import delete_table, replace_table
 from hamgr.adapters.process.client import CommandResult
-from hamgr.admin.provision.quorum_filter import SERVICES_TABLE, TABLE
+from hamgr.admin.provision.filter_rules import SERVICES_TABLE, TABLE
 from hamgr.agent.startup import port_filter
 
 RULES, requests = replace_table(SERVICES_TABLE, []) + delete_table(TABLE), asyncio.Queue()

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from hamgr.admin.provision import quorum_filter, zookeeper
+from hamgr.admin.provision import filter_rules, zookeeper
 from hamgr.options.values import ZooKeeperAddress
 from tests.unit.config.files import GOOD
 
@@ -20,11 +20,11 @@ LOAD = ("unshare", "--net", "sh", "-ec", "nft --file -; nft list ruleset")
 def test_filter_loads_despite_an_invalid_configuration_and_an_unknown_source(
     prefix: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quorum_filter, "_source_addresses", lambda peers: [p + 9 for p in peers])
+    monkeypatch.setattr(filter_rules, "_source_addresses", lambda peers: [p + 9 for p in peers])
     servers = [
         ZooKeeperAddress(f"{prefix}{number + 1}", zookeeper.CLIENT_PORT) for number in range(count)
     ]
-    script = quorum_filter.script(
+    script = filter_rules.script(
         "\n".join(zookeeper.address_settings(dict(enumerate(servers, 1)), 1)), [GOOD, "["], 0
     )
     rules = subprocess.check_output(LOAD, input=script, text=True)
@@ -39,7 +39,7 @@ def test_node_without_a_server_never_blocks_a_server_of_another_unit(
     is_managed: bool, is_local: bool, is_filtered: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zookeeper, "is_managed", lambda config: is_managed)
-    monkeypatch.setattr(quorum_filter, "_source_addresses", lambda peers: peers if is_local else ())
+    monkeypatch.setattr(filter_rules, "_source_addresses", lambda peers: peers if is_local else ())
     text = re.sub(r"zookeeper = \[.*?\]", 'zookeeper = ["192.0.2.1"]', GOOD)
-    script = quorum_filter.script_without_server([text], 0)
+    script = filter_rules.script_without_server([text], 0)
     assert ("192.0.2.1" in subprocess.check_output(LOAD, input=script, text=True)) == is_filtered
