@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Self
 
 from msgspec import MsgspecError, Struct, field, json
@@ -68,7 +69,7 @@ class LastFenceTests(Struct, frozen=True, kw_only=True):
     """The current wall-clock time in ISO 8601 format."""
 
 
-class StatusInputs(Struct, frozen=True, kw_only=True):
+class StatusInputs(Struct, frozen=True, kw_only=True, dict=True):
     """Everything that could be collected about the cluster. None marks an unavailable source."""
 
     spec: ClusterSpec | None = None
@@ -100,10 +101,18 @@ class StatusInputs(Struct, frozen=True, kw_only=True):
 
     def group_view(self, name: GroupName, node: NodeName = "") -> GroupView | None:
         """Return a group's state on a node, by default the local one. None if it is not known."""
-        agent = self.agents.get(node) if node else self.agent
-        snapshot = agent.snapshot if agent is not None else None
-        views = snapshot.groups if snapshot is not None else ()
-        return next((view for view in views if view.name == name), None)
+        if self.agent is None:
+            return None
+        return self._group_views.get((node or self.agent.node, name))
+
+    @cached_property
+    def _group_views(self) -> dict[tuple[NodeName, GroupName], GroupView]:
+        return {
+            (node, view.name): view
+            for node, agent in self.agents.items()
+            if agent.snapshot is not None
+            for view in agent.snapshot.groups
+        }
 
     def group_plan(self, name: GroupName) -> GroupPlan:
         """Return a group's entry in the plan, or UNPLANNED."""

@@ -51,6 +51,8 @@ PRUNE_S = 3600.0
 APPLIED_FILE = "applied.toml"
 """The copy of the applied configuration, for a start while the agent is down."""
 _LOAD_S = 3.0
+_REPUBLISH_S = 2.5
+"""The time after which an unchanged state is repeated, to show that this process still runs."""
 _CLOCK_STEP_S = 5.0
 """A larger change of an agent's clock offset means that this machine's wall clock was set."""
 _CLOCK_DRIFT = 0.0005
@@ -104,6 +106,7 @@ class Collector:
         self.broken_integrations: list[str] = []
         self._signals, self._detector = SignalReader(), AnomalyDetector()
         self._web_state = WebState()
+        self._publish_at = 0.0
         self._publish_errors = RetryLog("the agent")
         self._sampler = Sampler()
         self._offsets: dict[str, tuple[float, float]] = {}
@@ -122,9 +125,10 @@ class Collector:
             self._events.holders = dict(self.checkpoint.holders)
             self._events.recent = {entry.id: entry for entry in entries}
         while True:
-            started = time.monotonic()
+            # All nodes poll at the same moment, so an agent builds one status for all its peers.
+            due = time.monotonic() + POLL_S - time.time() % POLL_S
             await self.poll()
-            await asyncio.sleep(max(POLL_S / 10, started + POLL_S - time.monotonic()))
+            await asyncio.sleep(max(POLL_S / 10, due - time.monotonic()))
 
     async def poll(self) -> None:
         """Ask the agent once. A slow or failing disk loses measurements and delays nothing."""
@@ -213,6 +217,10 @@ class Collector:
             entries=self._events.next_page(),
             broken=tuple(self.broken_integrations),
         )
+        is_known = self.latest.agent.web == replace(self._web_state, is_running=True)
+        if is_known and time.monotonic() < self._publish_at:
+            return
+        self._publish_at = time.monotonic() + _REPUBLISH_S
         try:
             await self._source.call(WebStateCommand(self._web_state))
         except (AgentDown, AgentRefused) as error:
