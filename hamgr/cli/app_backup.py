@@ -5,11 +5,12 @@ from pathlib import Path
 import click
 
 from hamgr.admin import backups
-from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
+from hamgr.admin.apps.backup import CREATE
 from hamgr.admin.apps.repository import AppRepository
 from hamgr.admin.apps.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
+from hamgr.cli.backup import accept_deletion_option
 from hamgr.cli.operation import EXIT_HELP
 from hamgr.cli.options import (
     json_option,
@@ -21,6 +22,7 @@ from hamgr.config.apps.application import FILES_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.model.database.backups import BACKUP_JOB, REPEATED, Period, TaskKind
 from hamgr.model.jobs import RunState
+from hamgr.model.retention import ACCEPT_DELETION
 from hamgr.options.times import format_period
 
 
@@ -35,14 +37,15 @@ def _database_with_backups(run_dir: Path, config: Config, found: Application) ->
 
 @click.command(epilog=EXIT_HELP, short_help="Take a backup now.")
 @name_argument
-@click.option("--allow-empty", is_flag=True, help="Save a directory that has lost all its files.")
+@accept_deletion_option
 @run_dir_option
-def backup(name: str, allow_empty: bool, run_dir: Path) -> None:
+def backup(name: str, accept_deletion: bool, run_dir: Path) -> None:
     """Back up the configuration, the directories and the database, outside the schedule.
 
     If the repository is empty, the command begins a new one.
     """
     shown = set[str]()
+    accepted = (ACCEPT_DELETION,) if accept_deletion else ()
 
     def show(line: str) -> None:
         if line not in shown:  # A job's result is also its last progress.
@@ -53,12 +56,12 @@ def backup(name: str, allow_empty: bool, run_dir: Path) -> None:
         found = installed(config := cluster.applied()[1], name)
         database = _database_with_backups(run_dir, config, found)
         for group, job, arguments in (
-            (found.group("backup"), FILES_JOB, (CREATE, *[ALLOW_EMPTY] * allow_empty)),
-            (database.group, BACKUP_JOB.format(database.service), ()),
+            (found.group("backup"), FILES_JOB, (CREATE, *accepted)),
+            (database.group, BACKUP_JOB.format(database.service), accepted),
         ):
             last = jobs.run(run_dir, group, job, arguments, show)
             # The next holder may lack the mount, so it must not begin a repository.
-            again = (REPEATED, *arguments[1:])
+            again = (REPEATED, *accepted)
             last = jobs.repeat_if_interrupted(run_dir, group, job, last, again, show)
             if last.state is not RunState.SUCCEEDED:
                 raise AppError(f"{last.state}: {last.message}")

@@ -23,9 +23,17 @@ from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option, with_options
 from hamgr.client import agent, jobs
 from hamgr.client.database import DatabaseClient, DatabaseError
-from hamgr.model.database.backups import BACKUP_JOB, DRILL_JOB, REPEATED, Task, TaskKind
+from hamgr.model.database.backups import (
+    BACKUP_JOB,
+    DISCARD_FUTURE,
+    DRILL_JOB,
+    REPEATED,
+    Task,
+    TaskKind,
+)
 from hamgr.model.database.state import Ballot
 from hamgr.model.jobs import RunState
+from hamgr.model.retention import ACCEPT_DELETION
 from hamgr.model.types import NodeName
 from hamgr.options.times import format_period, format_time
 from hamgr.status.formatting import format_size
@@ -35,6 +43,11 @@ EXIT_DRILL_FAILED = 2
 COPY_START_S = 60.0
 _GROUP = click.argument("group", default="", shell_complete=completion.groups)
 _EPILOG = f"GROUP can be omitted if there is one database. {EXIT_HELP}"
+accept_deletion_option = click.option(
+    "--accept-deletion",
+    is_flag=True,
+    help="Confirm that data was deleted on purpose, so that the backups with it can expire.",
+)
 
 
 def _time(_: click.Context, __: click.Parameter, text: str) -> float | None:
@@ -62,7 +75,8 @@ def _run_job(
             raise DatabaseError(f"{target} has no `backup` table; add one to the configuration")
         with screen.progress(name, quiet=as_json) as show:
             run = jobs.run(run_dir, target.group, name, arguments, show)
-            again = (*arguments, REPEATED)
+            # The operator has not confirmed the clock of the next primary.
+            again = (*(each for each in arguments if each != DISCARD_FUTURE), REPEATED)
             run = jobs.repeat_if_interrupted(run_dir, target.group, name, run, again, show)
     if as_json:
         screen.echo_json(run=run)
@@ -75,11 +89,24 @@ def _run_job(
 @click.command(epilog=_EPILOG, short_help="Take a backup now.")
 @_GROUP
 @click.option("--full", is_flag=True, help="Copy everything, even if no full backup is due.")
+@accept_deletion_option
+@click.option(
+    "--discard-future",
+    is_flag=True,
+    help="First delete PostgreSQL's backups that a wrong clock has dated in the future.",
+)
 @json_option
 @run_dir_option
-def backup(group: str, full: bool, **options: Any) -> None:
+def backup(
+    group: str, full: bool, accept_deletion: bool, discard_future: bool, **options: Any
+) -> None:
     """Take a backup of the primary. It continues if this command is interrupted."""
-    _run_job(group, BACKUP_JOB, ("full",) if full else (), EXIT_REFUSED, **options)
+    arguments = ["full"] if full else []
+    if accept_deletion:
+        arguments.append(ACCEPT_DELETION)
+    if discard_future:
+        arguments.append(DISCARD_FUTURE)
+    _run_job(group, BACKUP_JOB, tuple(arguments), EXIT_REFUSED, **options)
 
 
 @click.command("restore", short_help="Prove that a new commit can be restored from the backups.")

@@ -38,7 +38,7 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     timeout: Annotated[LongTimeSpan, Range(LongTimeSpan(60 * SECOND))] = LongTimeSpan(DAY // 2)
     """Time after which a backup or a drill is ended and counts as failed."""
     retention: Annotated[LongTimeSpan, Range(LongTimeSpan(DAY))] = LongTimeSpan(14 * DAY)
-    """How far back a restore must be possible. It is rounded up to whole days."""
+    """How far back a restore must be possible, in whole days that have backups."""
     full_interval: LongTimeSpan = LongTimeSpan(7 * DAY)
     """Time between PostgreSQL's full backups. The others have the changes since the last one."""
     archive_interval: Annotated[TimeSpan, Range(TimeSpan(SECOND), TimeSpan(3600 * SECOND))] = (

@@ -24,7 +24,7 @@ from hamgr.status.subject import Subject
 from hamgr.status.traffic import current_figures, proxies_of
 from hamgr.status.user_impact import can_judge, unverified_groups
 
-_ABOUT_BACKUPS = (ProblemCode.NOT_RECOVERABLE, ProblemCode.ARCHIVE_FAILING)
+_ABOUT_BACKUPS = (ProblemCode.NOT_RECOVERABLE, ProblemCode.ARCHIVE_FAILING, ProblemCode.DATA_SHRUNK)
 _ABOUT_JOBS = (ProblemCode.JOB_FAILED, ProblemCode.JOB_OVERDUE)
 
 
@@ -160,6 +160,8 @@ def _backups(
         if each.about.group == application.backup_group != ""
         or (each.code in _ABOUT_BACKUPS + _ABOUT_JOBS and each.about.group == database.name)
     ]
+    if any(each.code is ProblemCode.DATA_SHRUNK for each in findings):
+        return row(overall_health(findings), "most files or rows have been deleted")
     if any(p.code in _ABOUT_BACKUPS and p.state is RequirementState.VIOLATED for p in findings):
         return row(overall_health(findings), "the latest changes cannot be restored")
     reports = [each.details for each in database.services if each.details.get(LAST_BACKUP)]

@@ -86,6 +86,7 @@ class ProblemCode(StrEnum):
     NOT_REPLICATING = auto()
     ARCHIVE_FAILING = auto()
     NOT_RECOVERABLE = auto()
+    DATA_SHRUNK = auto()
     NODE_INELIGIBLE = auto()
     SERVICE_PROBLEM = auto()
     SERVICE_CRASHING = auto()
@@ -351,6 +352,11 @@ DESCRIPTIONS = {
     ProblemCode.NOT_RECOVERABLE: Description(
         "The latest commits of a database with a `backup` table can be restored.",
         "see `hamgr database backups` and `hamgr job list`",
+        Trait.UNRELATED_TO_FAILOVER,
+    ),
+    ProblemCode.DATA_SHRUNK: Description(
+        "No backup has found most files or rows deleted.",
+        "restore the data, or take a backup with `--accept-deletion`",
         Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.NODE_INELIGIBLE: Description(

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from hamgr.model.jobs import JobStatus, job_unit_name
+from hamgr.model.retention import SHRINKAGE
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, ProblemCode, Requirement, degraded, met
 
@@ -19,6 +20,7 @@ def job_rows(inputs: StatusInputs) -> tuple[JobStatus, ...]:
 
 def job_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
     """Yield a finding for each job with a schedule. The others report to their requester."""
+    yield from _shrinkages(inputs)
     managed = {group.name for group in groups if group.active and not group.in_maintenance}
     for job in (each for each in job_rows(inputs) if each.schedule):
         if run := job.failure:
@@ -34,6 +36,27 @@ def job_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[R
             yield degraded(ProblemCode.JOB_OVERDUE, job.subject, text)
         else:
             yield met(ProblemCode.JOB_FAILED, job.subject)
+
+
+def _shrinkages(inputs: StatusInputs) -> Iterator[Requirement]:
+    """Yield the losses of data that the last successful run of each backup job has reported."""
+    for job in job_rows(inputs):
+        shrinkage = job.last_success.details.get(SHRINKAGE) if job.last_success else None
+        if not shrinkage:
+            continue
+        restore = f"hamgr database restore {job.group}"
+        backup = f"hamgr database backup {job.group}"
+        for application in inputs.expected.applications:
+            if application.backup_group and job.group in application.groups:
+                restore = f"hamgr app restore {application.name}"
+                backup = f"hamgr app backup {application.name}"
+        yield degraded(
+            ProblemCode.DATA_SHRUNK,
+            job.subject,
+            f"job {job.subject} has found that {shrinkage}, so its backups no longer expire",
+            f"get the data back with `{restore}`, or if the deletion was intended, run "
+            f"`{backup} --accept-deletion`",
+        )
 
 
 def _recency(job: JobStatus) -> list[tuple[float, ...]]:

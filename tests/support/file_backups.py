@@ -14,6 +14,7 @@ from hamgr.admin.apps.secrets import AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.profile import MAIN_FILE
 from hamgr.config.apps.table import App, AppFiles, StoredApp
+from hamgr.model.retention import SHRINKAGE
 
 USER = pwd.getpwnam("nobody")
 _PROFILE = f"""
@@ -21,6 +22,11 @@ user = "{USER.pw_name}"
 health = "/"
 directory = {{ uploads = {{}}, sessions = {{ backup = false }} }}
 """
+
+
+def reports_shrinkage(lines: list[str]) -> bool:
+    """Return whether the output of a backup job has the value that raises the alert."""
+    return any(line.startswith(f"hamgr-value {SHRINKAGE}=") for line in lines)
 
 
 @dataclass
@@ -32,6 +38,7 @@ class SavedApplication:
     site: int = 0
     version: str = "1.0"
     interval: str = "5m"
+    retention: str = "14d"
     secrets = AppSecrets(copies={"/key": os.urandom(16).hex()})
 
     @property
@@ -41,6 +48,7 @@ class SavedApplication:
     @property
     def app(self) -> Application:
         backup = {"repository": str(self.storage), "encryption_key_file": "/key"}
+        backup["retention"] = self.retention
         table = App(profile="own", files=AppFiles(mount=str(self.mount)))
         return Application(
             name="crm",

@@ -1,6 +1,6 @@
 """The job that saves an application's directories and configuration, and expires old backups.
 
-Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty] [urgent]
+Usage: python -m hamgr.admin.apps.backup NAME [create] [allow-empty] [accept-deletion] [urgent]
 
 A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
 of the previous one. Any file that exists for that long in the period is thus in a snapshot.
@@ -16,8 +16,10 @@ from collections.abc import Container, Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from urllib.parse import quote
 
 from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
 
 from hamgr import __version__
 from hamgr.adapters.restic import (
@@ -33,6 +35,7 @@ from hamgr.admin.apps import repository as stored
 from hamgr.admin.apps.repository import (
     CONFIGURATION,
     CONFIGURATION_FILE,
+    COUNTS,
     FILES,
     RESTORE_PREFIX,
     AppRepository,
@@ -46,16 +49,20 @@ from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
 from hamgr.files import write_file
+from hamgr.model import retention
 from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.ports import AppReport
 
 CREATE, ALLOW_EMPTY = "create", "allow-empty"
 """The job's arguments, which only an operator's command gives."""
-HOUR_S, DAY_S = 3600, 86400
+HOUR_S = 3600
 REDUNDANT_MAX = 500
 """A removal locks the repository, so the job collects about a day's snapshots for it."""
+_RECOUNT_SHARE = 0.05
+"""A count lists a whole snapshot, so it waits until this share of a directory may have changed."""
 _REPACK = "--max-repack-size=1G"
 """Limits how long a removal delays the next backup."""
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
@@ -86,6 +93,8 @@ class _Growth(Struct):
     """`last` has all files of its predecessor, unchanged."""
     redundant: list[str] = []
     """The snapshots of which that is true, and also of their successors. No restore needs them."""
+    uncounted: int | None = None
+    """How many files were added, changed or deleted since the last count, or None if unknown."""
 
 
 class AppBackupRun:
@@ -110,20 +119,68 @@ class AppBackupRun:
             raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
         if URGENT in arguments:
             lines = [*self._save_files(arguments)]
-            yield from (f"hamgr-value snapshot={self._growth.last}", *lines)
+            yield f"hamgr-value snapshot={self._growth.last}"
+            yield from self._with_shrinkage(lines)
             return
         try:
             self._save_configuration(saved)
-            yield from self._save_files(arguments)
+            restores = self._restores()
+            lines = [*self._save_files(arguments)]
+            # A scan during which a restore has replaced the files describes neither state.
+            if self._app.saved_directories and restores == self._restores():
+                self._save_count(restores, is_accepted=ACCEPT_DELETION in arguments)
         except ResticError:
             with suppress(ResticError):  # The repository may be full.
-                self.remove_obsolete(time.time(), is_urgent=True)
+                self.remove_obsolete(
+                    time.time(), is_urgent=True, is_accepted=ACCEPT_DELETION in arguments
+                )
             raise
+        yield from self._with_shrinkage(lines)
         with suppress(LockedRepository):
             self.remove_obsolete(time.time())
 
-    def _backup(self, **tags: object) -> list[str]:
-        own = tag_options(site=self._app.state.site, **tags)
+    def _restores(self) -> tuple[str, ...]:
+        """Return the directories of the restores that have put all their files into place."""
+        begun = (each.parent for each in Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old"))
+        return tuple(
+            sorted(quote(os.fsencode(each.name)) for each in begun if not any(each.glob("new/*")))
+        )
+
+    def _save_count(self, restores: tuple[str, ...], *, is_accepted: bool) -> None:
+        """Count the files of the new snapshot, unless too few have changed to matter."""
+        last = next(reversed(self._repository.counts()), ContentCount(counts={}))
+        is_forced = is_accepted or restores != last.restores
+        smallest = min(last.counts.values(), default=0)
+        changes_min = max(smallest * _RECOUNT_SHARE, FILE_UNIT.loss_min / 2)
+        uncounted = self._growth.uncounted
+        if not is_forced and uncounted is not None and uncounted < changes_min:
+            return
+        counts = self._repository.count_files(self._growth.last)
+        if is_forced or counts != last.counts:
+            count = ContentCount(counts=counts, restores=restores, is_accepted=is_accepted)
+            content = json.encode(count)
+            command = self._backup(part=COUNTS, content=content.decode())
+            self._restic.run(*command, "--stdin", stdin=content)
+            del self._repository.snapshots
+        self._store_growth(replace(self._growth, uncounted=0))
+
+    def _shrinkage(self) -> Shrinkage | None:
+        """Return the unresolved loss among the directories that the profile still has."""
+        names = self._app.saved_directories
+        history = (
+            replace(each, counts={name: each.counts.get(name, 0) for name in names})
+            for each in self._repository.counts()
+        )
+        return retention.find_shrinkage(history, FILE_UNIT)
+
+    def _with_shrinkage(self, lines: list[str]) -> list[str]:
+        if shrinkage := self._shrinkage():
+            return [*lines[:-1], shrinkage.job_value, shrinkage.added_to(lines[-1])]
+        return lines
+
+    def _backup(self, part: str, **tags: object) -> list[str]:
+        serial = self._repository.next_serial(part)
+        own = tag_options(site=self._app.state.site, part=part, serial=serial, **tags)
         return ["backup", "--quiet", "--json", f"--host={self._secrets.identity}", *own]
 
     def _save_configuration(self, saved: SavedConfiguration) -> None:
@@ -142,11 +199,11 @@ class AppBackupRun:
             yield "the configuration is saved"
             return
         last, used = self._last(), self._used_directories()
-        if last and ALLOW_EMPTY not in arguments:
+        if last and ALLOW_EMPTY not in arguments and ACCEPT_DELETION not in arguments:
             for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
                 raise AppError(
                     f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
-                    "backup --allow-empty`"
+                    "backup --accept-deletion`"
                 )
         lines = self._continue_period(used)
         if not lines:
@@ -169,7 +226,7 @@ class AppBackupRun:
             return []
         # No backup has the files that were uploaded just before a restore replaced them.
         replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
-        if any(each.lstat().st_ctime >= last.began for each in replaced):
+        if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
             return []
         since, deadline = last.value("since") or str(int(began)), last.began + self._interval_s
         try:
@@ -224,22 +281,48 @@ class AppBackupRun:
         existing = {each.id[:8] for each in self._repository.snapshots}
         redundant = [each for each in old.redundant if each in existing]
         redundant += [old.last] if has_only_added and old.has_only_added else []
-        self._growth = _Growth(
-            new.snapshot_id[:8], new.total_files_processed, has_only_added, redundant
+        uncounted = None
+        if is_next and old.uncounted is not None:
+            uncounted = old.uncounted + new.files_new + old.files - new.files_unmodified
+        self._store_growth(
+            _Growth(
+                last=new.snapshot_id[:8],
+                files=new.total_files_processed,
+                has_only_added=has_only_added,
+                redundant=redundant,
+                uncounted=uncounted,
+            )
         )
+
+    def _store_growth(self, growth: _Growth) -> None:
+        self._growth = growth
         with suppress(OSError):
             write_file(self._growth_file, json.encode(self._growth), durable=False)
 
-    def remove_obsolete(self, now: float, *, is_urgent: bool = False) -> None:
-        """Remove what no restore within the retention needs, if enough has accumulated."""
-        start, saved = now - self._settings.retention_days * DAY_S, self._repository.part(FILES)
-        expired: list[ResticSnapshot] = []
-        is_due = is_urgent
-        for part in (saved, self._repository.part(CONFIGURATION)):
-            # A restore to the retention's start needs two earlier snapshots.
-            old = [each for each in part if each.began < start]
-            expired += old[:-2]
-            is_due |= any(each.began < start - DAY_S for each in old[2:3])
+    def _expired(self, now: float, days: int) -> list[ResticSnapshot]:
+        """Return the snapshots that no restore within a retention of `days` needs."""
+        repository = self._repository
+        start = retention.retention_start((each.began for each in repository.snapshots), now, days)
+        expired = []
+        for name in (FILES, CONFIGURATION, COUNTS):
+            part = repository.part(name)
+            count = retention.expired_count([each.began for each in part], start, now)
+            if name != COUNTS:  # A restore to the retention's start needs two earlier snapshots.
+                count = max(0, count - 1)
+            expired += part[:count]
+        return expired
+
+    def remove_obsolete(
+        self, now: float, *, is_urgent: bool = False, is_accepted: bool = False
+    ) -> None:
+        """Remove what no restore within the retention needs, if enough has accumulated.
+
+        Nothing expires during a shrinkage, unless that `is_accepted`.
+        """
+        saved = self._repository.part(FILES)
+        days = self._settings.retention_days
+        expired = self._expired(now, days) if is_accepted or not self._shrinkage() else []
+        is_due = is_urgent or bool(self._expired(now, days + 1))
         # The ends of a period stay. So does one snapshot in each hour, which limits the files from
         # later times that a restore adds.
         redundant = [

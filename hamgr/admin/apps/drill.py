@@ -64,14 +64,20 @@ def regular_files(directory: Path) -> list[Path]:
 
 
 def _find_named_file(copy: AppCopy, directory: str) -> None:
-    """Require a file that a restored row names, unless production lacks it too."""
+    """Require a file that a restored row names."""
     app = copy.app
     if query := app.profile.directory[directory].sample:
         with copy.network():
             name = query_as_owner(app, copy.secrets.value(DATABASE_PASSWORD), app.render(query))
         path = f"{directory}/{name}"
-        if name and os.path.exists(f"{app.files}/{path}") and not (copy.files / path).exists():
+        if not name or (copy.files / path).exists():
+            return
+        if os.path.exists(f"{app.files}/{path}"):
             raise AppError(f"the backups lack the file {path} of a row; run `hamgr app backup`")
+        raise AppError(
+            f"production and the latest backup lack the file {path} of a row; take it from "
+            "`hamgr app restore --copy`, or delete the row"
+        )
 
 
 def _compare(restored: Path, present: Path, target: float) -> bool:

@@ -78,7 +78,7 @@ class LostSite:
             version = saved.packages.get("hamgr")
             raise AppError(f"the saved configuration is not valid here; install hamgr {version}")
         site = max(int(time.time()), repository.site + 1)
-        return cls(access, texts, saved, config, repository.snapshots[-1].began, site)
+        return cls(access, texts, saved, config, repository.saved_at, site)
 
     @cached_property
     def tree(self) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The restic repository of an application's directories and configuration. Only root uses it.
 
-A snapshot's host is the application's identity, and its tags say what it contains. The methods
+A snapshot's host is the application's identity, and its tags say what it contains. The tag `serial`
+numbers the snapshots of each part, so that no clock decides which is the latest. The methods
 block, and raise AppError or OSError.
 """
 
@@ -12,13 +13,14 @@ import re
 import shutil
 import stat
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
-from itertools import groupby
+from itertools import groupby, pairwise
 from pathlib import Path
 
 from msgspec import Struct
@@ -31,13 +33,16 @@ from hamgr.config.apps.table import POSTGRESQL, AppBackup
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory
 from hamgr.model.database.backups import Period
+from hamgr.model.retention import ContentCount
+from hamgr.model.types import SECOND
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.times import format_period, format_time
 
 SUBDIRECTORY = "application"
 CACHE = Path("/var/cache/hamgr")
 FILES, CONFIGURATION = "files", "configuration"
-"""The values of the tag `part`."""
+COUNTS = "counts"
+"""The values of the tag `part`. A snapshot of COUNTS has a `ContentCount` in its tag `content`."""
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
 """Each restore has such a directory among the shared ones, with the replaced files in `old`."""
@@ -174,8 +179,35 @@ class AppRepository:
         return self.restic.snapshots()
 
     def part(self, name: str) -> list[ResticSnapshot]:
-        """Return the snapshots of FILES or of CONFIGURATION."""
-        return [each for each in self.snapshots if each.value("part") == name]
+        """Return the snapshots of FILES, CONFIGURATION or COUNTS, in order of writing."""
+        return sorted((each for each in self.snapshots if each.value("part") == name), key=_serial)
+
+    def next_serial(self, part: str) -> int:
+        """Return the tag `serial` for a new snapshot of a part."""
+        return max(map(_serial, self.part(part)), default=0) + 1
+
+    @property
+    def saved_at(self) -> float:
+        """When the latest backup began, as a Unix time. The repository must have one."""
+        return max(each.began for name in (FILES, CONFIGURATION) for each in self.part(name)[-1:])
+
+    def counts(self) -> list[ContentCount]:
+        """Return the stored numbers of files, in order of writing."""
+        return [decoded(each.value("content"), ContentCount) for each in self.part(COUNTS)]
+
+    def count_files(self, snapshot: str) -> dict[str, int]:
+        """Return how many files that are not empty a snapshot has in each saved directory."""
+        assert self.app is not None
+        counts = dict.fromkeys(self.app.saved_directories, 0)
+        # The list of a million files has 300 MB, so it is kept out of memory.
+        with tempfile.TemporaryFile(dir="/var/tmp") as listing:
+            self.restic.run("ls", "--no-lock", "--json", snapshot, stdout=listing, timeout_s=None)
+            listing.seek(0)
+            for line in listing:
+                node = decoded(line.decode(errors="replace"), _Node)
+                if node.type == "file" and node.size:
+                    counts[node.path.split("/")[1]] += 1
+        return counts
 
     @property
     def site(self) -> int:
@@ -209,7 +241,7 @@ class AppRepository:
         """Return the latest configuration of the site that owns the repository."""
         if not (saved := self.part(CONFIGURATION)):
             raise AppError(f"{self.restic.location} has no configuration; check the address")
-        last = max(saved, key=lambda each: (int(each.value("site")), each.time))
+        last = max(reversed(saved), key=lambda each: int(each.value("site") or 0))
         text = self.restic.run("dump", "--no-lock", last.id, f"/{CONFIGURATION_FILE}")
         return decoded(text, SavedConfiguration)
 
@@ -217,7 +249,7 @@ class AppRepository:
         """Return the periods in which each file that existed for `files_interval` is saved."""
         groups = groupby(self.part(FILES), lambda each: each.value("since"))
         runs = [[*run] for since, run in groups if since]
-        return [Period(int(run[0].began), int(run[-1].began)) for run in runs]
+        return sorted(Period(int(run[0].began), int(run[-1].began)) for run in runs)
 
     def version(self, target: float | None) -> str:
         """Return `AppReport.version` at a Unix time, or the latest. It is "" if it was unknown."""
@@ -231,7 +263,10 @@ class AppRepository:
         at, files = math.inf if target is None else target, self.part(FILES)
         if not self.app.saved_directories:
             return RestorePoint(at)
-        count = sum(int(each.began) <= at for each in files)
+        assert self.app.backup is not None
+        count = len(files)
+        if target is not None:
+            count = _written_until(files, target, self.app.backup.files_interval / SECOND)
         if not count:
             known = ", ".join(format_period(each.start, each.end) for each in self.periods())
             raise AppError(f"no backup has the files of that time; recoverable: {known or 'none'}")
@@ -241,6 +276,8 @@ class AppRepository:
         if newer and not (base.value("since") and base.value("since") == newer.value("since")):
             gap = format_period(int(base.began), int(newer.began))
             warning = f"no files were saved from {gap}; those that existed only then are missing"
+        if sum(each.start < at < each.end for each in self.periods()) > 1:
+            warning = "a clock was set back, so that time has occurred twice; check the files"
         return RestorePoint(at, base, older, newer, warning)
 
     def size(self, point: RestorePoint) -> tuple[int, int]:
@@ -316,6 +353,34 @@ class AppRepository:
         paths = (each.path for each in changes if each.modifier not in ("", "-"))
         # A name can contain wildcards, and bytes that JSON cannot represent.
         return [re.sub(r"(?a)[^\w/.-]", "?", path) for path in paths if not path.endswith("/")]
+
+
+def _serial(snapshot: ResticSnapshot) -> int:
+    return int(snapshot.value("serial") or 0)
+
+
+def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) -> int:
+    """Return how many of the snapshots, which are in order of writing, began up to a Unix time.
+
+    If a clock was set back, several snapshots seem to be the last before that time. The one in the
+    longest period around the time is chosen, because a clock is right for longer than it is wrong.
+    """
+
+    def rank(index: int) -> tuple[float, float]:
+        base = files[index]
+        since = base.value("since")
+        period = [each.began for each in files if since and each.value("since") == since]
+        period = period or [base.began]
+        is_around = at < period[-1] + (interval_s if base is files[-1] else 0)
+        return (period[-1] - period[0] if is_around else -1), base.began
+
+    times = [*(int(each.began) for each in files), math.inf]
+    candidates = [
+        index
+        for index, (began, following) in enumerate(pairwise(times))
+        if began <= at and not began <= following <= at
+    ]
+    return max(candidates, key=rank, default=-1) + 1
 
 
 def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]) -> None:

@@ -4,14 +4,18 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 from hamgr.databases.backup.monitor import FINISHED_FILE
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
+from hamgr.model import retention
 from hamgr.model.database.backups import REPEATED
+from hamgr.options.backup import BackupSettings
+from hamgr.options.schedule import next_time
 from hamgr.options.times import format_time
 
 WORKER_WAIT_S = 60.0
@@ -52,6 +56,30 @@ async def finish_backup(directory: Path, label: str, note: str = "") -> str:
     write_file(finished, note.encode(), durable=False)
     await wait(lambda: not finished.exists())
     return f"backup {label} is complete"
+
+
+def retention_start(table: BackupSettings, times: Iterable[float], now: float) -> float:
+    """Like `retention.retention_start`. With a weekly schedule, a backup counts for a week."""
+    interval_s: float = retention.DAY_S
+    if table.schedule:
+        runs = [next_time(table.schedule, table.time_zone, now)]
+        for _ in range(7):
+            runs.append(next_time(table.schedule, table.time_zone, runs[-1]))
+        interval_s = max(interval_s, min(later - earlier for earlier, later in pairwise(runs)))
+    return retention.retention_start(times, now, table.retention_days, interval_s)
+
+
+def with_shrinkage(result: str, shrinkage: retention.Shrinkage | None, progress: Progress) -> str:
+    """Report any shrinkage to the status, and return the job's result with it."""
+    if shrinkage is None:
+        return result
+    progress(shrinkage.job_value)
+    return shrinkage.added_to(result)
+
+
+def uncounted(error: ServerError) -> ServerError:
+    """Return the error of a job that has taken its backup, but could not compare the rows."""
+    return ServerError(f"the backup is complete, but none expires until rows are counted: {error}")
 
 
 def describe_drill(target: int, label: str, began: float) -> str:

@@ -30,6 +30,11 @@ def count(transactions: str) -> int:
     return sum(last - first + 1 for each in _parse(transactions).values() for first, last in each)
 
 
+def sources(transactions: str) -> list[str]:
+    """Return the sources that have a transaction in a set."""
+    return list(_parse(transactions))
+
+
 def _parse(text: str) -> dict[str, Intervals]:
     ranges: dict[str, list[tuple[int, int]]] = {}
     for entry in filter(None, "".join(text.lower().split()).split(",")):

@@ -20,6 +20,8 @@ BACKUP_JOB, DRILL_JOB = "{}-backup", "{}-restore-drill"
 """The names of a service's jobs."""
 REPEATED = "repeated"
 """An argument of these jobs: the operator made the request to an earlier primary."""
+DISCARD_FUTURE = "discard-future"
+"""An argument of the backup job: the operator confirms that the primary's clock is right."""
 
 
 class Backup(Struct, frozen=True, kw_only=True):

@@ -5,16 +5,20 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from msgspec import structs
 
+from hamgr.adapters.restic import Restic
 from hamgr.admin.apps import backup, repository
 from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
 from hamgr.admin.apps.secrets import AppError
 from hamgr.config.apps.application import URGENT
-from tests.support.file_backups import USER, SavedApplication
+from hamgr.model.database.backups import RECOVERABLE_UNTIL
+from hamgr.model.retention import ACCEPT_DELETION, DAY_S
+from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
@@ -126,7 +130,8 @@ def test_thinning_and_expiry_keep_every_time_restorable(
     assert len(thinned.part("files")) == 5 and thinned.periods() == periods
     for at, expected in states[2:6:1]:
         assert restored(own, at).items() >= expected.items()
-    own.job().remove_obsolete(time.time() + 16 * 86400)
+    own.retention = "1d"
+    own.job().remove_obsolete(time.time() + 2 * DAY_S, is_urgent=True)
     assert len(own.repository().part("files")) == 2
     assert restored(own, None).items() >= states[-1][1].items()
     assert own.repository().configuration().version == "1.0"
@@ -207,3 +212,95 @@ def test_each_change_since_a_snapshot_is_noticed(own: SavedApplication) -> None:
         script = f"cp -a {own.uploads} .; cd uploads; {change}"
         subprocess.run(["sh", "-ec", script], cwd=files, check=True)
         assert source.is_unchanged(snapshot, files) == (change == "true"), change
+
+
+@contextmanager
+def clock_ahead(days: int) -> Iterator[None]:
+    """libfaketime has no effect on a Go program, so restic is told the time."""
+    true_time = time.time
+    command = Restic.command
+
+    def dated(restic: Restic, name: str, *arguments: object) -> list[str]:
+        option = time.strftime("--time=%F %T", time.gmtime(time.time()))
+        return command(restic, name, *([option] if name == "backup" else []), *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time", lambda: true_time() + days * DAY_S)
+        patch.setattr(Restic, "command", dated)
+        yield
+
+
+def upload_many(own: SavedApplication) -> list[Path]:
+    (own.uploads / "2026").mkdir()
+    write(own, **{f"2026/{number}": "text" for number in range(100)})
+    return list((own.uploads / "2026").iterdir())
+
+
+@pytest.mark.affected("Backups")
+def test_deleted_files_suspend_the_expiry_until_they_are_accepted(own: SavedApplication) -> None:
+    own.retention = "1d"
+    files = upload_many(own)
+    assert not reports_shrinkage(own.back_up(CREATE))
+    complete = own.repository().part("files")[0]
+    for file in files[5:]:
+        file.unlink()
+    assert reports_shrinkage(own.back_up())
+    shutil.rmtree(repository.CACHE)  # The job moves to another node.
+    with clock_ahead(1):
+        assert reports_shrinkage(own.back_up(URGENT))
+    with clock_ahead(2):
+        assert reports_shrinkage(own.back_up(ALLOW_EMPTY))
+        assert complete in own.repository().snapshots
+        assert not reports_shrinkage(own.back_up(ACCEPT_DELETION))
+        assert complete not in own.repository().snapshots
+        assert not reports_shrinkage(own.back_up())
+
+
+def test_truncated_files_are_lost_until_they_are_put_back(own: SavedApplication) -> None:
+    files = upload_many(own)
+    own.back_up(CREATE)
+    for changed, text, is_lost in (
+        (files[:30], "", False),
+        (files[:60], "", True),
+        (files, "x", False),
+    ):
+        for file in changed:
+            file.write_text(text)
+        assert reports_shrinkage(own.back_up()) == is_lost
+
+
+def test_a_restore_may_return_to_fewer_files(own: SavedApplication) -> None:
+    upload_many(own)
+    own.back_up(CREATE)
+    (old := own.mount / f"{repository.RESTORE_PREFIX}1/old").mkdir(parents=True)
+    own.uploads.rename(old / "uploads")
+    own.uploads.mkdir()
+    write(own, early="text")
+    assert not reports_shrinkage(own.back_up())
+    shutil.rmtree(old.parent)
+    assert not reports_shrinkage(own.back_up())
+
+
+@pytest.mark.parametrize("days", [pytest.param(30, marks=pytest.mark.affected("Backups")), -30])
+def test_wrong_clock_keeps_the_history_and_the_latest_files(
+    own: SavedApplication, days: int
+) -> None:
+    write(own, file="first")
+    own.back_up(CREATE)
+    at = time.time()
+    own.back_up()
+    history = own.repository().snapshots
+    write(own, file="second")
+    own.version = "2.0"
+    with clock_ahead(days):
+        own.back_up()
+    assert restored(own, None) == {"file": "second"}
+    write(own, file="third")
+    own.version = "3.0"
+    assert any(RECOVERABLE_UNTIL in line for line in own.back_up())
+    source = own.repository()
+    assert {*history} <= {*source.snapshots}
+    assert source.configuration().version == "3.0"
+    assert source.point(time.time()).base == source.point(None).base
+    assert restored(own, None) == {"file": "third"}
+    assert restored(own, at) == {"file": "first"}

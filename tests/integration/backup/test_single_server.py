@@ -26,6 +26,7 @@ from hamgr.databases.runtime.system import run
 from hamgr.model.database.backups import (
     BACKUP_ERROR,
     BACKUP_NEEDED,
+    DISCARD_FUTURE,
     RECOVERABLE_FROM,
     RECOVERABLE_UNTIL,
     REPEATED,
@@ -35,6 +36,7 @@ from hamgr.model.database.backups import (
     TaskState,
 )
 from hamgr.model.database.summary import ARCHIVE_ERROR
+from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from hamgr.model.types import SECOND
 from hamgr.options.backup import DAY
 from hamgr.options.times import format_time
@@ -43,13 +45,16 @@ from tests.integration.install.nodes import wait_for
 from tests.integration.postgresql.cluster import DEBIAN_VERSION, WAIT_S, programs
 from tests.integration.postgresql.machine import Machine
 from tests.support import s3
+from tests.support.file_backups import reports_shrinkage
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 _AS_JOB = (
     # The server's user may be unable to read the checkout.
     "import asyncio, pwd, sys; from hamgr.databases.postgresql.backup import jobs; "
     "from hamgr.databases.runtime.system import change_user; "
-    "change_user(pwd.getpwnam('postgres')); "
+    "import os, time; now = time.time; ahead_s = int(os.environ.get('CLOCK_AHEAD_S', 0)); "
+    "time.time = lambda: now() + ahead_s; "
+    "import cronsim; change_user(pwd.getpwnam('postgres')); "
     "sys.exit(asyncio.run(jobs.main(*sys.argv[1:])))"
 )
 
@@ -105,14 +110,35 @@ class BackedUp(Machine):
 
     async def job(self, *arguments: str) -> bool:
         argv = (sys.executable, "-c", _AS_JOB, str(self.base / "hamgr-db"), *arguments)
-        return not await (await asyncio.create_subprocess_exec(*argv)).wait()
+        process = await asyncio.create_subprocess_exec(*argv, stdout=subprocess.PIPE)
+        self.output = (await process.communicate())[0].decode().splitlines()
+        print(self.output[-2:])  # noqa: T201 - pytest shows it after a failure
+        return not process.returncode
+
+    async def finds_shrinkage(self, *arguments: str) -> bool:
+        assert await self.job("backup", *arguments)
+        return reports_shrinkage(self.output)
+
+    def adjustable_server_clock(self) -> Path:
+        """Return a file with the offset of the server's clock, such as "+30d"."""
+        [library] = glob("/usr/lib/*/faketime/libfaketime.so.1")
+        clock = self.base / "clock"
+        clock.write_text("+0d")
+        wrappers = self.directory("bin")
+        for program in self.programs.iterdir():
+            if program.name != "postgres":
+                (wrappers / program.name).symlink_to(program)
+        (wrappers / "postgres").write_text(
+            f"#!/bin/sh\nLD_PRELOAD={library} FAKETIME_TIMESTAMP_FILE={clock} FAKETIME_NO_CACHE=1 "
+            f'FAKETIME_DONT_FAKE_MONOTONIC=1 exec {self.programs}/postgres "$@"'
+        )
+        (wrappers / "postgres").chmod(0o755)
+        self.programs = wrappers
+        return clock
 
     def advance_clock_of_jobs(self, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        [library] = glob("/usr/lib/*/faketime/libfaketime.so.1")
-        wrapper, program = self.base / "pgbackrest", shutil.which("pgbackrest", path=os.defpath)
-        wrapper.write_text(f'#!/bin/sh\nLD_PRELOAD={library} FAKETIME=+{days}d exec {program} "$@"')
-        wrapper.chmod(0o755)
-        monkeypatch.setenv("PATH", str(self.base), prepend=":")
+        """The times of the backups do not change, because pgBackRest asks the server."""
+        monkeypatch.setenv("CLOCK_AHEAD_S", str(days * DAY_S))
 
     async def task(self, kind: TaskKind, **fields: Any) -> TaskState:
         return await self.finish(new_task(kind, **fields))
@@ -316,19 +342,102 @@ async def test_backups_and_wal_expire_after_the_retention(
     machine: BackedUp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.backup["retention"] = 2 * DAY
+    clock = machine.adjustable_server_clock()
 
     async def back_up_after(days: int) -> int:
+        clock.write_text(f"+{days}d")
         machine.advance_clock_of_jobs(days, monkeypatch)
         assert await machine.job("backup", "full")
         return len((await machine.result(TaskKind.LIST)).backups)
 
     async with machine.backed_up():
         expired, [file] = machine.insert(1), machine.fill_wal(1)
-        assert [await back_up_after(1), await back_up_after(3)] == [2, 1]
+        # The pause counts for one day.
+        assert [await back_up_after(days) for days in (1, 20, 21)] == [2, 3, 3]
         await machine.wait_recoverable()
         await machine.wait(lambda own: own.details[RECOVERABLE_FROM] > format_time(expired))
         assert not any(machine.repository.rglob(f"{file}-*"))
         assert await machine.restore(expired)
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1]
+
+
+@pytest.mark.affected("Backups")
+@in_event_loop
+async def test_deleted_rows_suspend_the_expiry_until_they_are_accepted(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.backup["retention"] = DAY
+    async with machine.backed_up():
+        machine.query("INSERT INTO t SELECT generate_series(1, 2000)")
+        assert not await machine.finds_shrinkage()
+        [complete] = machine.repository.glob("backup/*/*F")
+        machine.query("DELETE FROM t WHERE n > 100")
+        assert await machine.finds_shrinkage("full")
+        machine.advance_clock_of_jobs(2, monkeypatch)
+        assert await machine.finds_shrinkage()
+        assert complete.exists()
+        assert not await machine.finds_shrinkage(ACCEPT_DELETION)
+        assert not complete.exists()
+
+
+@in_event_loop
+async def test_restored_data_may_have_fewer_rows(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        target = machine.insert(1)
+        machine.query("INSERT INTO t SELECT generate_series(1, 2000)")
+        assert not await machine.finds_shrinkage()
+        assert await machine.restore(target) == ""
+        await machine.take_needed_backup()
+        assert not reports_shrinkage(machine.output)
+
+
+@in_event_loop
+async def test_backup_is_taken_although_the_rows_cannot_be_compared(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        [counts] = machine.repository.glob("hamgr/*.rows")
+        counts.write_text("damaged")
+        assert not await machine.job("backup")
+        assert len((await machine.result(TaskKind.LIST)).backups) == 2
+
+
+@in_event_loop
+async def test_clock_that_was_ahead_keeps_the_history_and_the_latest_rows(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = machine.adjustable_server_clock()
+    async with machine.backed_up():
+        assert await machine.job("backup", "full")
+        history = {*machine.repository.glob("backup/*/*F")}
+        clock.write_text("+400d")
+        machine.advance_clock_of_jobs(400, monkeypatch)
+        assert await machine.job("backup")
+        machine.insert(1)
+        clock.write_text("+0d")
+        machine.advance_clock_of_jobs(0, monkeypatch)
+        target = machine.insert(2)
+        await machine.wait(lambda own: BACKUP_NEEDED in own.details)
+        assert not await machine.job("backup")
+        assert await machine.job("backup", DISCARD_FUTURE)
+        await machine.wait_recoverable()
+        assert {*machine.repository.glob("backup/*/*F")} == history
+        assert await machine.restore(target), "it would lack both rows"
+        assert await machine.job("drill")
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1, 2]
+
+
+@in_event_loop
+async def test_clock_that_is_behind_keeps_the_history_and_the_latest_rows(
+    machine: BackedUp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = machine.adjustable_server_clock()
+    async with machine.backed_up():
+        clock.write_text("-30d")
+        machine.advance_clock_of_jobs(-30, monkeypatch)
+        machine.insert(1)
+        assert not await machine.job("backup")
+        await machine.wait(lambda own: BACKUP_ERROR in own.details)
         assert await machine.restore(None) == ""
         assert machine.rows() == [1]
 

@@ -11,6 +11,8 @@ from click.testing import CliRunner
 from hamgr.admin.apps.install import AppChanges
 from hamgr.cli import app, app_backup, lost_site, screen
 from hamgr.model.database.backups import Period, TaskResult
+from hamgr.model.jobs import RunState
+from hamgr.model.retention import ACCEPT_DELETION
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -62,3 +64,14 @@ def test_recovery_asks_for_the_credentials_and_the_passphrase(monkeypatch):
         "encryption_key_file": "open sesame",
     }
     assert "hush" not in output and "sesame" not in output
+
+
+@pytest.mark.parametrize("options", [[], ["--accept-deletion"]])
+def test_deletion_is_accepted_for_files_and_database_only_on_request(monkeypatch, options):
+    config = valid(stored_text(TABLE + BACKUP, COMPLETE))
+    monkeypatch.setattr(AppChanges, "applied", lambda _: ("", config, 1))
+    jobs = Mock()
+    jobs.repeat_if_interrupted.return_value = Mock(state=RunState.SUCCEEDED, message="")
+    monkeypatch.setattr(app_backup, "jobs", jobs)
+    CliRunner().invoke(app.app, ["backup", *options], catch_exceptions=False)
+    assert [ACCEPT_DELETION in call.args[-2] for call in jobs.method_calls] == [bool(options)] * 4

@@ -11,8 +11,9 @@ from hamgr.cli import backup
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused
 from hamgr.control import ErrorCode
-from hamgr.model.database.backups import REPEATED
+from hamgr.model.database.backups import DISCARD_FUTURE, REPEATED
 from hamgr.model.jobs import Run, RunState, Trigger
+from hamgr.model.retention import ACCEPT_DELETION
 
 pytestmark = pytest.mark.quick
 
@@ -43,3 +44,11 @@ def test_only_an_interrupted_backup_is_repeated(monkeypatch, replies, wait_s, st
     monkeypatch.setattr(jobs, "SILENCE_S", wait_s)
     assert CliRunner().invoke(backup.backup, ["--full"], catch_exceptions=False).exit_code == status
     assert all(call.args[-1] == ("full", REPEATED) for call in start.call_args_list[1:])
+
+
+@pytest.mark.parametrize("argument", [ACCEPT_DELETION, DISCARD_FUTURE])
+def test_option_reaches_the_job(monkeypatch, argument):
+    run_job = Mock()
+    monkeypatch.setattr(backup, "_run_job", run_job)
+    CliRunner().invoke(backup.backup, [f"--{argument}"], catch_exceptions=False)
+    assert run_job.call_args.args[2] == (argument,)

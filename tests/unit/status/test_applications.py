@@ -12,6 +12,7 @@ from hamgr.config.apps.table import INITIALIZING, RUNNING
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.reasons import Code
 from hamgr.model.records import StopOrder
+from hamgr.model.retention import SHRINKAGE
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.status.applications import application_rows
@@ -99,6 +100,29 @@ def test_period_is_that_of_both_database_and_files(files_age_s, age_s):
     details = database.services[0].details
     period = [details["recoverable_from"], details["recoverable_until"]]
     assert period == [format_time(NOW - 12 * 86400), format_time(NOW - age_s)]
+
+
+@pytest.mark.parametrize(("group", "name"), [("crm-backup", "files"), ("crm-db", "db-backup")])
+def test_shrinkage_raises_an_alert_until_a_run_no_longer_reports_it(group, name):
+    healthy = observe()
+    jobs = {job.subject: job for job in healthy.agent.jobs}
+    files = jobs["crm-backup/files"]
+    run = replace(files.last_success, details=files.last_success.details | {SHRINKAGE: "a loss"})
+    jobs[f"{group}/{name}"] = replace(files, group=group, name=name, runs=(run,), last_success=run)
+    agent = replace(healthy.agent, jobs=tuple(jobs.values()))
+    status = build_status(StatusInputs.from_agent(agent))
+    [problem] = status.problems
+    assert problem.code is ProblemCode.DATA_SHRUNK
+    assert "hamgr app backup crm --accept-deletion" in problem.remedy
+    assert unhealthy_parts(status.applications[0]) == {"backups": "degraded"}
+    shrunk = PollResult(time=NOW, status=status, agent=agent, samples={})
+    policy = AlertPolicy("acme", 10)
+    firing, resolved = (
+        due.notice
+        for second in range(60)
+        for due in policy.update(shrunk if second < 30 else healthy, second)
+    )
+    assert "a loss" in firing.text and resolved.key == firing.key
 
 
 def test_missing_backups_and_files_without_a_backup_are_stated():

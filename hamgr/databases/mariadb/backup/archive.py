@@ -18,6 +18,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup.monitor import DISAPPEARED, describe_foreign
 from hamgr.databases.backup.programs import TIMEOUT_S, execute
 from hamgr.databases.backup.scratch import scratch_directory
+from hamgr.databases.bootstrap import transactions
 from hamgr.databases.mariadb import checks, state
 from hamgr.databases.mariadb.backup import binlog
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
@@ -31,6 +32,8 @@ from hamgr.files import write_file
 
 KEPT_S = 600
 """How long archived logs are kept. This covers the difference of the members' clocks."""
+RESTORED = "restored-"
+"""Each restore adds a transaction whose source has this prefix."""
 SERVICE_FILE = "service.json"
 _SLOWEST_BYTES_PER_S = 100_000
 _POLL_S = 0.2
@@ -46,6 +49,13 @@ class Ancestry(NamedTuple):
 
     history: str
     ancestors: str
+
+    @property
+    def restores(self) -> tuple[str, ...]:
+        """The sources that restores have added."""
+        return tuple(
+            each for each in transactions.sources(self.ancestors) if each.startswith(RESTORED)
+        )
 
     def foreign_histories(self, catalog: SnapshotCatalog) -> set[str]:
         """Return the histories in a repository that another cluster has written."""
@@ -172,7 +182,10 @@ class LogArchive:
         await run_blocking(self.require_logs)
         async with self.locked():
             catalog, history = await self.read_own(), (await run_blocking(self.ancestry)).history
-            entry = ArchiveEntry(end=binlog.new_marker(), time=int(time.time()), history=history)
+            now = int(time.time())
+            entry = ArchiveEntry(
+                end=binlog.new_marker(), time=now, history=history, era=catalog.era_at(now)
+            )
             await self.query(_MARKER, entry.end, entry.end)
             if (end := await run_blocking(lambda: binlog.locate(self.data, entry.end))) is None:
                 raise ServerError("cannot read the binary log; remove the option encrypt_binlog")

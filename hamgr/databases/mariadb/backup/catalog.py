@@ -2,6 +2,10 @@
 
 Each snapshot ends at a marker (see `binlog`). Logs also begin at one, so a backup reaches as far as
 logs link to it. No logs lead to restored data, so a time means the database as it was at that time.
+
+A new *era* begins whenever the writer's clock is behind the last snapshot. Times are compared only
+within an era, so a wrong clock does not change the order. A replay stops at the first transaction
+after its target, so a restore to a time also needs a backup of the same era.
 """
 
 import math
@@ -9,10 +13,11 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from hamgr.databases.backup import periods
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model import retention
 from hamgr.model.database.backups import Backup, Period
 
 
@@ -30,6 +35,14 @@ class ArchiveEntry(Struct, frozen=True, kw_only=True):
     size: int = 0
     is_final: bool = False
     """A backup ends at the same marker, so the next logs must begin there."""
+    era: int = 0
+    content: str = ""
+    """The `ContentCount` of a backup, in JSON."""
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """The key for the order of writing."""
+        return self.era, self.time
 
     @property
     def label(self) -> str:
@@ -48,23 +61,40 @@ class ArchiveEntry(Struct, frozen=True, kw_only=True):
 
 
 class SnapshotCatalog:
-    """The contents of a repository. All lists are ordered by time."""
+    """The contents of a repository. All lists are in order of writing."""
 
     def __init__(self, entries: Iterable[ArchiveEntry]) -> None:
-        self.entries = sorted(entries, key=lambda each: each.time)
+        self.entries = sorted(entries, key=lambda each: each.order)
         self.backups = [each for each in self.entries if not each.start]
         self.logs = {each.end: each for each in self.entries if each.start}
         self._following: defaultdict[str, list[ArchiveEntry]] = defaultdict(list)
         for log in self.logs.values():
             self._following[log.start].append(log)
         self.bases: dict[str, ArchiveEntry] = {}
-        """The oldest backup that reaches each marker."""
+        """The oldest backup of the same era that reaches each marker."""
         for backup in self.backups:
             pending = [backup]
             while pending:
                 if (end := pending.pop().end) not in self.bases:
                     self.bases[end] = backup
-                    pending += self._following[end]
+                    pending += (log for log in self._following[end] if log.era == backup.era)
+
+    def era_at(self, now: int) -> int:
+        """Return the era of a new entry with this Unix time."""
+        if not self.entries:
+            return 0
+        last = self.entries[-1]
+        return last.era + 1 if retention.is_future(last.time, now) else last.era
+
+    def of_era(self, era: int) -> "SnapshotCatalog":
+        """Return the catalog of one era."""
+        return SnapshotCatalog(each for each in self.entries if each.era == era)
+
+    @property
+    def counts(self) -> list[retention.ContentCount]:
+        """The numbers of rows in the backups."""
+        texts = (each.content for each in self.backups if each.content)
+        return [json.decode(text, type=retention.ContentCount) for text in texts]
 
     @property
     def periods(self) -> tuple[Period, ...]:
@@ -78,18 +108,23 @@ class SnapshotCatalog:
         usable = SnapshotCatalog(
             each for each in self.entries if each.start or label in ("", each.label)
         )
-        if not (known := usable.periods):
+        if target is None:
+            for entry in reversed(usable.entries):
+                if chain := usable._chain(entry.end, math.inf):
+                    return chain
+        known = usable.periods
+        if target is None or not known:
             raise ServerError(
                 f"the repository has no backup {label}".strip()
                 + " with the logs that it needs; see `hamgr database backups`"
             )
-        at = known[-1].end if target is None else target
-        for entry in usable.entries if target is not None else reversed(usable.entries):
-            if entry.time >= at and (chain := usable._chain(entry.end, at)):
+        for entry in sorted(usable.entries, key=lambda each: each.time):
+            chain = usable._chain(entry.end, target) if entry.time >= target else []
+            if chain and chain[0].era == entry.era:
                 return chain
-        raise periods.outside(at, known)
+        raise periods.outside(target, known)
 
-    def _chain(self, marker: str, at: int) -> list[ArchiveEntry]:
+    def _chain(self, marker: str, at: float) -> list[ArchiveEntry]:
         backups, logs = {each.end: each for each in self.backups if each.time < at}, []
         while marker not in backups:
             if marker not in self.logs:
@@ -98,12 +133,17 @@ class SnapshotCatalog:
             marker = logs[-1].start
         return [backups[marker], *reversed(logs)]
 
-    def expired(self, since: float) -> list[ArchiveEntry]:
+    def expired(self, since: float, now: float) -> list[ArchiveEntry]:
         """Return the entries that no restore to a time from `since` on needs."""
-        oldest = max((each.time for each in self.backups if each.time < since), default=-math.inf)
+        count = retention.expired_count([each.time for each in self.backups], since, now)
+        oldest = (0, 0)
+        if self.backups and self.backups[count].time < since:
+            oldest = self.backups[count].order
 
         def is_replaced(log: ArchiveEntry) -> bool:
-            is_needed = log.is_final or self._following.get(log.end)
-            return not is_needed and self._following[log.start][-1].time > log.time
+            if log.is_final or self._following.get(log.end):
+                return False
+            others = reversed(self._following[log.start])
+            return any(each.era == log.era and each.time > log.time for each in others)
 
-        return [e for e in self.entries if e.time < oldest or (e.start and is_replaced(e))]
+        return [e for e in self.entries if e.order < oldest or (e.start and is_replaced(e))]

@@ -1,6 +1,7 @@
 """The commands of the backup job and of the restore drill. They run on the writer, as its user.
 
-Usage: python -m hamgr.databases.mariadb.backup.jobs DIRECTORY (backup [full] [repeated] | drill)
+Usage: python -m hamgr.databases.mariadb.backup.jobs DIRECTORY
+    (backup [full] [repeated] [accept-deletion] | drill)
 """
 
 import asyncio
@@ -11,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec import json
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
@@ -29,12 +31,12 @@ from hamgr.databases.mariadb.backup.recovery import (
     program_error,
     require_space,
 )
+from hamgr.databases.mariadb.backup.rows import count_rows
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
-from hamgr.model.types import SECOND
-from hamgr.options.backup import DAY
+from hamgr.model import retention
 
 _PROGRAM = "mariadb-backup"
 _BEATS = "SELECT beats FROM hamgr.heartbeat"
@@ -52,17 +54,28 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
         job.require_request(arguments)
         await run_blocking(archive.restic.create)
     try:
+        content = retention.ContentCount(
+            counts=await run_blocking(lambda: count_rows(archive.settings)),
+            restores=(await run_blocking(archive.ancestry)).restores,
+            is_accepted=retention.ACCEPT_DELETION in arguments,
+        )
+    except ServerError as error:
+        with scratch(archive.settings, "backup") as directory:
+            label = await _store_backup(archive, directory, None, progress)
+        await job.finish_backup(archive.settings.run_directory, label)
+        raise job.uncounted(error) from None
+    try:
         # A repository that stalls would block the commits while mariadb-backup holds its lock, so
         # the backup is first written to a local disk.
         with scratch(archive.settings, "backup") as directory:
-            label = await _store_backup(archive, directory, progress)
+            label = await _store_backup(archive, directory, content, progress)
     except ResticError:
         with suppress(OSError):  # The repository may be full.
-            await _expire(archive)
+            await _expire(archive, content)
         raise
     result = await job.finish_backup(archive.settings.run_directory, label)
     progress("removing expired backups")
-    await _expire(archive)
+    shrinkage = await _expire(archive, content)
     try:
         async with archive.locked():  # A new snapshot would seem to lack its data.
             await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
@@ -71,10 +84,12 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
         raise ServerError(
             f"the repository fails its check; if that lasts, {remedy}: {error}"
         ) from None
-    return result
+    return job.with_shrinkage(result, shrinkage, progress)
 
 
-async def _store_backup(archive: LogArchive, directory: Path, progress: Progress) -> str:
+async def _store_backup(
+    archive: LogArchive, directory: Path, content: retention.ContentCount | None, progress: Progress
+) -> str:
     settings, target = archive.settings, f"--target-dir={directory / DATA}"
 
     async def run(*arguments: str) -> None:
@@ -109,7 +124,8 @@ async def _store_backup(archive: LogArchive, directory: Path, progress: Progress
         raise ServerError(f"{_PROGRAM} has omitted the table {min(omitted)}; repeat the backup")
     progress("storing the backup")
     size = await run_blocking(lambda: sum(each.stat().st_size for each in directory.rglob("*")))
-    await archive.store(replace(entry, start="", size=size), directory)
+    encoded = json.encode(content).decode() if content else ""
+    await archive.store(replace(entry, start="", size=size, content=encoded), directory)
     return entry.label
 
 
@@ -137,12 +153,21 @@ async def copy_safely(archive: LogArchive, copy: Callable[[], Awaitable[None]]) 
     return await was_protected()
 
 
-async def _expire(archive: LogArchive) -> None:
+async def _expire(
+    archive: LogArchive, present: retention.ContentCount
+) -> retention.Shrinkage | None:
+    """Remove what no restore needs. Return the shrinkage that keeps all backups, if any."""
     async with archive.locked():
-        since = time.time() - archive.table.retention_days * DAY / SECOND
-        if expired := [each.id for each in (await archive.read_own()).expired(since)]:
+        catalog = await archive.read_own()
+        shrinkage = retention.find_shrinkage([*catalog.counts, present], retention.ROW_UNIT)
+        now = time.time()
+        since = -math.inf
+        if shrinkage is None:
+            since = job.retention_start(archive.table, (each.time for each in catalog.backups), now)
+        if expired := [each.id for each in catalog.expired(since, now)]:
             with suppress(LockedRepository):  # The lock of a failed writer lasts half an hour.
                 await run_blocking(lambda: archive.restic.remove(expired))
+    return shrinkage
 
 
 async def drill(archive: LogArchive, progress: Progress) -> str:

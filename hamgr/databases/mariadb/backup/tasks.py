@@ -24,7 +24,13 @@ from hamgr.databases.bootstrap.membership import (
     SelfElectingMember,
     ServerPhase,
 )
-from hamgr.databases.mariadb.backup.archive import Ancestry, LogArchive, free_space, scratch
+from hamgr.databases.mariadb.backup.archive import (
+    RESTORED,
+    Ancestry,
+    LogArchive,
+    free_space,
+    scratch,
+)
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.backup.recovery import DATA, LogRecovery, require_space
 from hamgr.databases.mariadb.server import MariadbServer, Staged
@@ -39,7 +45,7 @@ from hamgr.databases.runtime.backup_tasks import (
 from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import sync_tree
-from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
+from hamgr.model.database.backups import Period, Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import Ballot
 from hamgr.model.database.summary import ARCHIVE_ERROR
 from hamgr.options.times import format_time
@@ -47,8 +53,6 @@ from hamgr.options.times import format_time
 log = logging.getLogger(__name__)
 
 FREE_SPACE_S = 10.0
-_RESTORED = "restored-"
-"""Each restore adds a transaction whose source has this prefix."""
 _KEPT_TABLES = (
     *("mysql.global_priv", "mysql.db", "mysql.tables_priv", "mysql.columns_priv"),
     *("mysql.procs_priv", "mysql.proxies_priv", "mysql.roles_mapping", "hamgr.writer"),
@@ -77,15 +81,15 @@ class LogMonitor(ArchiveMonitor):
             self._period, self._last_backup = None, 0
             await archive.create()
             catalog, entry = await archive.store_logs()
-        self._set_period(next(reversed(catalog.periods), None))
+        self._set_period(next(reversed(catalog.of_era(entry.era).periods), None))
         self._last_backup = catalog.backups[-1].time if catalog.backups else 0
         self._needs_backup, self._error = entry.end not in catalog.bases, ""
         if not catalog.backups:
             self._error = NO_BACKUP
         elif self._needs_backup:
             self._error = (
-                "no backup reaches the latest commits, because of a restore, or because this "
-                "member's logs do not continue the repository's; hamgr takes a new backup"
+                "no backup reaches the latest commits, because of a restore, a clock that was set "
+                "back, or a gap before this member's logs; hamgr takes a new backup"
             )
 
 
@@ -164,7 +168,7 @@ class MariadbBackups(BackupTasks):
         # A new history gets its ancestors only at the end of the bootstrap.
         if report.server.transactions and report.action is not Action.BOOTSTRAP:
             self._transactions = report.server.transactions
-        return Ballot(self._transactions.count(_RESTORED), 0)
+        return Ballot(self._transactions.count(RESTORED), 0)
 
     async def _execute(self, task: Task, progress: Progress) -> TaskResult:
         if task.kind is TaskKind.IGNORE:
@@ -179,12 +183,16 @@ class MariadbBackups(BackupTasks):
         listed = catalog.backups[-LISTED_MAX:]
         if task.kind is TaskKind.COPY:
             return await self._copy(archive, task, _choose(catalog, task, ancestry), progress)
+        periods = catalog.periods
         if task.kind is TaskKind.CHECK:
-            listed = _choose(catalog, task, ancestry)[:1]
+            chain = _choose(catalog, task, ancestry)
+            listed = chain[:1]
+            if task.target is None:  # The command shows the end, which must be the chain's.
+                periods = (Period(min(chain[0].time, chain[-1].time), chain[-1].time),)
             await run_blocking(lambda: require_space(archive.data, listed[0].size))
         return TaskResult(
             backups=tuple(each.describe() for each in listed),
-            periods=catalog.periods[-LISTED_MAX:],
+            periods=periods[-LISTED_MAX:],
             is_foreign=bool(ancestry and ancestry.foreign_histories(catalog)),
         )
 
@@ -255,7 +263,7 @@ class MariadbBackups(BackupTasks):
                 raise ServerError(OLD_SITE_RUNS)
             await self._archive_latest(archive)  # A later restore can then undo this one.
             # With the foreign histories among its ancestors, the data owns the repository.
-            sources = (*foreign, f"{_RESTORED}{secrets.token_hex(4)}")
+            sources = (*foreign, f"{RESTORED}{secrets.token_hex(4)}")
             await install(Staged(directory / DATA, ",".join(f"{each}:1" for each in sources)))
 
     def _keep_accounts(self, restored: MariadbSession) -> None:

@@ -32,6 +32,7 @@ from hamgr.databases.postgresql.programs import format_lsn, parse_lsn
 from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline_of
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Backup, Period
+from hamgr.model.retention import is_future
 from hamgr.options.times import format_time
 
 _SEGMENT = re.compile(r"(?m)\b([0-9A-F]{24})-[0-9a-f]{40}(\.(zst|gz|lz4|bz2))?$")
@@ -76,10 +77,18 @@ class Chain(NamedTuple):
     """The Unix time after which the WAL may create a tablespace, which a recovery refuses."""
 
     @property
+    def is_misdated(self) -> bool:
+        """Whether a clock was set back after the backup. Only its last commit can be restored."""
+        commit = self.last_commit
+        return commit is not None and is_future(self.backup.timestamp.stop, commit.time)
+
+    @property
     def period(self) -> Period | None:
         """The times to which the backup can be recovered. pgBackRest rounds its times down."""
         start = self.backup.timestamp.stop + 1
         end = math.ceil(self.last_commit.time) - 1 if self.last_commit else 0
+        if self.is_misdated:
+            return Period(end, end)
         end = int(min(end, self.limit))
         return Period(start, end) if start <= end else None
 
@@ -96,10 +105,18 @@ def _choose(chains: Iterable[Chain], target: float | None, label: str) -> Chain:
             f"the repository has no backup {label}".strip()
             + " with the WAL that it needs; see `hamgr database backups`"
         )
-    at = known[-1].end if target is None else target
-    if found := [c for c in usable if c.period and c.period.start <= at <= c.period.end]:
+    if target is None:
+        return max(usable, key=_progress)
+    dated = (each for each in usable if not each.is_misdated)
+    if found := [c for c in dated if c.period and c.period.start <= target <= c.period.end]:
         return max(found, key=lambda each: (each.lineage.timeline, each.backup.timestamp.stop))
-    raise periods.outside(at, known)
+    raise periods.outside(target, known)
+
+
+def _progress(chain: Chain) -> tuple[int, int, int]:
+    """Order the chains by their positions in the WAL, which no wrong clock affects."""
+    assert chain.last_commit is not None
+    return chain.lineage.timeline, chain.last_commit.offset, parse_lsn(chain.backup.lsn.stop or "")
 
 
 def describe(backup: BackupInfo) -> Backup:

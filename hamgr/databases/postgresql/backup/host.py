@@ -24,9 +24,12 @@ _POLL_S = 1.0
 
 
 async def request_backup(
-    files: ServerFiles, kind: str, progress: Progress, *, expire_first: bool
+    files: ServerFiles, kind: str, progress: Progress, *, kept_before: int | None, kept_after: int
 ) -> None:
-    """Wait for a backup of the type "full" or "diff". Raises ServerError or OSError."""
+    """Wait for a backup of the type "full" or "diff". Raises ServerError or OSError.
+
+    The numbers are those of the full backups that expiry keeps. None omits the first expiry.
+    """
     repository, layout, service = files.repository(), files.layout, files.service
     backup, path = repository.settings, f"hamgr/{repository.stanza}"
     port = backup.options.get("tls-server-port", TLS_PORT)
@@ -43,8 +46,8 @@ async def request_backup(
         )
     )
     name, began = secrets.token_hex(8), time.monotonic()
-    fields = (name, kind, backup.retention_days, service.node, port, files.settings.port)
-    lines = (*fields, layout.sockets, layout.data, "expire" if expire_first else "")
+    fields = (name, kind, kept_after, service.node, port, files.settings.port)
+    lines = (*fields, layout.sockets, layout.data, kept_before or "")
     request = "".join(f"{each}\n" for each in lines).encode()
     try:
         await repository.write_plain(f"{path}.request", request)

@@ -1,6 +1,7 @@
 """The commands of the backup job and of the restore drill. They run on the primary, as its user.
 
-Usage: python -m hamgr.databases.postgresql.backup.jobs DIRECTORY (backup [full] [repeated] | drill)
+Usage: python -m hamgr.databases.postgresql.backup.jobs DIRECTORY
+    (backup [full] [repeated] [accept-deletion] [discard-future] | drill)
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from hamgr.databases.backup import job
 from hamgr.databases.postgresql.archive_state import GAP, ArchiveState
-from hamgr.databases.postgresql.backup import host, scratch
+from hamgr.databases.postgresql.backup import expiry, host, scratch
 from hamgr.databases.postgresql.backup.catalog import Catalog
 from hamgr.databases.postgresql.backup.monitor import archive_commit
 from hamgr.databases.postgresql.backup.recovery import BackupRecovery
@@ -23,16 +24,20 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     WRONG_HOST,
     BackupInfo,
     ProgramError,
+    Stanza,
     execute,
     percentage,
 )
-from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
+from hamgr.databases.postgresql.pgbackrest.settings import KEEP_ALL, PERMIT_FILE
 from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.databases.postgresql.volumes import WAL
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model import retention
+from hamgr.model.database.backups import DISCARD_FUTURE
 from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
 
 ARCHIVE_WAIT_S = 300.0
 FULL_MARGIN_S = 600
@@ -50,21 +55,82 @@ async def back_up(
         await repository.create_stanza()
     if not await job.wait((files.directory / PERMIT_FILE).exists):
         raise ServerError("the primary does not archive its WAL; see `hamgr status`")
+    if stanza and DISCARD_FUTURE in arguments:
+        await expiry.discard_future(repository, stanza.backup, time.time())
+        stanza = await repository.read_stanza()
+    backups = stanza.backup if stanza else []
+    now = time.time()
+    _require_later(backups, now)
+    try:
+        counts = await _count(files, now, is_accepted=retention.ACCEPT_DELETION in arguments)
+    except ServerError as error:
+        label = await _store_backup(files, stanza, arguments, -math.inf, progress)
+        await job.finish_backup(files.directory, label, str(gap))
+        raise job.uncounted(error) from None
+    shrinkage = retention.find_shrinkage((each.content for each in counts), retention.ROW_UNIT)
+    start = -math.inf
+    if shrinkage is None:
+        # The counts also have the days whose backups the option `retention-diff` has removed.
+        times = [*(each.timestamp.stop for each in backups), *(each.time for each in counts)]
+        start = job.retention_start(repository.settings, times, now)
+    label = await _store_backup(files, stanza, arguments, start, progress)
+    expired = retention.expired_count([each.time for each in counts], start, now)
+    await expiry.write_counts(repository, counts[expired:])
+    result = await job.finish_backup(files.directory, label, str(gap))
+    return job.with_shrinkage(result, shrinkage, progress)
+
+
+def _require_later(backups: Sequence[BackupInfo], now: float) -> None:
+    """Explain why pgBackRest would refuse a backup: it orders them by their times.
+
+    This node cannot know which clock is wrong, so it must not remove the other backup.
+    """
+    latest = max((each.timestamp.start for each in backups), default=0)
+    if retention.is_future(latest, now):
+        raise ServerError(
+            f"a backup has the future time {format_time(latest)}; {expiry.CLOCK_REMEDY}"
+        )
+
+
+async def _count(files: ServerFiles, now: float, *, is_accepted: bool) -> list[expiry.DatedCount]:
+    """Return the repository's counts of the rows, followed by a new one."""
+    content = retention.ContentCount(
+        counts=await expiry.count_rows(files.local_conninfo),
+        restores=(str(await _last_restore(files)),),
+        is_accepted=is_accepted,
+    )
+    return [*await expiry.read_counts(files.repository()), expiry.DatedCount(now, content)]
+
+
+async def _store_backup(
+    files: ServerFiles,
+    stanza: Stanza | None,
+    arguments: Sequence[str],
+    start: float,
+    progress: Progress,
+) -> str:
+    """Return the label of a new backup. Expire what no restore from the time `start` on needs."""
+    repository = files.repository()
     own = [b for b in stanza.backup if b.database.id == stanza.db[-1].id] if stanza else []
     fulls = [each for each in own if each.type == "full"]
     damaged = await repository.incomplete_backups(fulls) if fulls else set()
     has_base = bool(fulls) and fulls[-1].label not in damaged and "full" not in arguments
     kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"
+    kept = expiry.fulls_to_keep(stanza.backup if stanza else [], damaged, start, time.time())
+    kept_after = min(kept + 1, KEEP_ALL) if kind == "full" else kept
     # pgBackRest expires only after a backup, for which a full repository has no room. It would
     # also remove an intact backup in favour of a damaged one.
     expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
     if expire_first:
         with suppress(ProgramError):
-            await execute(*repository.command, "expire", timeout_s=None)
+            await execute(
+                *repository.command, "expire", f"--repo1-retention-full={kept}", timeout_s=None
+            )
     try:
         await execute(
             # File times differ between the members, so only checksums show what has changed.
             *(*repository.command, "backup", f"--type={kind}", "--start-fast", "--delta"),
+            f"--repo1-retention-full={kept_after}",
             "--log-level-console=detail",
             timeout_s=None,
             on_line=percentage(f"taking a {kind} backup", progress),
@@ -72,18 +138,26 @@ async def back_up(
     except ProgramError as error:
         if error.status != WRONG_HOST:
             raise
-        await host.request_backup(files, kind, progress, expire_first=expire_first)
+        kept_before = kept if expire_first else None
+        await host.request_backup(
+            files, kind, progress, kept_before=kept_before, kept_after=kept_after
+        )
     stanza = await repository.read_stanza()
     if stanza is None or not stanza.backup:
         raise ServerError("the repository has lost the new backup; check its storage")
-    return await job.finish_backup(files.directory, stanza.backup[-1].label, str(gap))
+    return stanza.backup[-1].label
+
+
+async def _last_restore(files: ServerFiles) -> int:
+    """Return `Lineage.last_restore` of the running primary."""
+    with closing(PostgresqlSession(files.local_conninfo)) as session:
+        [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
+    return Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore
 
 
 async def _is_outdated(files: ServerFiles, full: BackupInfo) -> bool:
     """Return whether a full backup has page errors, is too old, or precedes the last restore."""
-    with closing(PostgresqlSession(files.local_conninfo)) as session:
-        [(name,)] = await session.query("SELECT pg_walfile_name(pg_current_wal_lsn())")
-    restored = Lineage.read(files.layout.data / WAL, timeline_of(name)).last_restore
+    restored = await _last_restore(files)
     due = full.timestamp.start + files.repository().settings.full_interval / SECOND - FULL_MARGIN_S
     return time.time() > due or bool(full.error) or timeline_of(full.archive.stop or "0") < restored
 

@@ -18,6 +18,7 @@ from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, ignore_advice, merge_periods
+from hamgr.databases.postgresql.backup.expiry import CLOCK_REMEDY
 from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import PREDECESSOR_FILE
@@ -34,6 +35,7 @@ from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline
 from hamgr.databases.promotion.model import SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
+from hamgr.model.retention import is_future
 
 log = logging.getLogger(__name__)
 
@@ -171,8 +173,17 @@ class BackupMonitor(ArchiveMonitor):
         """Decide whether a backup reaches the offset up to which the server has archived."""
         current = [c for c in chains if c.lineage == primary.lineage and c.end >= archived]
         periods = merge_periods(current or chains)
+        if (
+            self._period
+            and periods
+            and is_future(self._period.end, max(periods[-1].end, time.time()))
+        ):
+            # The clock was set back. A recovery to a time would stop at the commits with future
+            # times, so it needs a backup that follows them.
+            self._state.note_gap()
         self._set_period(periods[-1] if periods else None)
-        self._last_backup = chains[-1].backup.timestamp.stop if chains else 0
+        dated = [each for each in chains if not each.is_misdated]
+        self._last_backup = dated[-1].backup.timestamp.stop if dated else 0
         self._needs_backup = all(c.limit < math.inf for c in current) or self._state.has_gap
         self._error = self._verified_file = ""
         if not chains:
@@ -180,7 +191,7 @@ class BackupMonitor(ArchiveMonitor):
         elif self._needs_backup:
             self._error = (
                 "no backup reaches the latest commits, because of a gap in the WAL archive, a "
-                "restore or a new tablespace; hamgr takes a new backup"
+                "restore, a changed clock or a new tablespace; hamgr takes a new backup"
             )
         else:
             self._verified_file = primary.lineage.file_at(archived, primary.segment_bytes)
@@ -188,6 +199,11 @@ class BackupMonitor(ArchiveMonitor):
                 self._error = (
                     f"backup {current[-1].backup.label} has found pages with wrong checksums; "
                     "switch over, run `hamgr database reinit` for this node, and back up again"
+                )
+            elif current[-1].is_misdated:
+                self._error = (
+                    f"backup {current[-1].backup.label} has a future time, which prevents new "
+                    f"backups; {CLOCK_REMEDY}"
                 )
 
     async def _wait_for_replica(self, session: PostgresqlSession) -> None:

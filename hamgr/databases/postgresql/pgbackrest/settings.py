@@ -14,6 +14,8 @@ ARCHIVE_PARAMETERS = ("archive_mode", "archive_command", "archive_library")
 CONFIG_FILE, PERMIT_FILE, LOCK_FILE = "pgbackrest.conf", "archive-permit", "archive-lock"
 """Files in the directory of the generated configuration."""
 TLS_PORT = 8432
+KEEP_ALL = 9999999
+"""The highest value of `repo1-retention-full`. Only the backup job gives a lower one."""
 SECRET_OPTIONS = {
     "encryption_key_file": "repo1-cipher-pass",
     "s3_key_file": "repo1-s3-key",
@@ -44,8 +46,7 @@ def repository_options(
     options: dict[str, object] = {
         "repo1-path": url.path.rstrip("/") or "/",
         "repo1-bundle": True,
-        "repo1-retention-full-type": "time",
-        "repo1-retention-full": backup.retention_days,
+        "repo1-retention-full": KEEP_ALL,
         "repo1-cipher-type": "aes-256-cbc" if backup.encryption_key_file else "",
         "compress-type": "zst",
         "log-level-file": "off",

@@ -60,9 +60,18 @@ def test_earlier_backup_can_be_chosen():
 
 @pytest.mark.parametrize(("since", "start"), [(0, 11), (30, 11), (31, 31)])
 def test_expiry_keeps_the_retention(since, start):
-    expired = SnapshotCatalog(ENTRIES).expired(since)
+    expired = SnapshotCatalog(ENTRIES).expired(since, 100)
     assert ENTRIES[1] in expired
     assert SnapshotCatalog({*ENTRIES} - {*expired}).periods == (Period(start, 40), Period(61, 70))
+
+
+def test_clock_that_was_set_back_needs_a_new_backup_for_a_time_but_not_for_the_latest():
+    entries = [entry("", "a", 10), entry("a", "b", 9000)]
+    entries.append(entry("a", "c", 30, era=SnapshotCatalog(entries).era_at(30)))
+    catalog = SnapshotCatalog(entries)
+    assert [each.id for each in catalog.choose(None)] == ["a", "ac"]
+    assert "c" not in catalog.bases
+    assert catalog.expired(0, 30) == []
 
 
 def write_log(directory, number, last, time=0):
