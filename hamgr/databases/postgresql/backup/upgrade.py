@@ -16,6 +16,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.postgresql import collations, rebuild, segments, volumes
+from hamgr.databases.postgresql.backup import user_code
 from hamgr.databases.postgresql.backup.recovery import AUTO_FILE, ISOLATED, configure_server
 from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import ANALYZE_FILE, DEBIAN_PROGRAMS
@@ -130,9 +131,10 @@ class Conversion:
         for name in ("standby.signal", "postmaster.pid", AUTO_FILE):
             (old / name).unlink(missing_ok=True)
         control = await ControlData.read(layout.bin, old)
-        if not control.is_shut_down or (old / "backup_label").exists():
-            async with self._server(layout.bin, old):
-                pass
+        # This start also recovers a copy of the running server.
+        async with self._server(layout.bin, old) as conninfo:
+            async for session in collations.each_database(conninfo):
+                await user_code.block(session)
         self._progress("running pg_upgrade")
         options = [f"--wal-segsize={control.segment_bytes >> 20}", "--no-sync", "--no-locale"]
         options += [f"--waldir={self._wal_directory}"] if self._wal_directory else []
@@ -162,6 +164,8 @@ class Conversion:
         # This start also restores the wal_level that pg_resetwal has reset.
         async with self._server(self._programs, new) as conninfo:
             async for session in collations.each_database(conninfo):
+                await user_code.unblock(session)
+                # These commands run the code of each table as its owner.
                 await collations.reindex(session, is_upgrading=True)
                 await session.query("SET default_statistics_target = 1; ANALYZE", timeout_s=None)
         await run_blocking(self._complete)
@@ -228,6 +232,8 @@ def _explain(output: str, data: Path) -> str:
         text = file.read_text(errors="replace")
         details += re.findall(r"(?:ERROR|FATAL): .*", text)[:1]
     # This only selects the text to show.
+    if blocked := user_code.explain(" ".join(details)):
+        return blocked
     complaint = output.rpartition(" ok\n")[2]
     complaint = re.split("A list of|Consult the", complaint)[0]
     return " ".join(
