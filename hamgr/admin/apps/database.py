@@ -5,6 +5,7 @@ as unfinished while its marker role exists, and only such a database is ever dro
 """
 
 import os
+import pwd
 import subprocess
 import sys
 import time
@@ -215,9 +216,20 @@ def query_as_owner(app: Application, password: str, statement: str) -> str:
     """Return the rows of a statement that runs as the application's does. Raises AppError."""
     client = ["mariadb", "--no-defaults", "-sNr", f"--user={app.database_user}", app.database_name]
     client = ["psql", "-XAt", "--set=ON_ERROR_STOP=1"] if app.product == POSTGRESQL else client
-    environment = os.environ | client_environment(app, password)
+    # The application could have taken the port, and a false server can ask a client for files.
+    owner = pwd.getpwnam(app.user)
     result = subprocess.run(
-        client, input=statement, env=environment, capture_output=True, text=True, check=False
+        client,
+        input=statement,
+        env={"PATH": os.environ.get("PATH", os.defpath), **client_environment(app, password)},
+        user=owner.pw_uid,
+        group=owner.pw_gid,
+        extra_groups=None if os.getuid() else [],
+        start_new_session=True,
+        cwd="/",
+        capture_output=True,
+        errors="surrogateescape",
+        check=False,
     )
     if result.returncode:
         raise AppError(

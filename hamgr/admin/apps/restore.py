@@ -155,7 +155,9 @@ class StagedFiles:
                     new.rename(present)
             for directory in (self._old, self._new, self._root):
                 sync_directory(directory)
-            notes = (self._note.read_text(), f"the replaced files are in {self._old}")
+            # A second line of the note would be taken for a value of the job.
+            note = " ".join(self._note.read_text(errors="replace").split())
+            notes = (note, f"the replaced files are in {self._old}")
         return "; ".join(filter(None, notes))
 
     def discard(self) -> None:

@@ -1,7 +1,11 @@
 """The initialization drops only a database that it has left unfinished."""
 
+import os
+import pwd
 import re
+import tempfile
 from contextlib import suppress
+from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
@@ -38,9 +42,23 @@ def test_interrupted_attempt_with_another_name_costs_no_data(monkeypatch):
             database.initialize(app, database.LocalServer(app, None), {"database.password": "x"})
 
     monkeypatch.setattr(database.LocalServer, "sql", sql)
-    monkeypatch.setattr(database.subprocess, "run", lambda *_, **__: MagicMock(returncode=0))
+    monkeypatch.setattr(database, "await_pooler", MagicMock())
     install("sales", is_interrupted=True)
     install("sales")
     install("mistake", is_interrupted=True)
     install("sales")
     assert created == ["sales", "sales", "mistake"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_client_of_the_applications_port_has_nothing_of_root(monkeypatch):
+    with tempfile.TemporaryDirectory() as directory:
+        client = Path(directory, "mariadb")
+        client.write_text("#!/bin/sh\necho $(id -u) $(id -G) $SECRET")
+        client.chmod(0o755)
+        os.chmod(directory, 0o755)
+        monkeypatch.setenv("PATH", directory, prepend=":")
+        monkeypatch.setenv("SECRET", "of root")
+        shown = database.query_as_owner(MagicMock(user="nobody", database_name="crm"), "", "")
+    user = pwd.getpwnam("nobody")
+    assert shown == f"{user.pw_uid} {user.pw_gid}"

@@ -61,3 +61,11 @@ def test_unfinished_files_of_root_are_discarded_without_following_a_link(tmp_pat
                 files.discard()
             link.unlink(missing_ok=True)
         assert (other / "new").exists() and (tmp_path / "new").exists()
+
+
+def test_note_that_the_application_has_changed_stays_on_one_line(tmp_path):
+    user = pwd.getpwuid(os.geteuid()).pw_name
+    app = SimpleNamespace(user=user, files=str(tmp_path), profile=SimpleNamespace(directory=["a"]))
+    (tmp_path / ".hamgr-restore-1/new").mkdir(parents=True)
+    (tmp_path / ".hamgr-restore-1/note").write_bytes(b"\xff\nhamgr-value forged=1\n")
+    assert len(StagedFiles(app, "1").replace().splitlines()) == 1
