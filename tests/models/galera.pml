@@ -19,7 +19,7 @@
 #define UNLESS(bug, condition) (BUG == bug || (condition))
 mtype = {
   none, restored_without_founding, last_component_ignored, restore_not_counted, ancestors_dropped,
-  request_outlives_join, writer_before_copy
+  request_outlives_join, writer_before_copy, wait_ends_with_worker
 };
 
 #define BIT(n) (1 << (n))
@@ -80,6 +80,14 @@ inline join(n, donor) {
     fi
 }
 
+/* The request is in the worker's memory, and can also expire. The wait is stored with the data. */
+inline restart_worker(n) {
+  if
+  :: restoring == n -> restoring = NOBODY; was_passed_over = false
+  :: HAS(has_restored_data, n) -> awaits_copy = awaits_copy && BUG != wait_ends_with_worker
+  fi
+}
+
 inline member(n, a, b) {
   if
   :: last < COMMITS && HAS(group, n) && UNLESS(writer_before_copy, !awaits_copy) ->
@@ -88,7 +96,7 @@ inline member(n, a, b) {
        component[n] = (at[a] == last -> component[a] : component[b])
   :: HAS(group, n) -> group = group & ~BIT(n)
   :: HAS(group, n) && restoring == NOBODY && !is_installed -> restoring = n
-  :: restoring == n -> restoring = NOBODY; was_passed_over = false
+  :: restart_worker(n)
   :: join(n, a)
   :: join(n, b)
   :: bootstrap(n, BIT(n))

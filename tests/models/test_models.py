@@ -82,6 +82,7 @@ BUGS = {
     "ancestors_dropped": "galera",
     "request_outlives_join": "galera",
     "writer_before_copy": "galera",
+    "wait_ends_with_worker": "galera",
     "joined_unrecorded": "copies",
     "recorded_by_one": "copies",
     "recorded_without_mark": "copies",

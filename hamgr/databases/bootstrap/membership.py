@@ -149,6 +149,8 @@ class BootstrapObservation(Struct, frozen=True, kw_only=True, array_like=True):
     """The server works, but keeps failing new sessions for a cause of its own (M14)."""
     purged: str = ""
     """The transactions that the server can pass on only in a full copy, as far as that is known."""
+    awaits_copy: bool = False
+    """The data is marked as restored and not yet copied, so it must get no commit (M29)."""
 
 
 class BootstrapReport(Struct, frozen=True, kw_only=True, array_like=True):
@@ -393,9 +395,10 @@ class SelfElectingMember:
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
         self._restoring_until: Instant = 0
-        self.awaits_copy = False
-        """Only this member has the restored data, so it must not become the writer (M29)."""
-        self._peer_wanted_at = now - COPY_EXPECTED_FOR
+        self.may_end_wait = False
+        """The caller should remove the mark that `BootstrapObservation.awaits_copy` shows (M29)."""
+        # A new process has no reports yet, and must not conclude that no peer runs.
+        self._peer_wanted_at = now
         # An earlier process of this member may have given a consent. If this one joined a group at
         # once, the founder could use that consent to form a second group.
         self._bound_to, self._bound_until = "", now + CONSENT_TTL
@@ -542,7 +545,7 @@ class SelfElectingMember:
         if step is not None and step.action is Action.BOOTSTRAP and own.forced:
             keeper.accept_loss()
         obstacle = self.choice.problem or (_BEHIND if own.is_behind else self._error)
-        obstacle = obstacle or (AWAITS_COPY if self.awaits_copy else None)
+        obstacle = obstacle or (AWAITS_COPY if own.server.awaits_copy else None)
         if copies := self.awaited_copies(now):
             obstacle = f"waiting for a donor until the copy to {', '.join(copies)} is complete"
         mismatch = self._foreign(peers) or (_DIFFERS if _differs(own, peers.values()) else None)
@@ -550,7 +553,6 @@ class SelfElectingMember:
         self.report = replace(self.report, problem="; ".join(filter(None, problems)))
         if step is not None:
             self.report = replace(self.report, action=step.action, proposal="", consent="")
-            self.awaits_copy |= step.is_restore
             if step.action in _ENTERING:  # Otherwise the restore could discard later commits.
                 self._restoring_until = 0
         return step
@@ -581,7 +583,7 @@ class SelfElectingMember:
         is_primary = server.phase is ServerPhase.PRIMARY
         can_write = not (server.is_disk_full or self.stall.flush.is_stalled)
         is_usable = is_primary or (server.phase is ServerPhase.REPLICA and can_write)
-        is_usable = is_usable and not self.awaits_copy
+        is_usable = is_usable and not server.awaits_copy
         is_usable = is_usable and not (self._is_behind(now) or self.keeper.is_unverified)
         peers = self.peers(now)
         if is_usable and not (self._foreign(peers) or _differs(self.report, peers.values())):
@@ -640,7 +642,8 @@ class SelfElectingMember:
         if any(peer.is_wanted for peer in peers.values()):
             self._peer_wanted_at = now
         has_copy = any(peer.server.phase in WORKING for peer in peers.values())
-        self.awaits_copy &= not has_copy and now - self._peer_wanted_at < COPY_EXPECTED_FOR
+        is_alone = now - self._peer_wanted_at >= COPY_EXPECTED_FOR
+        self.may_end_wait = self.report.server.awaits_copy and (has_copy or is_alone)
 
     def _has_primary(self, now: Instant) -> bool:
         return any(peer.is_valid_primary for peer in self.peers(now).values())

@@ -66,6 +66,7 @@ class DataDirectory:
         self._standalone = path / "multi-master.info"
         self._previous, self._component = path / PREVIOUS, path / "hamgr-component"
         self._replaced = path / "hamgr-replaced"
+        self._uncopied = path / "hamgr-uncopied"
 
     def is_incomplete(self) -> bool:
         """Return whether the data is being created or replaced, or that was interrupted."""
@@ -95,6 +96,7 @@ class DataDirectory:
         """
         self._link({*entries} - {*self._cache_files()}, staged / kept)
         write_file(staged / self._replaced.name, known.encode())
+        write_file(staged / self._uncopied.name, b"")
         # Galera would take the data for that of a member which has stopped at the backup.
         write_file(staged / self._standalone.name, b"")
         self._discard_previous()
@@ -106,6 +108,17 @@ class DataDirectory:
     def replaced_transactions(self) -> str:
         """Return the transactions of restored data that has not begun its history yet, or ""."""
         return self._replaced.read_text() if self._replaced.exists() else ""
+
+    def awaits_copy(self) -> bool:
+        """Return whether the data is restored, and must be copied before a commit (rule M29).
+
+        Neither a state transfer nor a backup includes the file.
+        """
+        return self._uncopied.exists()
+
+    def end_wait_for_copy(self) -> None:
+        """Record that the restored data may get commits."""
+        self.remove(self._uncopied.name)
 
     def remove(self, pattern: str) -> None:
         """Delete the files that match a pattern."""

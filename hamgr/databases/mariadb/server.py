@@ -22,6 +22,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.bootstrap import transactions
 from hamgr.databases.bootstrap.data_record import Comparison, DataPosition, DataRecord
 from hamgr.databases.bootstrap.membership import (
+    AWAITS_COPY,
     WORKING,
     BootstrapObservation,
     BootstrapReport,
@@ -266,6 +267,7 @@ class MariadbServer(SelfElectingServer):
             is_only_vote=member.votes == 1,
             purged=purged.transactions,
             client_settings=self._client_settings,
+            awaits_copy=self.awaits_copy(),
         )
         if self.is_stalled or (self.role.is_blocked and not is_writer):
             problem = "applying has stalled; check the node's disk, table locks and schema changes"
@@ -553,7 +555,17 @@ class MariadbServer(SelfElectingServer):
 
     def switch_over(self) -> None:
         """Make this member the writer."""
+        if self.awaits_copy():
+            raise ServerError(AWAITS_COPY)
         self.role.take()
+
+    def awaits_copy(self) -> bool:
+        """Return whether restored data must be copied before a commit (rule M29). Blocks."""
+        return self._directory.awaits_copy()
+
+    def end_wait_for_copy(self) -> None:
+        """Let this member become the writer. Blocks, and raises OSError."""
+        self._directory.end_wait_for_copy()
 
     def maintain(self) -> None:
         """Restore the settings and the history if someone has changed them."""

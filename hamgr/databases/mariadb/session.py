@@ -60,6 +60,8 @@ class MariadbSession:
         self._connection: pymysql.Connection[Any] | None = None
         self.matched = 0
         """The number of rows that the last statement has matched."""
+        self.columns: list[str] = []
+        """The names of the columns of the last result."""
 
     def query(self, statement: str, *values: object, as_bytes: bool = False) -> Rows:
         """Execute a statement that may be repeated, and return its rows. Raises StatementError."""
@@ -68,6 +70,7 @@ class MariadbSession:
             with self._connect().cursor() as cursor:
                 cursor.connection.use_unicode = not as_bytes
                 self.matched = cursor.execute(statement, values or None)
+                self.columns = [each[0] for each in cursor.description or ()]
                 return list(cursor.fetchall())
         except pymysql.Error as error:
             number, message = error.args if len(error.args) == 2 else (0, repr(error))

@@ -73,6 +73,7 @@ class GaleraRuntime(SelfElectingRuntime):
         self._spawn(self._correct(lambda: server.role.is_due(server.state), server.role.correct))
         self._spawn(self._correct(stops_writer, server.role.unblock_applier))
         self._spawn(self._correct(has_wrong_timeout, lambda: server.suspicion.adjust(server.state)))
+        self._spawn(self._correct(lambda: self._member.may_end_wait, server.end_wait_for_copy))
         from hamgr.databases.mariadb.backup.tasks import MariadbBackups  # It needs PyMySQL.
 
         self._backups = backups = MariadbBackups(server, self._member, self._acting)

@@ -194,7 +194,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
     async def _promote(self, server: SelfElectingServer, switchover: bool) -> Result:
         error = ""
         self._changed_at = time.monotonic()
-        if switchover and not (self._is_primary() or self._member.awaits_copy):
+        if switchover and not self._is_primary():
             error = await self._switch_over(server)
         if self._is_primary():
             return Result(True, ObservedState.PROMOTED)

@@ -62,6 +62,7 @@ _READING = (TaskKind.LIST, TaskKind.CHECK, TaskKind.COPY)
 _ACCESS_CHECK_EVERY = 10
 """Each command of restic spends half a second on its key."""
 _POLL_S = 0.05
+_COPY_POLL_S = 0.5
 
 
 class LogMonitor(ArchiveMonitor):
@@ -231,6 +232,8 @@ class MariadbBackups(BackupTasks):
         )
 
     async def _restore(self, task: Task, progress: Progress) -> None:
+        if self._origin != task.origin:  # The operation repeats its task for a restarted worker.
+            await self._await_copy(progress)
         self._require_ready(task)
         loop = asyncio.get_running_loop()
 
@@ -270,9 +273,12 @@ class MariadbBackups(BackupTasks):
         with closing(MariadbSession(self._server.settings)) as present:
             for table in _KEPT_TABLES:
                 # The tables of a backup from before an upgrade have fewer columns.
-                names = (f"`{name}`" for name, *_ in restored.query(f"SHOW COLUMNS FROM {table}"))
-                for row in present.query(f"SELECT {', '.join(names)} FROM {table}"):
-                    restored.query(f"REPLACE {table} VALUES %s", row)
+                names = [name for name, *_ in restored.query(f"SHOW COLUMNS FROM {table}")]
+                # No name from the sandbox may become part of a statement for the real server.
+                for row in present.query(f"SELECT * FROM {table}"):
+                    values = dict(zip(map(str.lower, present.columns), row, strict=True))
+                    kept = tuple(values[name.lower()] for name in names)
+                    restored.query(f"REPLACE {table} VALUES %s", kept)
 
     async def _install(self, task: Task, staged: Staged, progress: Progress) -> None:
         """Have the member bootstrap the cluster with the staged data (rule M27)."""
@@ -294,11 +300,14 @@ class MariadbBackups(BackupTasks):
                 "`hamgr database status`, and repeat the command"
             )
         self._transactions = transactions.union((self._transactions, staged.transactions))
-        # A copy can take hours, and the operation would give up waiting for a writer (rule M29).
         self._installing = ""
-        progress(AWAITS_COPY)
-        while member.awaits_copy:  # noqa: ASYNC110
-            await asyncio.sleep(_POLL_S)
+        await self._await_copy(progress)
+
+    async def _await_copy(self, progress: Progress) -> None:
+        """A copy can take hours, and the operation would give up waiting for a writer (M29)."""
+        while await run_blocking(self._server.awaits_copy):
+            progress(AWAITS_COPY)
+            await asyncio.sleep(_COPY_POLL_S)
 
 
 def _target(task: Task) -> int | None:

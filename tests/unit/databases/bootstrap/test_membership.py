@@ -186,18 +186,6 @@ def test_join_is_abandoned_when_the_group_has_dissolved():
     assert joining.decide(0).action is Action.STOP
 
 
-def restored_founder():
-    peers = [replace(report(node, has="g:1"), is_wanted=True) for node in ("n2", "n3")]
-    founder = member(report("n1", has="g:1-2"), *peers)
-    founder.restore(0)
-    founder.decide(0)
-    for peer in peers:
-        founder.receive(replace(peer, consent=founder.report.proposal), 0)
-    assert founder.decide(0).is_restore
-    founder.completed(None, report("n1", ServerPhase.REPLICA, "g:1-3").server, 0)
-    return founder
-
-
 @pytest.mark.parametrize(
     ("phase", "is_wanted", "may_write"),
     [
@@ -208,12 +196,21 @@ def restored_founder():
     ],
 )
 def test_restored_founder_may_write_after_a_copy_or_if_none_is_coming(phase, is_wanted, may_write):
-    founder, scores = restored_founder(), []
+    """The worker has just started, and gets the first report after three seconds."""
+    founder = SelfElectingMember("n1", ("n1", "n2", "n3"), "run", 0)
+    restored = report("n1", ServerPhase.REPLICA, "g:1-3").server
+    founder.observe(replace(restored, awaits_copy=True))
+    is_eligible = []
     for now in range(0, 60 * SECOND, SECOND):
-        founder.receive(replace(report("n2", phase), is_wanted=is_wanted), now)
+        if now >= 3 * SECOND:
+            founder.receive(replace(report("n2", phase), is_wanted=is_wanted), now)
         founder.decide(now)
-        scores.append(founder.score(now)[0] >= 0)
-    assert (scores[0], scores[-1]) == (phase is ServerPhase.REPLICA, may_write)
+        if founder.may_end_wait:
+            founder.observe(restored)
+        is_eligible.append(founder.score(now)[0] >= 0)
+    assert not any(is_eligible[:3])
+    assert is_eligible[3] == (phase is ServerPhase.REPLICA)
+    assert is_eligible[-1] == may_write
 
 
 def simulate(seed):

@@ -114,7 +114,7 @@ def test_donor_discards_a_backup_during_which_the_schema_changed(
         assert asyncio.run(jobs.copy_safely(archive, AsyncMock(side_effect=error))) == is_kept
 
 
-@pytest.mark.parametrize("writes", range(5))
+@pytest.mark.parametrize("writes", range(6))
 def test_interrupted_installation_leaves_all_old_or_all_new_data(tmp_path, monkeypatch, writes):
     staged, data, remaining = tmp_path / ".work", DataDirectory(tmp_path), iter(range(writes))
     staged.mkdir()
@@ -137,10 +137,12 @@ def test_interrupted_installation_leaves_all_old_or_all_new_data(tmp_path, monke
         except StopIteration:
             pass
     data.roll_back(entries())
-    is_new = writes >= 3
+    is_new = writes >= 4
     assert {(tmp_path / name).read_text() for name in "ab"} == {"new" if is_new else "old"}
     assert data.has_run_standalone() == bool(data.replaced_transactions()) == is_new
     assert [each.read_text() for each in tmp_path.glob(".kept/*")] == ["old"] * 2 * is_new
+    data.forget_standalone()
+    assert DataDirectory(tmp_path).awaits_copy() == is_new
 
 
 @pytest.mark.parametrize(

@@ -96,6 +96,18 @@ def test_commits_wait_while_the_copies_fail(
     assert run.recover() == ""
 
 
+@REPLACEMENTS
+def test_commits_still_wait_after_a_restart_of_the_worker(
+    replace_data: Callable[[Adversary], object],
+) -> None:
+    fail_copies(run := started())
+    replace_data(run)
+    run.site.kill_worker("n1")
+    assert not commits_during(run, 3)
+    run.promote("n1")
+    assert not commits_during(run, 20) and member(run, "n1").is_primary
+
+
 def test_commits_still_wait_after_a_restart_of_the_primary() -> None:
     fail_copies(run := started())
     restore_on_primary(run)
