@@ -27,8 +27,12 @@ _REQUIRED: dict[str, Scalar] = {
 }
 _DEFAULTS: dict[str, Scalar] = {
     "bind_address": "*",
+    # With a binary log, only a superuser could create triggers and functions. That protects the
+    # replicas of a log of statements, but this log has rows, so no applier runs such code.
+    "log_bin_trust_function_creators": True,
     "log_slave_updates": True,
     "max_connect_errors": 2**32 - 1,
+    "secure_timestamp": "SUPER",  # Backups need it, and must not change what a client may do.
     "wsrep_auto_increment_control": False,
     "wsrep_mode": "REPLICATE_MYISAM,REPLICATE_ARIA",
     "wsrep_slave_threads": 4,
