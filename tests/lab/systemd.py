@@ -23,6 +23,7 @@ _SPAWN = (
     "--keep-unit",
     "--capability=CAP_NET_ADMIN",
     "--system-call-filter=mlock munlock",  # mongod aborts if it cannot lock memory.
+    "--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self",
     "--resolv-conf=off",
     "--timezone=off",
     "--link-journal=no",

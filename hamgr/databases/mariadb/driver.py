@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from hamgr.adapters.process import sandbox
 from hamgr.databases.backup.driver import BackupDriver, diagnose_secrets
 from hamgr.databases.mariadb import checks, options
 from hamgr.databases.mariadb.settings import MariadbSettings, arbitrator_node
@@ -94,6 +95,8 @@ class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSet
             if service.settings.backup and not shutil.which("restic"):
                 remedy = "install the package restic"
                 yield Diagnosis(service.key, "backup", "restic is not installed", remedy)
+            if service.settings.backup and not sandbox.is_supported():
+                yield Diagnosis(service.key, "backup", sandbox.UNSUPPORTED, sandbox.REMEDY)
 
     @classmethod
     def test_settings(

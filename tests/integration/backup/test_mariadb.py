@@ -5,12 +5,14 @@ With HAMGR_SITE, the site of that name is kept, and is used again by the next ru
 
 import json
 import os
+import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import datetime
 
+import pymysql
 import pytest
 
 from hamgr.model.database.backups import BACKUP_ERROR, RECOVERABLE_UNTIL, Period
@@ -24,6 +26,7 @@ from tests.integration.postgresql.writer import Commit
 from tests.soak.backups import KEY_FILE, PASSPHRASE, RESTORE_S, wrong_commits
 from tests.soak.database import Options, running
 from tests.support import s3
+from tests.support.databases.product import CLIENT_PASSWORD, CLIENT_USER
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
 
@@ -102,6 +105,21 @@ class BackedUp(Galera):
     def present_rows(self, node: Node) -> list[str]:
         return [row for (row,) in self.sql(node, ROWS)]
 
+    def change_schema(self) -> None:
+        """Create a trigger as the client, and a table whose comment looks like a statement."""
+        with pymysql.connect(
+            unix_socket=str(self.holder().run_directory / "mysqld/mysqld.sock"),
+            user=CLIENT_USER,
+            password=CLIENT_PASSWORD,
+            database="crm",
+            ssl_disabled=True,
+        ) as connection:
+            for statement in (
+                "CREATE OR REPLACE TABLE t(a serial) --\x01 /*!*/; CREATE DATABASE canary",
+                "CREATE TRIGGER noted AFTER INSERT ON t FOR EACH ROW DO 0",
+            ):
+                connection.cursor().execute(statement)
+
     def restore(self, to: str, *options: str) -> None:
         command = f"hamgr database restore crm --to {to} --yes {' '.join(options)}"
         print(self.holder().run(command, RESTORE_S))  # noqa: T201 - shown after a failure
@@ -178,9 +196,18 @@ def test_restore_outlasts_an_absent_member_and_a_power_cut_and_can_be_undone(clu
     assert not wrong_commits(cluster.present_rows(cluster.holder()), commits, before)
 
 
+def test_copy_and_drill_replay_the_clients_schema_changes(cluster: BackedUp):
+    cluster.change_schema()
+    at = cluster.moment()
+    assert not wrong_commits(cluster.rows_at(cluster.holder(), at), cluster.commits(), at)
+    cluster.holder().run("hamgr drill restore", RESTORE_S)
+
+
 def test_restored_data_gets_no_commit_until_a_second_member_has_it(cluster: BackedUp):
     founder, replicas = cluster.holder(), cluster.replicas()
+    cluster.change_schema()
     target, writer = cluster.moment(), cluster.writers[0]
+    command = f"hamgr database restore crm --to {format_time(target)} --yes"
     transfer = "/usr/bin/wsrep_sst_mariabackup"
 
     def is_waiting() -> bool:
@@ -190,8 +217,14 @@ def test_restored_data_gets_no_commit_until_a_second_member_has_it(cluster: Back
         node.run(f"chmod -x {transfer}")
     with ThreadPoolExecutor() as pool:
         try:
-            restore = pool.submit(cluster.restore, format_time(target))
+            restore = pool.submit(replicas[0].run, command, RESTORE_S)
             wait_for(is_waiting, "the restore", RESTORE_S)
+            workers = founder.processes("MariadbHandler")
+            assert workers
+            founder.signal(workers, signal.SIGKILL)
+            assert_no_commit(writer)
+            founder.run("systemctl restart hamgr")
+            wait_for(is_waiting, "the restarted member", RESTORE_S)
             assert_no_commit(writer)
             assert not restore.done()
         finally:
@@ -200,6 +233,8 @@ def test_restored_data_gets_no_commit_until_a_second_member_has_it(cluster: Back
         restore.result()
     cluster.wait_written()
     cluster.wait_replicating()
+    assert cluster.sql(founder, "SHOW TRIGGERS FROM crm")
+    assert not cluster.sql(founder, "SHOW DATABASES LIKE 'canary'")
 
 
 def test_total_power_cut_loses_nothing_and_a_new_backup_ends_the_gap(cluster: BackedUp):

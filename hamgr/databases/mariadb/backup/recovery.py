@@ -1,12 +1,12 @@
 """Restores a backup into a new directory, and replays the logs in a private server.
 
-That server has no network and no Galera, so it cannot act in the name of the real database. The
+That server has no network and no Galera, so it cannot act in the name of the real database. It
+repeats the application's schema changes with all privileges, and therefore runs in a sandbox. The
 coroutines raise ServerError or OSError.
 """
 
 import asyncio
 import re
-import shlex
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -15,12 +15,13 @@ from pathlib import Path
 from msgspec.structs import replace
 from pymysql.constants import CR
 
+from hamgr.adapters.process import sandbox
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.restic import ResticError
 from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.mariadb import options
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb.backup import applier, binlog
 from hamgr.databases.mariadb.backup.archive import LogArchive
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
@@ -32,6 +33,8 @@ from hamgr.options.times import format_time
 
 DATA, LOGS = "data", "logs"
 """The directories in the snapshot of a backup."""
+_EXPORTS = "exports"
+"""The only directory whose files a statement can name."""
 _REDO_BYTES = 128 << 20
 _PACKET_MAX = "--max_allowed_packet=1G"
 _POLL_S = 0.1
@@ -71,16 +74,23 @@ class PrivateServer:
         self.settings = replace(settings, data_directory=data, socket=socket, backup=None)
         self.client = ("mariadb", "--no-defaults", f"--socket={socket}", f"--user={settings.user}")
         own = dict.fromkeys(options.OTHER_DIRECTORIES, data) | {
-            "tmpdir": str(
-                directory
-            ),  # A starting server deletes the temporary tables that it finds.
+            # A starting server deletes the temporary tables that it finds.
+            "tmpdir": str(directory),
+            "secure_file_priv": str(directory / _EXPORTS),
             "pid_file": str(directory / "mysqld.pid"),
             "innodb_buffer_pool_size": "128M",  # The memory is meant for the real server.
             "innodb_flush_log_at_trx_commit": "0",
         }
         off = dict.fromkeys(("wsrep_on", "read_only", "general_log", "slow_query_log"), False)
+        # Other services can have the same user, and keep their secrets beside this one's.
+        run = settings.run_directory
+        hidden = {Path(settings.data_directory), run, *run.parent.glob("hamgr*")}
         self.command = (
-            *(settings.program, *options.offline(self.settings), *arguments({**own, **off})),
+            *sandbox.command(directory, sorted(hidden)),
+            *(settings.program, *options.offline(self.settings)),
+            *arguments({**own, **off, **applier.server_options(directory)}),
+            # The TLS key can be among the hidden files.
+            *("--skip_ssl", "--require_secure_transport=OFF"),
             *("--skip_log_bin", "--skip_log_error", _PACKET_MAX),
         )
 
@@ -115,6 +125,7 @@ class LogRecovery:
     ) -> None:
         progress(f"restoring backup {self._chain[0].label}")
         await self._fetch(self._chain[0], directory)
+        await run_blocking((directory / _EXPORTS).mkdir)
         # The server ignores the signal with which `execute` would end it if this process dies.
         argv = ("setpriv", "--pdeathsig", "KILL", "--", *server.command)
         process = asyncio.create_task(execute(*argv, timeout_s=None, error=program_error))
@@ -127,7 +138,7 @@ class LogRecovery:
                     progress(f"replaying logs: {number * 20 // len(self._chain) * 5}%")
                     if number:
                         await self._fetch(entry, directory / LOGS)
-                    if await self._replay(server, entry, directory):
+                    if await self._replay(session, entry, directory):
                         break
                 await run_blocking(lambda: finish(session))
                 with suppress(MariadbStatementError):  # The server may end the session first.
@@ -148,7 +159,7 @@ class LogRecovery:
                 damaged = f"the logs up to {at} are damaged or unreadable; choose an earlier time"
             raise ServerError(f"{damaged}, and take a new backup: {error}") from None
 
-    async def _replay(self, server: PrivateServer, entry: ArchiveEntry, directory: Path) -> bool:
+    async def _replay(self, session: MariadbSession, entry: ArchiveEntry, directory: Path) -> bool:
         """Apply and remove the fetched logs. Return whether they have reached the target."""
         logs = directory / LOGS
 
@@ -166,14 +177,7 @@ class LogRecovery:
             return start.offset, binlog.truncate(logs, stop) if stop else files, bool(stop)
 
         offset, files, has_reached = await run_blocking(select)
-        read = ("mariadb-binlog", "--no-defaults", "--skip-gtid-strict-mode", f"-j{offset}")
-        client = (*server.client, "--binary-mode", _PACKET_MAX)
-        script = f"{shlex.join([*read, *(each.name for each in files)])} | {shlex.join(client)}"
-        await execute(
-            *("env", "-C", logs, "bash", "-o", "pipefail", "-c", script),
-            timeout_s=None,
-            error=program_error,
-        )
+        await applier.apply(session, directory, files, offset)
         await run_blocking(lambda: shutil.rmtree(logs))
         return has_reached
 
