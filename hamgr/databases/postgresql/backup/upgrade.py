@@ -116,6 +116,7 @@ class Conversion:
         first = control.location("Latest checkpoint's REDO location") // size * size
         names = await run_blocking(lambda: segments.written(layout.data / WAL))
         wal = [layout.data / WAL / each for each in names if wal_file_offset(each, size) >= first]
+        wal += (layout.data / WAL).glob("*.history")  # A file can begin on an earlier timeline.
         omitted = (WAL, "pg_replslot", "log", "lost+found")
         entries = [each for each in layout.data.iterdir() if each.name not in omitted]
         for directory in (old, old / WAL, old / "pg_replslot"):
