@@ -9,6 +9,7 @@ This file is also the program that applies the restrictions, and imports only th
 
 import ctypes
 import errno
+import json
 import os
 import struct
 import sys
@@ -47,12 +48,16 @@ def is_supported() -> bool:
         return False
 
 
-def command(writable: Path, hidden: Iterable[Path]) -> tuple[str, ...]:
+def command(
+    writable: Path, hidden: Iterable[Path], readable: Iterable[Path] = ()
+) -> tuple[str, ...]:
     """Return the words to put before a command line, whose program then replaces the process.
 
-    The program cannot read the absolute paths `hidden`, except for `writable` within them.
+    The program cannot read the absolute paths `hidden`, except for the directory `writable` and the
+    files `readable` within them.
     """
-    return (sys.executable, "-IS", __file__, str(writable), *map(str, hidden), "--")
+    paths = json.dumps([writable, [*hidden], [*readable]], default=str)
+    return (sys.executable, "-IS", __file__, paths)
 
 
 def _visible(directory: Path, hidden: Collection[Path]) -> Iterator[os.DirEntry[str]]:
@@ -68,7 +73,7 @@ def _visible(directory: Path, hidden: Collection[Path]) -> Iterator[os.DirEntry[
                 yield entry
 
 
-def _restrict_files(writable: str, hidden: Collection[Path]) -> None:
+def _restrict_files(writable: str, hidden: Collection[Path], readable: Iterable[str]) -> None:
     handled = struct.pack("=Q", _ALL_ACCESS)
     ruleset = _system_call(_SYS_CREATE_RULESET, handled, len(handled), 0)
 
@@ -84,6 +89,9 @@ def _restrict_files(writable: str, hidden: Collection[Path]) -> None:
         with suppress(OSError):  # The entry has vanished, or is inaccessible anyway.
             listing = _READ_DIRECTORY if entry.is_dir() else 0
             allow(entry.path, _EXECUTE | _READ_FILE | listing)
+    for file in readable:
+        with suppress(FileNotFoundError):
+            allow(file, _READ_FILE)
     allow(os.devnull, _READ_FILE | _WRITE_FILE)
     allow(writable, _ALL_ACCESS & ~_EXECUTE)
     _system_call(_SYS_RESTRICT_SELF, ruleset, 0)
@@ -110,14 +118,13 @@ def _system_call(*arguments: int | bytes) -> int:
     return result
 
 
-def _main(writable: str, *words: str) -> None:
-    end = words.index("--")
-    argv = words[end + 1 :]
+def _main(paths: str, *argv: str) -> None:
+    writable, hidden, readable = json.loads(paths)
     if not is_supported():
         sys.exit(f"{UNSUPPORTED}; {REMEDY}")
     try:
         _restrict_calls()
-        _restrict_files(writable, {Path(each).resolve() for each in words[:end]})
+        _restrict_files(writable, {Path(each).resolve() for each in hidden}, readable)
         os.execvp(argv[0], argv)
     except OSError as error:
         sys.exit(f"cannot run {argv[0]} in a sandbox: {error}")

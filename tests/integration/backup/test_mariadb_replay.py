@@ -25,6 +25,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.drivers.units.processes import children
 from hamgr.options.backup import BackupSettings
 from tests.integration.install.nodes import wait_for
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
@@ -272,11 +273,11 @@ def test_backups_do_not_change_what_the_application_may_do(stopped: Source):
     assert [*permitted(has_backups=False)] == [*permitted(has_backups=True)]
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="limitations.md: L320")
+@known_limitation("L320")
 def test_string_in_a_schema_change_does_not_become_a_statement(source: Source):
     """MariaDB logs another sql_mode than the one with which it has parsed the statement."""
     source.as_application(
         "SET STATEMENT sql_mode = NO_BACKSLASH_ESCAPES, max_statement_time = "
         r"LENGTH('\') FOR CREATE DATABASE canary -- ') FOR CREATE TABLE t0(a int)"
     )
-    assert not source.restored("SHOW DATABASES LIKE 'canary'")
+    expect(not source.restored("SHOW DATABASES LIKE 'canary'"), "only the table is created")

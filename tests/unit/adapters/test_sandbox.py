@@ -20,6 +20,7 @@ pytestmark = [
     [
         ("open('public')", True),
         ("os.mkdir('data/own/a'); open('data/own/a/b', 'w')", True),
+        ("open('data/pem')", True),
         ("open('public', 'a')", False),
         ("open('new', 'w')", False),
         ("os.truncate('public', 0)", False),
@@ -35,9 +36,10 @@ def test_access(tmp_path, monkeypatch, code, is_allowed):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data/own").mkdir(parents=True)
     (tmp_path / "data/secret").touch()
+    (tmp_path / "data/pem").touch()
     (tmp_path / "public").touch()
     (tmp_path / "link").symlink_to("data")
-    confined = sandbox.command(tmp_path / "data/own", [tmp_path / "link"])
+    confined = sandbox.command(tmp_path / "data/own", [tmp_path / "link"], [tmp_path / "data/pem"])
     script = f"import os, socket\ntry: {code}\nexcept OSError: raise SystemExit(7)"
     argv = [sys.executable, "-IS", "-c", script]
     if not os.geteuid():  # With these capabilities, root may read the memory of any process.

@@ -84,13 +84,13 @@ class PrivateServer:
         off = dict.fromkeys(("wsrep_on", "read_only", "general_log", "slow_query_log"), False)
         # Other services can have the same user, and keep their secrets beside this one's.
         run = settings.run_directory
-        hidden = {Path(settings.data_directory), run, *run.parent.glob("hamgr*")}
+        real = Path(settings.data_directory)
+        hidden = {real, run, *run.parent.glob("hamgr*")}
+        certificates = real.glob("*.pem")  # The server does not start without its TLS files.
         self.command = (
-            *sandbox.command(directory, sorted(hidden)),
+            *sandbox.command(directory, sorted(hidden), certificates),
             *(settings.program, *options.offline(self.settings)),
             *arguments({**own, **off, **applier.server_options(directory)}),
-            # The TLS key can be among the hidden files.
-            *("--skip_ssl", "--require_secure_transport=OFF"),
             *("--skip_log_bin", "--skip_log_error", _PACKET_MAX),
         )
 
