@@ -35,9 +35,9 @@ _READ_DIRECTORY = 8
 _ALL_ACCESS = (1 << 14) - 1
 _SECCOMP_ALLOW = 0x7FFF0000
 _SECCOMP_ERRNO = 0x00050000
-_DENIED_CALLS = (b"connect", b"truncate")
+_DENIED_CALLS = {b"connect": errno.ECONNREFUSED, b"truncate": errno.EACCES}
 """That version of Landlock restricts neither. A Unix socket would admit the database's user as the
-superuser of the real database."""
+superuser of the real database. With another error, MariaDB would not replace a stale socket."""
 
 
 def is_supported() -> bool:
@@ -102,9 +102,9 @@ def _restrict_calls() -> None:
     library = ctypes.CDLL("libseccomp.so.2")
     library.seccomp_init.restype = ctypes.c_void_p
     context = ctypes.c_void_p(library.seccomp_init(_SECCOMP_ALLOW))
-    for name in _DENIED_CALLS:
+    for name, result in _DENIED_CALLS.items():
         number = library.seccomp_syscall_resolve_name(name)
-        if error := -library.seccomp_rule_add(context, _SECCOMP_ERRNO | errno.EACCES, number, 0):
+        if error := -library.seccomp_rule_add(context, _SECCOMP_ERRNO | result, number, 0):
             raise OSError(error, os.strerror(error))
     if error := -library.seccomp_load(context):
         raise OSError(error, os.strerror(error))
