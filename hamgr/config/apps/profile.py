@@ -196,7 +196,7 @@ class ProfileProxy(Struct, frozen=True, kw_only=True):
     """The longest time that a server may need to respond. In seconds, it is
     `{{response_timeout}}`."""
     queue_timeout: TimeSpan | None = None
-    """How long a request waits for a free worker. The default is `response_timeout`."""
+    """How long a request waits for a free worker. The default is at most 4 minutes."""
     sticky_sessions: bool = False
     """Keep each browser on one node."""
     directives: tuple[str, ...] = ()

@@ -186,6 +186,9 @@ class RequestQueue:
         is_early = f"{{ date(0,ms),sub(txn.hamgr_began) lt {self._queue_ms * 9 // 10} }}"
         yield f"http-after-response del-header {BUSY_HEADER} if {is_early}"
         yield f"http-after-response set-status 503 if {{ res.hdr({BUSY_HEADER}) -m found }}"
+        # One client's stalled uploads must not make the status say that workers are lacking.
+        yield f"http-request set-var(txn.hamgr_upload) req.hdr_cnt({_UPLOAD_HEADER})"
+        yield f"http-after-response del-header {BUSY_HEADER} if {{ var(txn.hamgr_upload) -m bool }}"
         yield f"use_backend {self.pool} if {{ stopping }}"
         yield f"use-server {Stage.UPLOADS} if {{ req.hdr({_UPLOAD_HEADER}) -m found }}"
         yield f"server {Stage.UPLOADS} {self._target(Stage.UPLOADS)} weight 0"

@@ -192,8 +192,8 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     """How many requests each backend works on at once. Further ones wait in a
     [queue](../how-to/overload.md), except those of `routes`. 0 means no limit."""
     queue_timeout: TimeSpan | None = None
-    """Time for which a request waits at a limit before it gets status 503. The default is
-    `response_timeout`."""
+    """Time for which a request waits at a limit before it gets status 503. The default is four
+    fifths of `response_timeout`, and at most 4 minutes."""
     queue_port: Annotated[int, Range(0, 65535)] = 0
     """A private port through which the proxies of a clone share one queue. Without it, each proxy
     applies `max_requests` by itself."""
@@ -216,7 +216,9 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     @property
     def queue_time(self) -> Duration:
         """`queue_timeout` or its default, in nanoseconds."""
-        return int(self.queue_timeout or self.response_time)
+        # Browsers give up after 5 minutes. With a longer queue, each request of a lasting overload
+        # would reach a server just as its user leaves, and none would succeed.
+        return int(self.queue_timeout or min(self.response_time, 300 * SECOND) * 4 // 5)
 
     @property
     def trusted_condition(self) -> str:

@@ -178,7 +178,8 @@ def test_request_that_waits_too_long_is_told_to_retry(app, body):
     occupy_workers(app, proxy)
     response = proxy.get(body=body)
     assert response.status == 503
-    assert response.getheader("Retry-After") and response.getheader(BUSY_HEADER)
+    assert response.getheader("Retry-After")
+    assert bool(response.getheader(BUSY_HEADER)) == (body is None)
 
 
 def test_abandoned_request_leaves_the_queue_but_keeps_its_worker(app):
