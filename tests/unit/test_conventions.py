@@ -305,7 +305,9 @@ def test_engine_and_simulator_use_no_clock_or_global_randomness(path: Path) -> N
 
 
 def test_every_module_has_a_docstring() -> None:
-    files = (*modules(), *modules(ROOT / "tests"))
+    # Odoo reads a manifest as one literal.
+    tests = (path for path in modules(ROOT / "tests") if path.name != "__manifest__.py")
+    files = (*modules(), *tests)
     undocumented = [
         short(path) for path in files if path.stat().st_size and not ast.get_docstring(parse(path))
     ]

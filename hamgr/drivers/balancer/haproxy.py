@@ -14,7 +14,7 @@ from pathlib import Path
 from zlib import crc32
 
 from hamgr.adapters.net.port_owner import tcp_connections
-from hamgr.drivers.balancer.haproxy_queue import SERVER_VARIABLE, RequestQueue, Sections, Stage
+from hamgr.drivers.balancer.haproxy_queue import SERVER_VARIABLE, HaproxyQueue, QueueStage, Sections
 from hamgr.drivers.balancer.haproxy_requests import RequestReceiver, log_lines
 from hamgr.drivers.balancer.messages import BalancerSetup
 from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool, candidates
@@ -87,10 +87,10 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         return self.settings.backend or self.setup.name
 
     @property
-    def _queue(self) -> RequestQueue | None:
+    def _queue(self) -> HaproxyQueue | None:
         if not self.settings.max_requests:
             return None
-        return RequestQueue(
+        return HaproxyQueue(
             pool=self._backend,
             server_count=len(candidates(self.settings.backends, self.setup.group)),
             settings=self.settings,
@@ -104,7 +104,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         settings, user = self.settings, self.user()
         # A request has a connection in each stage. If the users' connections could take all that
         # the process has, none of their requests would reach the next stage.
-        stages = len(Stage) + 1 if self._queue else 1
+        stages = len(QueueStage) + 1 if self._queue else 1
         header = [
             f"user {user.pw_name}",
             f"group {grp.getgrgid(user.pw_gid).gr_name}",
@@ -141,7 +141,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         backend += queue.pool_lines()
         routed = [_route_condition(route) for route in self.settings.routes]
         sections = {
-            f"listen {queue.name(Stage.USERS)}": [
+            f"listen {queue.name(QueueStage.USERS)}": [
                 *queue.connection_lines(),
                 *listener,
                 *directives,
@@ -290,7 +290,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         deadline = time.monotonic() + grace_s
         if grace_s and (queue := self._queue):
             with suppress(ProviderError):
-                self._command(f"disable frontend {queue.name(Stage.USERS)}")
+                self._command(f"disable frontend {queue.name(QueueStage.USERS)}")
                 wait_until(lambda: not self._queued(), grace_s / 2)
         super().stop(max(0.0, deadline - time.monotonic()))
 
@@ -365,7 +365,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         shared = self.setup.queue
         if not shared.peers or (queue := self._queue) is None:
             return
-        users = queue.name(Stage.USERS)
+        users = queue.name(QueueStage.USERS)
         for row in self._statistics(users):
             node = row["svname"]
             if node not in shared.peers:

@@ -47,7 +47,7 @@ _BUSY_PAGE = (
 )
 
 
-class Stage(StrEnum):
+class QueueStage(StrEnum):
     """The sections through which a request passes, in order."""
 
     USERS = auto()
@@ -70,21 +70,21 @@ def upload_limit(capacity: int) -> int:
 
 
 class _Limit(NamedTuple):
-    stage: Stage
-    next_stage: Stage
+    stage: QueueStage
+    next_stage: QueueStage
     buckets: int
     of_capacity: Callable[[int], int]
 
 
 _LIMITS = (
-    _Limit(Stage.UPLOADS, Stage.CLIENTS, _UPLOAD_BUCKETS, upload_limit),
-    _Limit(Stage.CLIENTS, Stage.TOTAL, _CLIENT_BUCKETS, client_limit),
-    _Limit(Stage.TOTAL, Stage.POOL, 1, lambda capacity: capacity),
+    _Limit(QueueStage.UPLOADS, QueueStage.CLIENTS, _UPLOAD_BUCKETS, upload_limit),
+    _Limit(QueueStage.CLIENTS, QueueStage.TOTAL, _CLIENT_BUCKETS, client_limit),
+    _Limit(QueueStage.TOTAL, QueueStage.POOL, 1, lambda capacity: capacity),
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class RequestQueue:
+class HaproxyQueue:
     """The queue of a proxy whose settings have `max_requests`."""
 
     pool: str
@@ -96,7 +96,7 @@ class RequestQueue:
     peers: Mapping[NodeName, str]
     """The addresses of the other nodes that share the queue."""
 
-    def name(self, stage: Stage) -> str:
+    def name(self, stage: QueueStage) -> str:
         """Return the name of a stage's section."""
         return f"{self.pool}:{stage}"
 
@@ -107,7 +107,7 @@ class RequestQueue:
 
     def worker_queues(self) -> list[str]:
         """Return the backends whose queues show a lack of workers. Stalled uploads do not."""
-        stages = (self.name(Stage.CLIENTS), self.name(Stage.TOTAL))
+        stages = (self.name(QueueStage.CLIENTS), self.name(QueueStage.TOTAL))
         return [f"{stage}-{count}" for stage in stages for count in range(1, self.server_count + 1)]
 
     def users_lines(self, route_conditions: Iterable[str]) -> Iterator[str]:
@@ -126,12 +126,12 @@ class RequestQueue:
         for node, address in self.peers.items():
             endpoint = format_endpoint(address, self.settings.queue_port)
             yield f"server {node} {endpoint} send-proxy-v2 check inter 1s disabled"
-        yield f"server {self.name(Stage.ENTRY)} {self._target(Stage.ENTRY)}"
+        yield f"server {self.name(QueueStage.ENTRY)} {self._target(QueueStage.ENTRY)}"
 
     def connection_lines(self) -> Iterator[str]:
         """Yield the beginning of that listener, which gives one client half of its connections."""
         settings = self.settings
-        table = self.name(Stage.ENTRY)  # The directives may define the listener's own table.
+        table = self.name(QueueStage.ENTRY)  # The directives may define the listener's own table.
         untrusted = f" if !{settings.trusted_condition}" if settings.trusted_proxies else ""
         yield f"maxconn {settings.max_connections}"
         yield f"tcp-request connection track-sc2 src,ipmask(32,64) table {table}{untrusted}"
@@ -152,11 +152,11 @@ class RequestQueue:
 
     def sections(self) -> Sections:
         """Return the stages between the users' listener and the backend `pool`."""
-        sections = {f"listen {self.name(Stage.ENTRY)}": [*self._entry_lines()]}
+        sections = {f"listen {self.name(QueueStage.ENTRY)}": [*self._entry_lines()]}
         for limit in _LIMITS:
             sections |= self._limit_sections(limit)
-        sections[f"frontend {self.name(Stage.POOL)}"] = [
-            *self._listening_lines(Stage.POOL),
+        sections[f"frontend {self.name(QueueStage.POOL)}"] = [
+            *self._listening_lines(QueueStage.POOL),
             "mode http",
             # `users` replaces this answer with its own page, which the directives can change.
             f"http-error status 503 content-type text/plain string - hdr {_UNAVAILABLE_HEADER} 1",
@@ -165,7 +165,7 @@ class RequestQueue:
         return sections
 
     def _entry_lines(self) -> Iterator[str]:
-        yield from self._listening_lines(Stage.ENTRY)
+        yield from self._listening_lines(QueueStage.ENTRY)
         clients = 4 * self.settings.max_connections
         yield f"stick-table type ipv6 size {clients} expire 10s store conn_cur"
         if self.peers:
@@ -190,9 +190,9 @@ class RequestQueue:
         yield f"http-request set-var(txn.hamgr_upload) req.hdr_cnt({_UPLOAD_HEADER})"
         yield f"http-after-response del-header {BUSY_HEADER} if {{ var(txn.hamgr_upload) -m bool }}"
         yield f"use_backend {self.pool} if {{ stopping }}"
-        yield f"use-server {Stage.UPLOADS} if {{ req.hdr({_UPLOAD_HEADER}) -m found }}"
-        yield f"server {Stage.UPLOADS} {self._target(Stage.UPLOADS)} weight 0"
-        yield f"server {Stage.CLIENTS} {self._target(Stage.CLIENTS)}"
+        yield f"use-server {QueueStage.UPLOADS} if {{ req.hdr({_UPLOAD_HEADER}) -m found }}"
+        yield f"server {QueueStage.UPLOADS} {self._target(QueueStage.UPLOADS)} weight 0"
+        yield f"server {QueueStage.CLIENTS} {self._target(QueueStage.CLIENTS)}"
 
     def _limit_sections(self, limit: _Limit) -> Sections:
         """Return a stage with one backend for each number of servers that can be up."""
@@ -225,11 +225,11 @@ class RequestQueue:
         yield from ("option http-server-close", "option abortonclose", "timeout connect 2s")
         yield f"timeout server {self._patience_ms}ms"
 
-    def _listening_lines(self, stage: Stage) -> Iterator[str]:
+    def _listening_lines(self, stage: QueueStage) -> Iterator[str]:
         yield f"bind unix@{self.directory / stage} accept-proxy user {self.user} mode 600"
         yield f"timeout client {self._patience_ms}ms"
 
-    def _target(self, stage: Stage) -> str:
+    def _target(self, stage: QueueStage) -> str:
         return f"unix@{self.directory / stage} send-proxy-v2"
 
     @property
