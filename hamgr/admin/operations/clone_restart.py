@@ -6,7 +6,7 @@ from functools import partial
 
 from hamgr.admin.operations.execution import OperationAttempt, OperationError, find_request
 from hamgr.admin.operations.procedure import cluster_of, is_down, standby_nodes, started_group
-from hamgr.model.types import SECOND, GroupName, InstanceState, NodeName, RequestKind
+from hamgr.model.types import SECOND, CheckState, GroupName, InstanceState, NodeName, RequestKind
 from hamgr.status.inputs import StatusInputs
 
 RETRY_S = 10.0
@@ -69,10 +69,13 @@ class CloneRestart:
         nodes = [name for name in spec.nodes if name not in standby_nodes(inputs)]
         if not nodes and not self.node:
             raise OperationError("all of its nodes are in standby; run `hamgr resume NODE` first")
+        nodes.sort(key=partial(self._is_excluded, inputs), reverse=True)
         return [self.node] if self.node else sorted(nodes, key=partial(self._works, inputs))
 
     def serves(self, inputs: StatusInputs, node: NodeName) -> bool:
         """Return whether a node's instance works, and no balancer still waits for its checks."""
+        if self._is_excluded(inputs, node):
+            return False
         states = self._backend_states(inputs, node).values()
         return self._works(inputs, node) and "starting" not in states
 
@@ -117,7 +120,10 @@ class CloneRestart:
         """Return why a node must not restart yet. At least one of the `others` must serve."""
         if is_down(inputs, node):
             raise _NodeLostError
-        for name in [each for each in others if not is_down(inputs, each)] or others:
+        remaining = [each for each in others if not is_down(inputs, each)] or others
+        if remaining and all(self._is_excluded(inputs, each) for each in remaining):
+            return f"{self.group} fails its checks on {', '.join(remaining)}"
+        for name in remaining:
             if not self._works(inputs, name):
                 return f"{self.group} does not work on {name}"
         broken = self._broken_balancer(inputs, node) if others else ""
@@ -166,6 +172,21 @@ class CloneRestart:
             )
             and "down" not in self._backend_states(inputs, node).values()
         )
+
+    def _is_excluded(self, inputs: StatusInputs, node: NodeName) -> bool:
+        """Return whether only other instances pass their `pool_checks` (rule 12.25).
+
+        Such an instance is up, but its users would get errors if it became the last one.
+        """
+        checked = set()
+        unverified = set()
+        for name, agent in inputs.agents.items():
+            for check in agent.checks:
+                if check.selects_backends and check.group == self.group:
+                    checked.add(name)
+                    if check.state is not CheckState.PASSING:
+                        unverified.add(name)
+        return node in unverified and unverified != checked
 
     def _backend_states(self, inputs: StatusInputs, node: NodeName) -> dict[str, str]:
         """Return the state that each running balancer reports for a node's instance."""

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from hamgr.admin.operations.clone_restart import CloneRestart
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.admin.operations.groups import (
     RestartGroup,
@@ -11,8 +12,8 @@ from hamgr.admin.operations.groups import (
     StopCluster,
     StopGroup,
 )
-from hamgr.model.types import SECOND, Role
-from hamgr.ports import ServiceDetails
+from hamgr.model.types import SECOND, CheckState, Role
+from hamgr.ports import CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from tests.unit.admin.operations.outcomes import done
@@ -49,6 +50,30 @@ def test_rolling_restart_waits_for_a_balancer_that_reports_no_backends(start, re
     cluster.amend_status = amend
     assert cluster.operate(RestartGroup("app")).state == "failed"
     assert len(cluster.nodes_logging("RUN stop")) == restarts
+
+
+@pytest.mark.parametrize(
+    ("broken", "is_cured", "restarted"),
+    [
+        (["n2", "n3"], False, ["n2", "n3"]),
+        (["n2", "n3"], True, ["n2", "n3", "n1"]),
+        (["n1", "n2", "n3"], False, ["n1", "n2", "n3"]),
+    ],
+)
+def test_rolling_restart_spares_the_last_instance_that_passes(start, broken, is_cured, restarted):
+    def amend(status):
+        cured = cluster.nodes_logging("RUN stop") if is_cured else []
+        fails = status.node in broken and status.node not in cured
+        state = CheckState.FAILING if fails else CheckState.PASSING
+        check = CheckStatus(name="c", kind="http", group="app", state=state, selects_backends=True)
+        return replace(status, checks=(check,))
+
+    cluster = start(groups="app", services="s:unit", clone="app")
+    cluster.amend_status = amend
+    inputs = StatusInputs.from_agent(cluster.status(None))
+    assert CloneRestart("app").serves(inputs, "n2") == ("n1" in broken)
+    cluster.operate(RestartGroup("app"))
+    assert cluster.nodes_logging("RUN stop") == restarted
 
 
 def test_stop_includes_dependents_and_replicas_and_is_never_healthy(start):
