@@ -77,6 +77,11 @@ def restore_files(repository: AppRepository, point: RestorePoint, directory: Pat
             "example by deleting the replaced data that `hamgr doctor` lists"
         )
     repository.restore(point, directory)
+    app = repository.app
+    assert app is not None
+    # A directory without backups starts anew, and may need the .htaccess file of its software.
+    for name in app.profile.directory.keys() - app.saved_directories:
+        shipped.fill(app, directory, name)
 
 
 class StagedFiles:
@@ -123,9 +128,6 @@ class StagedFiles:
             self._directory.mkdir(0o700, exist_ok=True)
         show("restoring the files")
         restore_files(repository, point, self._new)
-        # A directory without backups starts anew, and may need the .htaccess file of its software.
-        for name in app.profile.directory.keys() - app.saved_directories:
-            shipped.fill(app, self._new, name)
         with as_user(self._user):
             # A session of the replaced data could belong to another user of the restored one.
             for name in app.profile.directory:

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.admin.apps import database, shipped
+from hamgr.admin.apps import database, restore, shipped
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import occupied_paths
@@ -89,3 +89,14 @@ def test_directory_in_the_image_of_an_overlay_is_set_aside(
     monkeypatch.setattr(os, "rename", rename)
     NodeFiles("crm", tmp_path).keep_shipped(["/data"])
     assert read(Path(app.shipped_paths["data"])) == FILES and not (tmp_path / "data").exists()
+
+
+def test_restore_or_copy_starts_a_directory_without_backups_with_the_files(
+    app: Application, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(Application, "saved_directories", [])
+    monkeypatch.setattr(restore, "copy_reserve", lambda _: 0)
+    write(Path(app.shipped_paths["data"]), FILES)
+    repository = Mock(app=app, size=lambda _: (0, 0), restore=lambda _, target: target.mkdir())
+    restore.restore_files(repository, Mock(), tmp_path / "copy")
+    assert read(tmp_path / "copy/data") == FILES
