@@ -32,6 +32,9 @@ _DEFAULTS: dict[str, Scalar] = {
     "log_bin_trust_function_creators": True,
     "log_slave_updates": True,
     "max_connect_errors": 2**32 - 1,
+    # The server's user can read the keys of the backups and of Galera, so no statement may name a
+    # file. LOAD DATA LOCAL still works.
+    "secure_file_priv": os.devnull,
     "secure_timestamp": "SUPER",  # Backups need it, and must not change what a client may do.
     "wsrep_auto_increment_control": False,
     "wsrep_mode": "REPLICATE_MYISAM,REPLICATE_ARIA",

@@ -273,6 +273,14 @@ def test_backups_do_not_change_what_the_application_may_do(stopped: Source):
     assert [*permitted(has_backups=False)] == [*permitted(has_backups=True)]
 
 
+def test_superuser_of_the_real_server_cannot_load_a_key(source: Source):
+    key = source.base / "key"
+    key.write_text("1\tsecret\n")
+    with pytest.raises(MariadbStatementError):
+        source.root.query(f"LOAD DATA INFILE '{key}' INTO TABLE crm.t")
+    assert source.restored("SELECT * FROM crm.t") == []
+
+
 @known_limitation("L320")
 def test_string_in_a_schema_change_does_not_become_a_statement(source: Source):
     """MariaDB logs another sql_mode than the one with which it has parsed the statement."""
