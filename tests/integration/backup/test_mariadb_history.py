@@ -96,7 +96,7 @@ def writer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Writer]:
         monkeypatch.setattr(time, "time", lambda: true_time() + found.day * DAY_S)
         monkeypatch.setattr(job, "WORKER_WAIT_S", 0)
         # The package mariadb-server-core lacks the plugin that lists the members.
-        monkeypatch.setattr(state, "_component", lambda _: {})
+        monkeypatch.setattr(state, "_component", lambda _: (0, {}))
         Path(settings.config_file).write_text(
             f"[mariadbd]\nuser = root\ninnodb_log_file_size = 4M\ntmpdir = {base}\n"
         )
