@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 from hamgr.config.apps import application as names
 from hamgr.config.apps import sizing
@@ -347,7 +348,7 @@ def _checks(app: Application) -> Iterator[tuple[str, Table]]:
     # A check goes straight to the server, where it gets the next free worker. The proxy sends no
     # more requests than there are workers, so one becomes free within the response timeout.
     patience = {"busy_timeout": str(app.response_timeout)}
-    health = _request(app, f"http://127.0.0.1:{app.ports[MAIN_SERVER]}", profile.health)
+    health = _request(app, f"http://127.0.0.1:{_health_port(app)}", profile.health)
     health["headers"] = {"X-Forwarded-Proto": "https"}  # A server may redirect other requests.
     yield app.group("health"), health | patience | {"interval": "3s", "fall": 2}
     for name, port in app.ports.items():
@@ -369,6 +370,15 @@ def _checks(app: Application) -> Iterator[tuple[str, Table]]:
             "timeout": "10s",
         }
         yield app.group(f"{name}-ran"), check
+
+
+def _health_port(app: Application) -> int:
+    """Return the port to which the proxy would send the profile's health request."""
+    path = urlsplit(app.render(app.profile.health.path)).path + "/"
+    servers = app.profile.server.items()
+    routes = {route.rstrip("/") + "/": name for name, each in servers for route in each.routes}
+    longest = max((route for route in routes if path.startswith(route)), key=len, default="")
+    return app.ports[routes.get(longest, MAIN_SERVER)]
 
 
 def _request(app: Application, origin: str, evidence: HttpEvidence) -> Table:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from hamgr.config.apps.application import SHIPPED_SUFFIX, Application
-from hamgr.config.apps.table import POSTGRESQL
+from hamgr.config.apps.table import INITIALIZING, POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
 
 TIMEOUT_S = 30
@@ -203,6 +203,11 @@ def _why_occupied(app: Application, path: str) -> str:
         return "is a mount point; mount that file system elsewhere"
     if app.is_converting and os.listdir(path):
         return "has files that may be in use; move it away"
+    # A new installation would stop that site, and publish its users' files as the software's.
+    found = {file for pattern in app.profile.adopt.files for file in glob.glob(pattern)}
+    settings = found - app.templates.keys()
+    if settings and app.state.stage == INITIALIZING and os.listdir(path):
+        return f"has files of the site in {min(settings)}; use `hamgr app adopt`, or move them away"
     if os.path.lexists(path + SHIPPED_SUFFIX) and os.listdir(path):
         return f"{path}{SHIPPED_SUFFIX} exists too; move one of them away"
     return ""

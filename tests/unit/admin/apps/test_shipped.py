@@ -12,6 +12,7 @@ from hamgr.admin.apps import database, restore, shipped
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import occupied_paths
+from hamgr.config.apps.table import INITIALIZING
 from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -100,3 +101,12 @@ def test_restore_or_copy_starts_a_directory_without_backups_with_the_files(
     repository = Mock(app=app, size=lambda _: (0, 0), restore=lambda _, target: target.mkdir())
     restore.restore_files(repository, Mock(), tmp_path / "copy")
     assert read(tmp_path / "copy/data") == FILES
+
+
+def test_uploads_of_an_existing_site_do_not_count_as_shipped(tmp_path: Path):
+    keys = f'directory.data.path = "{tmp_path}/data"\nadopt.files = ["{tmp_path}/*.conf"]\n'
+    app = valid(stored_text(TABLE, keys + MINIMAL, INITIALIZING)).applications["crm"]
+    write(tmp_path / "data", FILES)
+    assert not [*occupied_paths(app)]
+    (tmp_path / "site.conf").touch()
+    assert [*occupied_paths(app)]
