@@ -31,5 +31,6 @@ def test_port_of_the_shared_queue_is_private():
 
 
 def test_trusted_proxy_must_be_a_network():
-    (error,) = parse(stored_text(f'{TABLE}trusted_proxies = ["balancer"]\n')).errors
-    assert "app.crm.trusted_proxies" in str(error)
+    text = stored_text(f'{TABLE}trusted_proxies = ["balancer"]\n')
+    (error,) = parse(text).errors
+    assert text.splitlines()[error.line - 1].startswith("trusted_proxies")
