@@ -586,7 +586,8 @@ async def test_copy_and_drill_never_write_to_the_real_tablespaces(machine: Backe
     async with machine.backed_up():
         machine.query(f"CREATE TABLESPACE s LOCATION '{space}'", "ALTER TABLE t SET TABLESPACE s")
         machine.insert(1)
-        machine.query("CHECKPOINT")
+        # The first reader sets the row's hint bits. That would otherwise be the backup's ANALYZE.
+        machine.query("TABLE t", "CHECKPOINT")
         times = {file: file.stat().st_mtime_ns for file in space.rglob("*/*/*")}
         assert not await machine.job("drill")
         await machine.take_needed_backup()
