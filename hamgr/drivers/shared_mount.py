@@ -14,12 +14,14 @@ from collections import defaultdict
 from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from msgspec import Meta, Struct
 
 from hamgr.adapters.process.client import CommandResult
+from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.drivers.base import ActionResult, AsyncDriver, DriverContext
+from hamgr.drivers.mount_worker import HANDLER, MountResult, WriteProbe
 from hamgr.drivers.protocols import ChangeTest
 from hamgr.drivers.settings import Diagnosis, Monitor, Offer, Rehearsed, ServiceConfig, ServiceKey
 from hamgr.drivers.systemd.diagnostics import rehearse_unit
@@ -34,18 +36,8 @@ RETRY_S = 2.5
 COMMAND_TIMEOUT_S = 20.0
 HUNG_S = 30.0
 """A write that takes longer shows a lost file system. A busy disk or a failover needs less."""
-_UNUSABLE = 3
-_UNREADABLE = 4
-# A file system without its servers can still answer `stat`. One that is only full can be read.
-_TEST = f"""
-stat --file-system "$1" >/dev/null || exit {_UNUSABLE}
-dd if=/dev/zero of="$1/$2" count=1 conv=fsync oflag=nofollow status=none && exit
-case $(LC_ALL=C dd if="$1/$2" of=/dev/null count=1 iflag=nofollow status=none 2>&1) in
-    *"not connected" | *"Stale file handle" | *"Input/output error") exit {_UNREADABLE} ;;
-esac
-exit 1
-"""
-_AS_USER = 'exec setpriv --reuid "$0" --regid "$(id -g "$0")" --init-groups "$@"'
+HANG_MAX_S = 86400.0
+"""The time after which a hung write is repeated."""
 _PLAIN_PATH = Pattern(r"(/\w[\w.@+-]*)+", "a plain absolute path, without spaces or a final /")
 _USER = Pattern(r"[A-Za-z_][\w.@-]*", "the name of a user")
 
@@ -76,16 +68,9 @@ MountT = TypeVar("MountT", bound=MountSettings)
 Service = ServiceConfig[SharedMountSettings]
 
 
-class _Result(NamedTuple):
-    error: str = ""
-    needs_mount: bool = False
-    is_mounted: bool = True
-    is_readable: bool = True
-
-
 @dataclass
 class _State:
-    test: asyncio.Task[_Result] | None = None
+    test: asyncio.Task[MountResult] | None = None
     """The latest write. No other begins while it hangs, so processes do not accumulate."""
     test_began: float = 0.0
     copies: asyncio.Task[None] | None = None
@@ -121,6 +106,9 @@ class MountDriver(AsyncDriver[MountT]):
         super().__init__(context)
         self._states: dict[ServiceKey, _State] = {}
         self._mount_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._writers: dict[tuple[ServiceKey, str], Worker] = {}
+        """The worker of each service, by the service and its user."""
+        self._closing: set[asyncio.Task[None]] = set()
         self._background: set[asyncio.Task[Any]] = set()
 
     def configure(self, services: Sequence[ServiceConfig[MountT]]) -> None:
@@ -134,6 +122,7 @@ class MountDriver(AsyncDriver[MountT]):
         """Abandon the running tests."""
         for task in self._background:
             task.cancel()
+        await asyncio.gather(*self._closing, *(worker.close() for worker in self._writers.values()))
         await super().close()
 
     async def execute(self, service: ServiceConfig[MountT], effect: RunService) -> ActionResult:
@@ -141,6 +130,9 @@ class MountDriver(AsyncDriver[MountT]):
         marker = self._marker(service)
         if effect.action is ServiceAction.STOP:
             marker.unlink(missing_ok=True)
+            test = self._states[service.key].test
+            if test is None or test.done():
+                self._end_writers(service.key)
             return ActionResult(True, ObservedState.STOPPED)
         if effect.action is ServiceAction.PROBE:
             is_started = marker.exists() and await is_mounted(service.settings.path)
@@ -202,7 +194,7 @@ class MountDriver(AsyncDriver[MountT]):
                     continue
             await asyncio.sleep(mount_at - time.monotonic())
 
-    async def _examine(self, service: ServiceConfig[MountT], within_s: float) -> _Result | None:
+    async def _examine(self, service: ServiceConfig[MountT], within_s: float) -> MountResult | None:
         """Test the file system, and report its details. Return None if it hangs."""
         settings, state = service.settings, self._states[service.key]
         if state.test is None or state.test.done():
@@ -226,30 +218,37 @@ class MountDriver(AsyncDriver[MountT]):
         self.report_details(service.key, details)
         return result
 
-    async def _test(self, service: ServiceConfig[MountT]) -> _Result:
+    async def _test(self, service: ServiceConfig[MountT]) -> MountResult:
         path, user = service.settings.path, service.settings.user
         if not await is_mounted(path):
             error = f"{path} is not mounted; see `systemctl status {path}`"
-            return _Result(error, needs_mount=True, is_mounted=False)
-        script = ("/bin/sh", "-c", _TEST, "sh", path, f".hamgr-{self.context.node}")
-        result = await self._run_as(user, *script, timeout_s=math.inf)
-        if result.ok:
-            return _Result()
-        error = f"user {user} cannot write to {path}: {result.summary or result.status}"
-        return _Result(
-            error, needs_mount=result.code == _UNUSABLE, is_readable=result.code != _UNREADABLE
-        )
+            return MountResult(error, needs_mount=True, is_mounted=False)
+        key = service.key, user
+        if key not in self._writers:
+            self._writers[key] = Worker(self.context.runner, "/".join(service.key), HANDLER)
+        probe = WriteProbe(path=path, name=f".hamgr-{self.context.node}", user=user)
+        try:
+            result = await self._writers[key].call(
+                probe, MountResult, HANG_MAX_S, fail_fast=True, repeatable=True
+            )
+        except WorkerError as error:
+            result = MountResult(f"cannot test {path} as user {user}: {error}")
+        if result.error or not self._marker(service).exists():
+            self._end_writers(service.key)
+        return result
+
+    def _end_writers(self, service: ServiceKey) -> None:
+        """End a service's worker. It would keep the user's former groups, and block `usermod`."""
+        for key in [key for key in self._writers if key[0] == service]:
+            closing = asyncio.create_task(self._writers.pop(key).close())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
 
     def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
-
-    async def _run_as(
-        self, user: str, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S
-    ) -> CommandResult:
-        return await self._run("/bin/sh", "-c", _AS_USER, user, *argv, timeout_s=timeout_s)
 
     async def _run(self, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()

@@ -100,6 +100,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/drivers/checks": ("field", "lab"),
     "hamgr/drivers/ocf": ("ocf", "databases"),
     "hamgr/drivers/replicated_directory": ("crm",),
+    "hamgr/drivers/mount_worker.py": ("crm",),
     "hamgr/drivers/shared_mount.py": ("crm",),
     "hamgr/drivers/systemd": ("systemd", "lab"),
     "hamgr/drivers/units": ("security", "systemd", *_DATABASES),

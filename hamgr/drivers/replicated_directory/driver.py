@@ -26,6 +26,8 @@ from hamgr import files
 from hamgr.adapters.attributes.store import INFINITY, Lifetime
 from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import CommandResult
+from hamgr.adapters.process.worker import Worker, WorkerError
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.base import DriverContext
 from hamgr.drivers.replicated_directory import copies, repair
 from hamgr.drivers.replicated_directory.copies import CopyReport
@@ -35,12 +37,17 @@ from hamgr.drivers.replicated_directory.volume import (
     CLIENT,
     COPIES,
     DATA,
-    ROUNDS,
     Volume,
-    client_name,
 )
-from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig
-from hamgr.drivers.shared_mount import MountDriver, MountSettings, is_mounted
+from hamgr.drivers.replicated_directory.worker import HANDLER, CheckDisk, DiskState, ListConnections
+from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig, ServiceKey
+from hamgr.drivers.shared_mount import (
+    COMMAND_TIMEOUT_S,
+    HANG_MAX_S,
+    MountDriver,
+    MountSettings,
+    is_mounted,
+)
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, missing_systemd
 from hamgr.model.types import NodeName
@@ -63,15 +70,6 @@ _UNCHECKED = "the copies have not been checked yet"
 _PATH = Pattern(
     r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
 )
-_DISK_TEST = f"""
-if test -z "$1"; then
-    dd if=/dev/zero of="$0/test" count=1 conv=notrunc,fsync status=none
-elif printf %s "$1" | dd of="$0/{ROUNDS}.new" conv=fsync status=none; then
-    mv "$0/{ROUNDS}.new" "$0/{ROUNDS}" && sync "$0" && echo stored
-fi
-ls -f "$0/indices/xattrop" | grep -qv -e '^[.]' -e '^xattrop-'
-"""
-"""Writes the rounds or a test file, and succeeds if the index names what another copy lacks."""
 
 
 class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
@@ -171,6 +169,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         super().__init__(context)
         self._directories: dict[str, _Directory] = {}
         self._volfiles = VolfileServer(context.run_dir)
+        self._worker = Worker(context.runner, "replicated directory", HANDLER)
 
     def configure(self, services: Sequence[Service]) -> None:
         """Replace the services."""
@@ -187,6 +186,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             path = service.settings.path
             if self.context.node in service.nodes and path not in self._directories:
                 self._directories[path] = _Directory(service)
+                self._worker.start()
                 self._spawn(self._maintain(self._directories[path]))
 
     async def close(self) -> None:
@@ -203,7 +203,15 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         if spare:
             await self._run("/bin/systemctl", "stop", "--no-block", *spare, timeout_s=_STEP_S)
         self._volfiles.close()
+        for task in self._background:
+            task.cancel()  # Its next request would start another worker.
+        await self._worker.close()
         await super().close()
+
+    def worker_problems(self) -> dict[ServiceKey, str]:
+        """Return a warning for each service if the worker keeps failing."""
+        problem = self._worker.problem
+        return dict.fromkeys(self.services, problem) if problem else {}
 
     async def _refusal(self, service: Service) -> str:
         """Wait until the volume exists, and the node may use it."""
@@ -373,12 +381,13 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         """Return the hosts that the mount knows, and whether it reaches them."""
         if not await is_mounted(volume.path):
             return dict.fromkeys(volume.hosts, False)
-        graph = f"{volume.path}/.meta/graphs/active"
-        states = {node: f"{graph}/{client_name(node)}/private" for node in volume.hosts}
-        search = ("grep", "--no-messages", "^connected = ", *states.values())
-        lines = (await self._run_as(volume.user, *search)).output.splitlines()
-        found = dict(line.partition(":connected = ")[::2] for line in lines)
-        return {node: found[file] == "1" for node, file in states.items() if file in found}
+        request = ListConnections(volume.path, volume.user, volume.hosts)
+        timeout_s = COMMAND_TIMEOUT_S * self.context.runner.slowness
+        with suppress(WorkerError):
+            return await self._worker.call(
+                request, dict[NodeName, bool], timeout_s, repeatable=True
+            )
+        return {}
 
     async def _watch_disk(self, directory: _Directory) -> None:
         """Suspend the brick while its disk hangs, read its backlog, and count the rounds.
@@ -396,24 +405,44 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 is_due = rounds != directory.rounds and time.monotonic() >= round_at
                 # The stored times tell the others what to mark, also after another power cut.
                 is_due &= directory.outcome.is_running
-                text = msgspec.json.encode(rounds).decode() if is_due else ""
-                command = ("/bin/sh", "-c", _DISK_TEST, str(volume.directory), text)
-                test = self._spawn(self._run(*command, timeout_s=math.inf))
-                try:
-                    if not (await asyncio.wait([test], timeout=CHECK_S))[0]:
-                        log.warning("the disk of %s hangs; suspending its copy", volume.directory)
-                    while not test.done():
-                        self._signal_brick(volume, signal.SIGSTOP)
-                        await asyncio.wait([test], timeout=_STEP_S)
-                finally:
-                    self._signal_brick(volume, signal.SIGCONT)
-                directory.has_backlog = test.result().code != 1
-                if "stored" in test.result().output.splitlines():
+                state = await self._check_disk(volume, rounds if is_due else None)
+                directory.has_backlog = state.has_backlog
+                if is_due and state.is_written:
                     directory.rounds, round_at = rounds, time.monotonic() + ROUND_S
             else:
                 directory.has_backlog = False
             self._update_warning(directory)  # A step can wait for a stalled mount.
-            await asyncio.sleep(CHECK_S / 2)
+            await asyncio.sleep(until_next_period(CHECK_S / 2))
+
+    async def _check_disk(self, volume: Volume, rounds: dict[str, int] | None) -> DiskState:
+        """Write to the copy's disk, and keep the brick suspended for as long as that is overdue."""
+        request = CheckDisk(str(volume.directory), rounds)
+        is_suspended = False
+
+        async def check() -> DiskState:
+            while True:
+                with suppress(WorkerError):
+                    return await self._worker.call(
+                        request, DiskState, HANG_MAX_S, fail_fast=True, repeatable=True
+                    )
+                # The hung disk may have stopped the worker too, so its loss ends no suspension.
+                if not is_suspended:
+                    return DiskState(is_written=False, has_backlog=True)
+                await asyncio.sleep(_STEP_S)
+
+        with suppress(WorkerError):  # A slow start on a busy machine says nothing about the disk.
+            await self._worker.wait_ready(COMMAND_TIMEOUT_S)
+        test: asyncio.Task[DiskState] = self._spawn(check())
+        try:
+            if not (await asyncio.wait([test], timeout=CHECK_S))[0]:
+                log.warning("the disk of %s hangs; suspending its copy", volume.directory)
+                is_suspended = True
+            while not test.done():
+                self._signal_brick(volume, signal.SIGSTOP)
+                await asyncio.wait([test], timeout=_STEP_S)
+        finally:
+            self._signal_brick(volume, signal.SIGCONT)
+        return test.result()
 
     def _signal_brick(self, volume: Volume, number: int) -> None:
         """Signal the brick without a program or systemd, which may need the hung disk."""

@@ -2,9 +2,10 @@
 
 import asyncio
 import itertools
+import os
 import random
 import shutil
-import subprocess
+import signal
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -325,9 +326,6 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
 
     async def run(self, *argv, timeout_s=0):
         commands.append(argv)
-        if argv[0] == "/bin/sh":
-            done = subprocess.run(argv, capture_output=True, text=True, check=False)  # noqa: ASYNC221
-            return CommandResult(done.returncode, output=done.stdout)
         if argv[0].endswith("systemd-run"):
             Path(argv[-1]).write_bytes(msgspec.json.encode(outcome))  # noqa: ASYNC240
         return CommandResult(0)
@@ -402,3 +400,34 @@ def test_second_move_waits_until_the_new_copy_has_all_files(nodes):
     assert not is_refused("adebc", offline="b"), "a failed node can be replaced"
     nodes.settle()
     assert not is_refused("adebc")
+
+
+def test_brick_is_suspended_for_as_long_as_its_disk_hangs(tmp_path, monkeypatch):
+    """A pipe without a reader stands in for the disk. The worker is lost during the hang."""
+    os.mkfifo(tmp_path / "test")
+    (tmp_path / "indices/xattrop").mkdir(parents=True)
+    (tmp_path / "indices/xattrop/xattrop-1").touch()
+    copy = MagicMock(directory=tmp_path)
+
+    async def scenario():
+        own = driver.ReplicatedDirectoryDriver(driver_context(MagicMock(), state_dir=tmp_path))
+        signals = asyncio.Queue[int]()
+        own._signal_brick = lambda _, number: signals.put_nowait(number)
+        check = asyncio.create_task(own._check_disk(copy, None))
+        assert await signals.get() == signal.SIGSTOP
+        await own._worker.replace()
+        await own._worker.wait_ready(600)
+        assert not check.done()
+        (tmp_path / "test").unlink()
+        await own._worker.replace()
+        assert not (await check).has_backlog
+        *during, last = (signals.get_nowait() for _ in range(signals.qsize()))
+        assert signal.SIGCONT not in during
+        assert last == signal.SIGCONT
+        (tmp_path / "indices/xattrop/0a1b").touch()
+        assert (await own._check_disk(copy, None)).has_backlog
+        await own.close()
+
+    monkeypatch.setattr(driver, "CHECK_S", 0.01)
+    monkeypatch.setattr(driver, "_STEP_S", 0.01)
+    asyncio.run(scenario())

@@ -1,11 +1,15 @@
 """The driver shared-mount never unmounts a file system that works."""
 
 import asyncio
+import os
+import pwd
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from hamgr.drivers import shared_mount
+from hamgr.drivers.mount_worker import MountResult
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.effects import RunService
 from hamgr.model.types import SECOND, ServiceAction
@@ -26,12 +30,14 @@ def test_groups_with_the_same_path_mount_it_once(state, expected, monkeypatch, t
 
     async def run(self, program, verb, *arguments, timeout_s=0):
         nonlocal state
-        code = 3 if (verb, state) == ("-c", "dead") else 0
         if verb in ("start", "stop"):
             jobs.append(verb)
             await asyncio.sleep(0.01)
             state = "working" if verb == "start" else "missing"
-        return SimpleNamespace(ok=not code, code=code, output="", summary="not connected")
+        return SimpleNamespace(ok=True, output="")
+
+    async def probe(*_, **__):
+        return MountResult("not connected", needs_mount=True) if state == "dead" else MountResult()
 
     async def scenario():
         answers = asyncio.Queue[object]()
@@ -47,5 +53,43 @@ def test_groups_with_the_same_path_mount_it_once(state, expected, monkeypatch, t
 
     monkeypatch.setattr(shared_mount, "is_mounted", is_mounted)
     monkeypatch.setattr(shared_mount.SharedMountDriver, "_run", run)
+    monkeypatch.setattr(shared_mount.Worker, "call", probe)
     asyncio.run(scenario())
     assert jobs == expected
+
+
+def test_monitors_share_one_process_and_notice_faults(monkeypatch, tmp_path):
+    files = tmp_path / "files"
+    files.mkdir()
+    settings = shared_mount.SharedMountSettings(
+        path=str(files), user=pwd.getpwuid(os.getuid()).pw_name
+    )
+    service = ServiceConfig(group="a", name="s", driver="", settings=settings)
+    monitor = Mock(action=ServiceAction.MONITOR, timeout=600 * SECOND)
+
+    async def scenario():
+        driver = shared_mount.SharedMountDriver(driver_context(Mock(), state_dir=tmp_path))
+        driver._refusal = AsyncMock(return_value="")
+        driver.configure([service])
+        assert (await driver.execute(service, Mock(action=ServiceAction.START))).ok
+        runner = driver.context.runner
+        runner.start = runner.for_workers.start = start = Mock(wraps=runner.for_workers.start)
+        for _ in range(3):
+            assert (await driver.execute(service, monitor)).ok
+        assert start.call_count == 1
+        assert not driver.details[service.key].problem
+
+        [written] = files.iterdir()
+        written.unlink()
+        written.symlink_to(tmp_path / "other")
+        assert (await driver.execute(service, monitor)).ok
+        assert driver.details[service.key].fails_requests
+        assert not driver.details[service.key].forbids_requests
+
+        files.rename(tmp_path / "gone")
+        assert not (await driver.execute(service, monitor)).ok
+        assert driver.details[service.key].forbids_requests
+        await driver.close()
+
+    monkeypatch.setattr(shared_mount, "is_mounted", AsyncMock(return_value=True))
+    asyncio.run(scenario())
