@@ -34,7 +34,7 @@ from hamgr.drivers.checks.settings import (
 from hamgr.model.probes import ProbeReply
 from hamgr.model.traffic import BUSY_HEADER, OWN_AGENT
 from hamgr.model.types import NodeName
-from hamgr.options.secrets import SecretFileError, client_context, read_secret
+from hamgr.options.secrets import SecretFileError, client_context, read_secret, resolve_path
 from hamgr.options.values import ZooKeeperAddress
 
 ERROR_MAX = 200
@@ -123,7 +123,7 @@ def _ask_server(request: ServerQuery) -> ProbeAnswer:
     ca_file, cert_file, key_file = request.tls
     server, command, conf = ZooKeeperAddress.parse(request.target.endpoint), "srvr", b""
     try:
-        tls = client_context(ca_file, cert_file, key_file) if ca_file else None
+        tls = _server_context(ca_file, cert_file, key_file) if ca_file else None
         reply, _ = query(tls, server, command, SERVER_TIMEOUT_S)
         fields = parsed(reply.decode(errors="replace"))
         if request.checks_membership and "Mode" in fields:
@@ -144,6 +144,23 @@ def _ask_server(request: ServerQuery) -> ProbeAnswer:
     if is_serving and (members or not request.checks_membership):
         return ProbeAnswer(pending_after=pending_after(fields))
     return ProbeAnswer(error="it is not in the quorum" if reply else "it does not answer")
+
+
+def _server_context(ca_file: str, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
+    """Like `client_context`, which is slow, but load the files only when they have changed."""
+    try:
+        paths = map(resolve_path, filter(None, (ca_file, cert_file, key_file)))
+        changed = tuple(path.stat().st_ctime_ns for path in paths)
+    except OSError:
+        return client_context(ca_file, cert_file, key_file)  # Its error has the remedy.
+    return _load_server_context(ca_file, cert_file, key_file, changed)
+
+
+@lru_cache(maxsize=1)
+def _load_server_context(
+    ca_file: str, cert_file: str | None, key_file: str | None, changed: tuple[int, ...]
+) -> ssl.SSLContext:
+    return client_context(ca_file, cert_file, key_file)
 
 
 def _tcp(probe: Probe, register: Register) -> None:

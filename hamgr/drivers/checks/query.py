@@ -1,6 +1,7 @@
 """The check `query`. It runs in the health check worker, which loads a library only to use it."""
 
 import math
+import ssl
 import time
 from contextlib import closing
 from datetime import UTC, datetime
@@ -70,12 +71,22 @@ def _postgresql(probe: QueryProbe, password: str) -> tuple[object, ...] | None:
 def _mysql(probe: QueryProbe, password: str) -> tuple[object, ...] | None:
     import pymysql
 
+    class UnverifiedConnection(pymysql.Connection):  # type: ignore[type-arg]
+        def _create_ssl_ctx(self, options: object) -> ssl.SSLContext:
+            # PyMySQL would spend 0.1 s on loading the system's CAs, and then not use them.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+            return context
+
+    connect = pymysql.connect if probe.ca_file else UnverifiedConnection
+
     # Without a limit in the server, the queries behind a lock would use up its connections.
     limit = f"max_execution_time = {math.ceil(probe.timeout_s * 1000)}"
     if probe.driver == "mariadb":
         limit = f"max_statement_time = {probe.timeout_s:f}"
     try:
-        connection = pymysql.connect(
+        connection = connect(
             host=probe.host,
             port=probe.port,
             database=probe.database,
