@@ -5,6 +5,7 @@ import contextlib
 import math
 import socket
 import ssl
+import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -34,6 +35,19 @@ class _Server(uvicorn.Server):
         super().__init__(config)
         self._clients = connections.Connections(self)
         self._accepting: asyncio.Task[None] | None = None
+        self._stopped = asyncio.Event()
+
+    def stop(self) -> None:
+        """Have `serve_clients` end."""
+        self.should_exit = True
+        self._stopped.set()
+
+    async def main_loop(self) -> None:
+        """Update the header Date. Uvicorn's loop would wake ten times as often to poll a flag."""
+        while not await self.on_tick(0):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(1 - time.time() % 1):
+                    await self._stopped.wait()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -48,7 +62,7 @@ class _Server(uvicorn.Server):
         self._accepting.add_done_callback(lambda _: listener.close())
 
     async def serve_clients(self) -> None:
-        """Serve until `should_exit` is set, and then close the socket and all connections."""
+        """Serve until `stop` is called, and then close the socket and all connections."""
         await self.serve(sockets=[])
         if self._accepting is not None:
             self._accepting.cancel()
@@ -81,7 +95,7 @@ class HttpListener:
             if self._is_public and endpoint is not None:
                 self._accept_on(server, endpoint)
                 return
-            server.should_exit = True
+            server.stop()
             await asyncio.shield(task)
         self.endpoint = self._running = None
         if endpoint is not None:
