@@ -3,7 +3,8 @@
 See the MySQL 8.4 Reference Manual, "GTID Format and Storage". A tag is part of the source.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 
 Intervals = tuple[tuple[int, int], ...]
 """Sorted, disjoint and non-adjacent ranges of transaction numbers. Both ends are included."""
@@ -35,7 +36,8 @@ def sources(transactions: str) -> list[str]:
     return list(_parse(transactions))
 
 
-def _parse(text: str) -> dict[str, Intervals]:
+@lru_cache(maxsize=32)
+def _parse(text: str) -> Mapping[str, Intervals]:
     ranges: dict[str, list[tuple[int, int]]] = {}
     for entry in filter(None, "".join(text.lower().split()).split(",")):
         server, *parts = entry.split(":")
@@ -73,7 +75,7 @@ def _without(intervals: Intervals, excluded: Intervals) -> Intervals:
     return tuple(remaining)
 
 
-def _format(transactions: dict[str, Intervals]) -> str:
+def _format(transactions: Mapping[str, Intervals]) -> str:
     return ",".join(
         ":".join((source, *(f"{a}-{b}" if a < b else str(a) for a, b in intervals)))
         for source, intervals in sorted(transactions.items())

@@ -67,9 +67,10 @@ _CLIENT_SETTINGS = (
     *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
     *("require_secure_transport", "skip_name_resolve", "sql_mode", "time_zone"),
 )
-_IS_FULL = """
-SELECT 1 FROM information_schema.global_status
-WHERE variable_name = 'threads_connected' AND variable_value >= @@max_connections
+_CHECKSUMS = ", ".join(f"CRC32(@@global.{name})" for name in _CLIENT_SETTINGS)
+_MEASURE = f"""
+SELECT @@log_bin_basename, variable_value >= @@max_connections, CONCAT_WS(' ', {_CHECKSUMS})
+FROM information_schema.global_status WHERE variable_name = 'threads_connected'
 """
 
 
@@ -594,8 +595,8 @@ class MariadbServer(SelfElectingServer):
         if start.history == self.state.history:
             self._directory.record_component(start)
         self._scan(every_s=30)
-        checksums = ", ".join(f"CRC32(@@global.{name})" for name in _CLIENT_SETTINGS)
-        [(log, *values)] = self._maintainer.query(f"SELECT @@log_bin_basename, {checksums}")
+        [(log, is_full, checksums)] = self._maintainer.query(_MEASURE)
+        values = map(int, checksums.split())
         self._binary_log = log or ""
         self._client_settings = dict(zip(_CLIENT_SETTINGS, values, strict=True))
         member = self.state
@@ -621,7 +622,7 @@ class MariadbServer(SelfElectingServer):
             details[WARNING] = (
                 "a member has no vote yet; if none is joining, run `hamgr database restart`"
             )
-        if self._maintainer.query(_IS_FULL):
+        if is_full:
             details[WARNING] = CONNECTIONS_EXHAUSTED
         if member.is_writable:
             # All commits wait for a schema change.

@@ -68,9 +68,11 @@ class UnreplicatedTables:
 
     def _watch(self, inotify: int) -> dict[int, Path]:
         schemas = {}
-        for path in self._data.glob("[!.]*"):
+        for entry in list(os.scandir(self._data)):
             with suppress(FileNotFoundError, PermissionError):
-                if path.name not in ("mysql", "sys") and path.is_dir():
+                is_users = entry.name not in ("mysql", "sys") and not entry.name.startswith(".")
+                if is_users and entry.is_dir():
+                    path = Path(entry)
                     watch = _libc.inotify_add_watch(inotify, bytes(path), _MOVED_CREATED_OR_DELETED)
                     schemas[_checked(watch)] = path
         for watch in self._schemas.keys() - schemas.keys():  # The directory may have been kept.

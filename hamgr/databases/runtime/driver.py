@@ -6,7 +6,7 @@ import logging
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pkgutil import resolve_name
 from typing import Any, ClassVar
 
@@ -367,8 +367,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             policy=self.policy(service),
             addresses=dict(service.addresses),
             port=self.report_port(service.settings),
-            keys=tuple(hmac.digest(key, label, "sha256") for key in context.cluster_keys()),
-            state_file=str(context.state_dir / name),
+            keys=_derived_keys(context.cluster_keys(), label),
+            state_file=f"{context.state_dir}/{name}",
             cgroup=unit.cgroup,
             paused=may_pause and service.group in context.topology().maintenance,
             settings=self.worker_settings(service.settings),
@@ -414,6 +414,11 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             self.report_score(key, -1, reason)
         elif not self.self_electing:
             self._resuming.add(key)
+
+
+@lru_cache
+def _derived_keys(keys: tuple[bytes, ...], label: bytes) -> tuple[bytes, ...]:
+    return tuple(hmac.digest(key, label, "sha256") for key in keys)
 
 
 def member_details(member: MemberSummary, status: Status) -> ServiceDetails:

@@ -78,8 +78,9 @@ class ReportTransport(Generic[ReportT]):
     def configure(self, configure: Configure) -> None:
         """Set the peers and keys. A port that cannot be bound is no error, so a stop works."""
         node, keys, addresses = configure.node, configure.keys, configure.addresses
-        self._keys = {fingerprint(key): key for key in keys}
-        self._channel.codec = DatagramCodec(configure.cluster, keys)
+        if tuple(self._keys.values()) != keys:
+            self._keys = {fingerprint(key): key for key in keys}
+            self._channel.codec = DatagramCodec(configure.cluster, keys)
         if node not in addresses or len(addresses) == 1:
             addresses = {node: ()}
         if addresses != self._addresses:

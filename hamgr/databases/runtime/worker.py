@@ -9,6 +9,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import abandonable, run_blocking
+from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.databases.promotion import actions, scoring
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.election import is_superseded
@@ -305,7 +306,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
     async def _keep_time(self) -> None:
         """Supervise, observe and report in one wake-up, which costs more than each of them."""
         while True:
-            await asyncio.sleep(pause_s := self._pause_s(REPEAT_MIN_S))
+            pause_s = self._pause_s(REPEAT_MIN_S)
+            await asyncio.sleep(pause_s if pause_s < POLL_MAX_S else until_next_period(pause_s))
             if self._server is not None:
                 self._supervise(self._server)
             if self._is_report_due or pause_s < POLL_MAX_S:  # No observation may hold up reports.
@@ -326,7 +328,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
                 if not has_failed:
                     log.warning(_UNSAVED, self._config.name, error)
                 has_failed = True
-            await asyncio.sleep(SAVE_INTERVAL / SECOND)
+            await asyncio.sleep(until_next_period(SAVE_INTERVAL / SECOND))
 
     def _on_report(
         self, report: PromotionReport, before: PromotionReport | None, key: bytes
