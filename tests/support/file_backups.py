@@ -39,6 +39,7 @@ class SavedApplication:
     version: str = "1.0"
     interval: str = "5m"
     retention: str = "14d"
+    profile: str = _PROFILE
     secrets = AppSecrets(copies={"/key": os.urandom(16).hex()})
 
     @property
@@ -54,7 +55,7 @@ class SavedApplication:
             name="crm",
             table=structs.replace(table, backup={**backup, "files_interval": self.interval}),
             state=StoredApp(site=self.site),
-            texts={MAIN_FILE: _PROFILE},
+            texts={MAIN_FILE: self.profile},
             nodes={},
         )
 

@@ -62,7 +62,7 @@ HOUR_S = 3600
 REDUNDANT_MAX = 500
 """A removal locks the repository, so the job collects about a day's snapshots for it."""
 _RECOUNT_SHARE = 0.05
-"""A count lists a whole snapshot, so it waits until this share of a directory may have changed."""
+"""A count lists a whole directory, so it waits until this share of its files may have changed."""
 _REPACK = "--max-repack-size=1G"
 """Limits how long a removal delays the next backup."""
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
@@ -93,8 +93,8 @@ class _Growth(Struct):
     """`last` has all files of its predecessor, unchanged."""
     redundant: list[str] = []
     """The snapshots of which that is true, and also of their successors. No restore needs them."""
-    uncounted: int | None = None
-    """How many files were added, changed or deleted since the last count, or None if unknown."""
+    uncounted: dict[str, int] = {}
+    """By directory, if known: the files added, changed or deleted anywhere since its last count."""
 
 
 class AppBackupRun:
@@ -147,22 +147,30 @@ class AppBackupRun:
         )
 
     def _save_count(self, restores: tuple[str, ...], *, is_accepted: bool) -> None:
-        """Count the files of the new snapshot, unless too few have changed to matter."""
+        """Count the new snapshot's directories of which enough may have changed to matter."""
         last = next(reversed(self._repository.counts()), ContentCount(counts={}))
         is_forced = is_accepted or restores != last.restores
-        smallest = min(last.counts.values(), default=0)
-        changes_min = max(smallest * _RECOUNT_SHARE, FILE_UNIT.loss_min / 2)
+        names = self._app.saved_directories
         uncounted = self._growth.uncounted
-        if not is_forced and uncounted is not None and uncounted < changes_min:
+
+        def is_due(name: str) -> bool:
+            if is_forced or name not in uncounted or name not in last.counts:
+                return True
+            changes_min = max(last.counts[name] * _RECOUNT_SHARE, FILE_UNIT.loss_min / 2)
+            return uncounted[name] >= changes_min
+
+        due = [name for name in names if is_due(name)]
+        if not due:
             return
-        counts = self._repository.count_files(self._growth.last)
+        counts = {name: last.counts[name] for name in names if name not in due}
+        counts |= self._repository.count_files(self._growth.last, due)
         if is_forced or counts != last.counts:
             count = ContentCount(counts=counts, restores=restores, is_accepted=is_accepted)
             content = json.encode(count)
             command = self._backup(part=COUNTS, content=content.decode())
             self._restic.run(*command, "--stdin", stdin=content)
             del self._repository.snapshots
-        self._store_growth(replace(self._growth, uncounted=0))
+        self._store_growth(replace(self._growth, uncounted=uncounted | dict.fromkeys(due, 0)))
 
     def _shrinkage(self) -> Shrinkage | None:
         """Return the unresolved loss among the directories that the profile still has."""
@@ -281,9 +289,10 @@ class AppBackupRun:
         existing = {each.id[:8] for each in self._repository.snapshots}
         redundant = [each for each in old.redundant if each in existing]
         redundant += [old.last] if has_only_added and old.has_only_added else []
-        uncounted = None
-        if is_next and old.uncounted is not None:
-            uncounted = old.uncounted + new.files_new + old.files - new.files_unmodified
+        uncounted = {}
+        if is_next:
+            changes = new.files_new + old.files - new.files_unmodified
+            uncounted = {name: count + changes for name, count in old.uncounted.items()}
         self._store_growth(
             _Growth(
                 last=new.snapshot_id[:8],

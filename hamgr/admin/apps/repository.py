@@ -14,7 +14,7 @@ import shutil
 import stat
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -195,13 +195,14 @@ class AppRepository:
         """Return the stored numbers of files, in order of writing."""
         return [decoded(each.value("content"), ContentCount) for each in self.part(COUNTS)]
 
-    def count_files(self, snapshot: str) -> dict[str, int]:
-        """Return how many files that are not empty a snapshot has in each saved directory."""
-        assert self.app is not None
-        counts = dict.fromkeys(self.app.saved_directories, 0)
+    def count_files(self, snapshot: str, directories: Collection[str]) -> dict[str, int]:
+        """Return how many files that are not empty a snapshot has in one or more directories."""
+        counts = dict.fromkeys(directories, 0)
+        paths = (f"/{name}" for name in directories)
+        command = ("ls", "--no-lock", "--json", "--recursive", snapshot, *paths)
         # The list of a million files has 300 MB, so it is kept out of memory.
         with tempfile.TemporaryFile(dir="/var/tmp") as listing:
-            self.restic.run("ls", "--no-lock", "--json", snapshot, stdout=listing, timeout_s=None)
+            self.restic.run(*command, stdout=listing, timeout_s=None)
             listing.seek(0)
             for line in listing:
                 node = decoded(line.decode(errors="replace"), _Node)

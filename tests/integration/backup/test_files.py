@@ -269,6 +269,24 @@ def test_truncated_files_are_lost_until_they_are_put_back(own: SavedApplication)
         assert reports_shrinkage(own.back_up()) == is_lost
 
 
+def test_small_directory_is_counted_without_the_large_one(own: SavedApplication) -> None:
+    own.profile = own.profile.replace("uploads = {}", "uploads = {}, uploads2 = {}")
+    large = own.mount / "uploads2"
+    large.mkdir()
+    for number in range(2000):
+        (large / str(number)).write_text("text")
+    small = upload_many(own)
+    own.back_up(CREATE)
+    for file in (*small[:60], large / "0"):
+        file.unlink()
+    assert reports_shrinkage(own.back_up())
+    assert own.repository().counts()[-1].counts == {"uploads": 40, "uploads2": 2000}
+    for number in range(1, 50):  # The changes of both runs add up to more than 5%.
+        (large / str(number)).unlink()
+    own.back_up()
+    assert own.repository().counts()[-1].counts == {"uploads": 40, "uploads2": 1950}
+
+
 def test_a_restore_may_return_to_fewer_files(own: SavedApplication) -> None:
     upload_many(own)
     own.back_up(CREATE)
