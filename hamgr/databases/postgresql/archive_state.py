@@ -14,6 +14,7 @@ from msgspec import DecodeError, json
 
 from hamgr.databases.postgresql.layout import Layout
 from hamgr.files import write_file
+from hamgr.model.retention import is_future
 
 GAP, CLOSED_GAP = "gap", "closed"
 """The number of the latest gap, and of the latest one that a base backup has followed."""
@@ -25,6 +26,8 @@ CHECKED = "checked"
 """The Unix time at which a primary last looked for new tablespaces."""
 CREATION = "t"
 """With a Unix time before the creation of a tablespace: a time after it."""
+REACHED = "e"
+"""With the number of a gap: the latest Unix time that has been recoverable since that gap."""
 ARCHIVED = "a"
 """With a timeline: the offset before which its files are archived, or counted as a gap."""
 CONFLICT = "c"
@@ -64,7 +67,7 @@ class ArchiveState:
         return self._values.get(key, 0)
 
     def by_timeline(self, kind: str) -> dict[int, int]:
-        """Return the values of ARCHIVED, CONFLICT or CREATION, by the number in their key."""
+        """Return the values of one kind, such as ARCHIVED, by the number in their key."""
         pairs = ((key.partition(":"), value) for key, value in self._values.items())
         return {int(number): value for (prefix, _, number), value in pairs if prefix == kind}
 
@@ -77,6 +80,16 @@ class ArchiveState:
         """Record a gap. The time keeps members that are not in contact from reusing a number."""
         self.merge({GAP: max(self[GAP] + 1, int(time.time()))})
 
+    def note_recoverable(self, until: int) -> None:
+        """Record the Unix time that the archive reaches, and a gap if a clock was set back.
+
+        A recovery to a time would stop at the commits with future times, so it needs a backup that
+        follows them. They may be those of another primary, or precede a restart.
+        """
+        if is_future(self[f"{REACHED}:{self[GAP]}"], max(until, time.time())):
+            self.note_gap()
+        self.merge({f"{REACHED}:{self[GAP]}": until})
+
     def merge(self, values: Mapping[str, int]) -> None:
         """Raise values."""
         with self._lock:
@@ -87,6 +100,7 @@ class ArchiveState:
                     for kind in (ARCHIVED, CREATION)
                     for number in sorted(self.by_timeline(kind))[:-TIMELINES_MAX]
                 }
+                old |= {f"{REACHED}:{gap}" for gap in self.by_timeline(REACHED) if gap < self[GAP]}
                 self._values = {k: v for k, v in self._values.items() if k not in old}
 
     def receive(self, node: str, values: Mapping[str, int]) -> None:

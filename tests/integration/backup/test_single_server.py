@@ -428,6 +428,31 @@ async def test_clock_that_was_ahead_keeps_the_history_and_the_latest_rows(
 
 
 @in_event_loop
+async def test_clock_set_back_across_a_restart_never_shortens_a_restore(machine: BackedUp) -> None:
+    clock = machine.adjustable_server_clock()
+    async with machine.backed_up():
+        before = machine.insert(1)
+        machine.insert(2)
+        clock.write_text("+1d")
+        future = format_time(machine.insert(3) + DAY_S / 2)
+        await machine.wait(lambda own: own.details[RECOVERABLE_UNTIL] > future)
+        machine.crash()
+        await machine.wait(lambda own: RECOVERABLE_UNTIL not in own.details)
+        clock.write_text("+0d")
+        await machine.promote(2)
+        within = machine.insert(4)
+        await machine.take_needed_backup()
+        after = machine.insert(5)
+        clock.write_text("+2d")  # The wrong time has passed.
+        await machine.wait(lambda own: own.details[RECOVERABLE_UNTIL] > future)
+        assert await machine.restore(within), "it would lack rows 3 and 4"
+        assert await machine.restore(after) == ""
+        assert machine.rows() == [1, 2, 3, 4, 5]
+        assert await machine.restore(before) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
 async def test_clock_that_is_behind_keeps_the_history_and_the_latest_rows(
     machine: BackedUp, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -35,7 +35,6 @@ from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline
 from hamgr.databases.promotion.model import SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
-from hamgr.model.retention import is_future
 
 log = logging.getLogger(__name__)
 
@@ -173,14 +172,8 @@ class BackupMonitor(ArchiveMonitor):
         """Decide whether a backup reaches the offset up to which the server has archived."""
         current = [c for c in chains if c.lineage == primary.lineage and c.end >= archived]
         periods = merge_periods(current or chains)
-        if (
-            self._period
-            and periods
-            and is_future(self._period.end, max(periods[-1].end, time.time()))
-        ):
-            # The clock was set back. A recovery to a time would stop at the commits with future
-            # times, so it needs a backup that follows them.
-            self._state.note_gap()
+        if periods:
+            self._state.note_recoverable(periods[-1].end)
         self._set_period(periods[-1] if periods else None)
         dated = [each for each in chains if not each.is_misdated]
         self._last_backup = dated[-1].backup.timestamp.stop if dated else 0

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.postgresql import volumes
-from hamgr.databases.postgresql.backup.catalog import Catalog, Chain
+from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, Commit
 from hamgr.databases.postgresql.configuration import ServerFiles, parameter_lines
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
@@ -39,7 +39,6 @@ from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.drivers.units.processes import children, send_signal
 from hamgr.files import write_file
-from hamgr.model.retention import is_future
 from hamgr.options.times import format_time
 
 log = logging.getLogger(__name__)
@@ -87,6 +86,8 @@ class BackupRecovery:
         self.parameters: dict[str, object] = dict(ISOLATED)
         """What any server for the restored data needs."""
         self._files, self._target = files, target
+        self._stopped_at: float | None = None
+        """The Unix time of the transaction before which the last recovery to a time has stopped."""
 
     @property
     def needed_bytes(self) -> int:
@@ -138,12 +139,16 @@ class BackupRecovery:
         async def work() -> None:
             recover = partial(self._recover, data, links, progress, used_timeline, examine)
             first = await recover(self._target_parameters())
-            if self._target is None or not first.has_invalid_database:
+            if self._target is None:
+                return
+            end = Lineage.read(data / WAL, first.timeline).starts[-1]
+            if self._stopped_at is not None:
+                await self._refuse_early_stop(Commit(self._stopped_at, end))
+            if not first.has_invalid_database:
                 return
             # PostgreSQL replays everything up to the first commit after the target, and
             # DROP DATABASE removes the files before it commits.
             progress("a database was dropped just after the target; restoring again")
-            end = Lineage.read(data / WAL, first.timeline).starts[-1]
             offset = await self.catalog.after_last_transaction(self.chain, end)
             for directory in (data, *links.values()):
                 await run_blocking(partial(shutil.rmtree, directory))
@@ -268,16 +273,16 @@ class BackupRecovery:
         assert self.chain.last_commit is not None
         return {"recovery_target_lsn": format_lsn(self.chain.last_commit.offset)}
 
-    def _refuse_early_stop(self, at: float) -> None:
-        """Raise if the transaction at which the recovery has stopped has a time beyond the last.
+    async def _refuse_early_stop(self, stop: Commit) -> None:
+        """Raise if the recovery has stopped at a transaction whose clock was ahead.
 
-        A clock was then set back, and commits from before the target can follow that transaction.
+        PostgreSQL stops at the first time beyond the target, and so omits earlier ones that follow.
         """
-        last = self.chain.last_commit
-        if last and is_future(at, last.time):
+        if await self.catalog.has_earlier_commit(self.chain, stop):
             raise ServerError(
-                f"the recovery stopped at a commit with the future time {format_time(int(at))}; "
-                "choose `latest`, or a time before the clock was wrong or after the next backup"
+                f"the recovery stopped too early, at a commit dated {format_time(int(stop.time))} "
+                "by a clock that was then set back; choose `latest`, or a time before the clock "
+                "was wrong or after the next backup"
             )
 
     @asynccontextmanager
@@ -286,12 +291,12 @@ class BackupRecovery:
     ) -> AsyncIterator[PostgresqlSession]:
         """Run the recovery, yield a session, and shut the server down."""
         files, count = self._files, 0
-        stops: list[float] = []
+        self._stopped_at = None
 
         def on_line(line: str) -> None:
             nonlocal count
             if match := _STOPPING.search(line):
-                stops.append(datetime.fromisoformat(match[1]).timestamp())
+                self._stopped_at = datetime.fromisoformat(match[1]).timestamp()
             if re.search(r'restored log file "\w{24}"', line):
                 count += 1
                 if count % 20 == 0:
@@ -316,8 +321,6 @@ class BackupRecovery:
                     yield session
                 os.kill(status[0], signal.SIGINT)
                 await asyncio.shield(server)
-                for at in stops:
-                    self._refuse_early_stop(at)
             finally:
                 if not server.done():
                     if pid := _postmaster(data)[0]:  # Each child has its own process group.
