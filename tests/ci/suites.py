@@ -13,8 +13,8 @@ BUDGET_S = 300
 SECONDS = {
     "agent": 30,
     "app": 280,
-    "backup": 120,
-    "balancers": 70,
+    "backup": 240,
+    "balancers": 180,
     "crm": 120,
     "databases": 30,
     "drills": 10,
