@@ -80,7 +80,7 @@ def test_vip_without_a_subnet_is_reported_and_other_groups_run(machine: Machine)
     assert checked.returncode == 0 and "group.lost.vips" in checked.stdout
     machine.start()
     eventually(lambda: machine.has_vip() and _phases(machine).get("crm") == "active")
-    shown = machine.hamgr("status", "--run-dir", str(machine.run_dir))
+    shown = machine.hamgr("status", "-v", "--run-dir", str(machine.run_dir))
     assert shown.returncode == 2
     assert "lost" in shown.stdout and "10.9.0.0/24" in shown.stdout
     doctor = machine.hamgr("doctor", "--run-dir", str(machine.run_dir))

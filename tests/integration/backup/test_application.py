@@ -381,7 +381,7 @@ def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: A
     first.run(f"{command} --old-site-down", INSTALL_S)
     assert "recovered" in session.records()
     cluster.wait_healthy()
-    shown = new[1].run("hamgr app backup; hamgr app backups; hamgr status", 600)
+    shown = new[1].run("hamgr app backup; hamgr app backups; hamgr status -v", 600)
     print(shown)  # noqa: T201
     shown += output + "".join(node.journal() for node in new)
     assert [secret for secret in (passphrase.strip(), s3.SECRET) if secret in shown] == []

@@ -279,5 +279,7 @@ def test_empty_cluster_writes_nothing_until_it_takes_the_backups_over(cluster: B
     cluster.restore("latest", "--old-site-down")
     assert not cluster.missing(cluster.holder(), commits)
     cluster.wait_recoverable()
-    shown = "".join(each.journal() + each.attempt("hamgr status").stdout for each in cluster.nodes)
+    shown = "".join(
+        each.journal() + each.attempt("hamgr status -v").stdout for each in cluster.nodes
+    )
     assert [secret for secret in (PASSPHRASE, s3.SECRET) if secret in shown] == []

@@ -49,7 +49,7 @@ def test_mariadb_on_three_nodes() -> None:
             wait_attribute(lab, node, WAITING, "", holder)
             assert attribute(lab, node, SCORE, holder) == ("100" if node == holder else "")
         holder, third = check_crash(cluster, holder)
-        wait_for_output(lab, holder, "app has no successor", "status")
+        wait_for_output(lab, holder, "app has no successor", "status", "--verbose")
         lab.hamgr(holder, "attribute", third, SCORE, "100", "--reboot")
         holder, successor, third = cluster.roles.settled()
         check_switchover(cluster, holder, successor, third)

@@ -288,7 +288,7 @@ def check_rejoin(cluster: Cluster, old: str, holder: str, successor: str) -> Non
     lab.boot(old)
     start_agents(lab, old)
     locked = f"{cluster.base}/disk/tmp/PGSQL.lock"
-    for arguments in (["status"], ["explain", "app"], ["explain", "app", old]):
+    for arguments in (["status", "--verbose"], ["explain", "app"], ["explain", "app", old]):
         wait_for_output(lab, old, "My data may be inconsistent", *arguments)
     assert locked in cli_output(lab, old, "status", "--verbose")
     for node in (holder, successor):

@@ -103,7 +103,7 @@ def test_wrong_password_is_reported_and_moves_nothing(harness: Harness) -> None:
         lab.nodes[node].wait(
             lambda: zookeeper_error(lab, node) != "", 15, "reports no ZooKeeper error", "agent"
         )
-        result = lab.hamgr(node, "status")
+        result = lab.hamgr(node, "status", "--verbose")
         assert f"{node} cannot use ZooKeeper (10.77.1.1" in result.stdout
         assert "rejects the login of user hamgr" in result.stdout
         lab.kill_agent(node)  # A clean shutdown would keep trying to reach ZooKeeper.

@@ -99,7 +99,9 @@ def test_missing_arbitrator_is_reported(cluster: Arbitrated):
     wait_for(lambda: not witness.processes("^garbd "), "the arbitrator to end")
     witness.run("chmod -x /usr/bin/garbd; systemctl start hamgr")
     try:
-        wait_for(lambda: "galera-arbitrator-4" in witness.attempt("hamgr status").stdout, "status")
+        wait_for(
+            lambda: "galera-arbitrator-4" in witness.attempt("hamgr status -v").stdout, "status"
+        )
         assert "service_problem" in problem_codes(witness)
         assert "galera-arbitrator-4" in witness.attempt("hamgr doctor").stdout
         cluster.wait_written()

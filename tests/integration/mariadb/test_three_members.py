@@ -168,7 +168,7 @@ def test_setting_that_a_failover_would_change_is_reported(cluster: Galera):
     replica = cluster.replicas()[0]
     cluster.sql(replica, "SET GLOBAL sql_mode = 'ANSI'")
     try:
-        wait_for(lambda: "sql_mode" in replica.attempt("hamgr status").stdout, "the report")
+        wait_for(lambda: "sql_mode" in replica.attempt("hamgr status -v").stdout, "the report")
     finally:
         cluster.sql(replica, "SET GLOBAL sql_mode = DEFAULT")
 

@@ -117,7 +117,7 @@ class TestThreeMembers(ThreeMembers):
             replica.signal(replica.processes(cluster.server_pattern), signal.SIGKILL)
 
         def is_reported():
-            return "notablescan" in replica.attempt("hamgr status").stdout
+            return "notablescan" in replica.attempt("hamgr status -v").stdout
 
         replica, file = cluster.replicas()[0], "/etc/mongod.conf"
         original = replica.read(file)

@@ -58,7 +58,7 @@ class TestThreeMembers(ThreeMembers):
         replica = cluster.replicas()[0]
         cluster.sql(replica, "SET GLOBAL sql_mode = 'ANSI'")
         try:
-            wait_for(lambda: "sql_mode" in replica.attempt("hamgr status").stdout, "the report")
+            wait_for(lambda: "sql_mode" in replica.attempt("hamgr status -v").stdout, "the report")
         finally:
             cluster.sql(replica, "SET GLOBAL sql_mode = DEFAULT")
 

@@ -72,7 +72,7 @@ def test_operator_chooses_any_member_after_all_data_volumes_were_restored(databa
     database.site.heal()
     for node in database.nodes:
         wait_loss_reported(database, node)
-    wait_for(lambda: "All nodes answer" in holder.attempt("hamgr status").stdout, "the advice")
+    wait_for(lambda: "All nodes answer" in holder.attempt("hamgr status -v").stdout, "the advice")
     assert not any(node.has_address(VIP) for node in database.nodes)
 
     # There is a holder only if the leader chose one before the members had noticed the loss.
@@ -137,7 +137,7 @@ def test_operator_returns_to_the_intact_copy_after_a_restored_machine_was_promot
         chosen.run(f"hamgr resume {node.name}")
         wait_loss_reported(database, node)
         assert database.missing(node, commits) == []
-    wait_for(lambda: "snapshot" in restored.attempt("hamgr status").stdout, "the status")
+    wait_for(lambda: "snapshot" in restored.attempt("hamgr status -v").stdout, "the status")
     assert problem_codes(restored)
 
     restored.run("systemctl stop hamgr")
