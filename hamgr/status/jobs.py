@@ -44,17 +44,18 @@ def _shrinkages(inputs: StatusInputs) -> Iterator[Requirement]:
         shrinkage = job.last_success.details.get(SHRINKAGE) if job.last_success else None
         if not shrinkage:
             continue
-        restore = f"hamgr database restore {job.group}"
+        # A restore in place would discard the work since the deletion, so a copy is advised.
+        restore = "from a restored copy"
         backup = f"hamgr database backup {job.group}"
         for application in inputs.expected.applications:
             if application.backup_group and job.group in application.groups:
-                restore = f"hamgr app restore {application.name}"
+                restore = f"with `hamgr app restore {application.name} --to TIME --copy`"
                 backup = f"hamgr app backup {application.name}"
         yield degraded(
             ProblemCode.DATA_SHRUNK,
             job.subject,
             f"job {job.subject} has found that {shrinkage}, so its backups no longer expire",
-            f"get the data back with `{restore}`, or if the deletion was intended, run "
+            f"get the data back {restore}, or if the deletion was intended, run "
             f"`{backup} --accept-deletion`",
         )
 

@@ -30,9 +30,13 @@ EXEMPT = frozenset(
 )
 NOT_YET_MOVED = frozenset(
     {
+        "backup/test_mariadb_history.py",
+        "backup/test_mariadb_replay.py",
         "backup/test_single_server.py",
+        "backup/test_user_code.py",
         "balancers/test_cluster.py",
         "balancers/test_proxies.py",
+        "balancers/test_traffic.py",
         "balancers/test_unit.py",
         "balancers/test_web_applications.py",
         "crm/test_shared_mount.py",
