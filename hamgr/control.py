@@ -149,7 +149,7 @@ class ProcessStatus(Struct, frozen=True, kw_only=True):
     config_refusal_code: RefusalCode | None = None
     """The code for `config_refused`."""
     config_change: ChangeStatus | None = None
-    """None from an agent of version 0.2."""
+    """This node's part in the proposal or trial of a revision."""
     state_dir: str = ""
 
 
@@ -267,8 +267,6 @@ class WebState(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The web process has published its state recently. The agent sets this."""
     broken: Annotated[tuple[_Key, ...], Meta(max_length=16)] = ()
     """The configured integrations that could not be started."""
-    record: DeliveryRecord = field(default_factory=DeliveryRecord)
-    """The record of the first receiver. Version 0.2 uses it for all receivers."""
     receivers: tuple[ReceiverState, ...] = ()
     """In the order of the configuration."""
     entries: Annotated[tuple[Entry, ...], Meta(max_length=PAGE)] = ()

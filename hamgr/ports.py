@@ -455,10 +455,6 @@ class FenceTestRecord(Struct, frozen=True, kw_only=True):
     by: NodeName
     """The node that ran the test."""
     devices: tuple[DeviceName, ...] = ()
-    cycle: bool = False
-    """The test power-cycled the node. Only version 0.3 sets this and `cycle_at`."""
-    cycle_at: str = ""
-    """Time of the last test with a power cycle, in the format of `at`; empty if there was none."""
     wiring: str = ""
     """Digest of the device configuration that was tested; empty if unknown."""
 
@@ -797,11 +793,11 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The applications that this node runs."""
     announcements: tuple[AnnouncedWork, ...] = ()
     rehearsal: Rehearsal | None = None
-    """None for version 0.3."""
+    """The result of the last rehearsal of this node's start."""
     full_file_systems: tuple[str, ...] = ()
     """Those of the run directory, /tmp and /var/log that have no free space."""
     restarts: RestartFacts | None = None
-    """None if the agent does not run as hamgr.service, or is of version 0.3."""
+    """None if the agent does not run as hamgr.service."""
 
 
 class AdapterStatus(Struct, frozen=True, kw_only=True):

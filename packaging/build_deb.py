@@ -106,7 +106,6 @@ def add_program(tree: Tree, bundled: Path, architecture: str) -> None:
     # postinst byte-compiles the modules on a system with another Python.
     tree.write(f"{DIST}/compiled-{sys.implementation.cache_tag}", "")
     for python in libraries.PYTHONS:
-        # A link would not do: dpkg never replaces a directory, here that of version 0.3, with one.
         tree.write(f"{DIST}/lib/python{python}/site-packages/hamgr.pth", "../../../modules\n")
     tree.write(f"{DIST}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = true\n")
     tree.write(f"{DIST}/bin/hamgr", _PROGRAM, 0o755)

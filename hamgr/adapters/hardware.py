@@ -11,7 +11,6 @@ import ipaddress
 import os
 from collections.abc import Iterable
 from contextlib import closing
-from itertools import combinations
 from pathlib import Path
 
 from hamgr.adapters.net.rtnetlink import Rtnetlink
@@ -26,8 +25,6 @@ _PLACEHOLDER_UUIDS = (
     "03000200-0400-0500-0006-000700080009",
     "00020003-0004-0005-0006-000700080009",
 )
-_COMBINED_MACS_MAX = 16
-"""Limits the number of aliases on a machine with many interfaces."""
 
 
 def read_hardware_id(ring_addresses: Iterable[str], root: Path = Path("/")) -> HardwareId:
@@ -43,9 +40,6 @@ def read_hardware_id(ring_addresses: Iterable[str], root: Path = Path("/")) -> H
         return hashlib.sha256(" ".join((uuid, *sorted(chosen))).encode()).hexdigest()[:16]
 
     aliases = {digest(mac) for mac in macs}
-    # Version 0.2 recorded one hash of all ring interfaces that had their address at the time.
-    for count in range(2, len(packed) + 1):
-        aliases.update(digest(*each) for each in combinations(macs[:_COMBINED_MACS_MAX], count))
     if has_own_uuid(root) or (uuid and not ring_macs):  # A tunnel has no MAC address.
         return HardwareId((digest(),), frozenset(aliases))
     return HardwareId(tuple(digest(mac) for mac in ring_macs), frozenset(aliases))

@@ -10,6 +10,7 @@ cleanup after a crash uses only these copies, so it works whatever has happened 
 
 import contextlib
 import logging
+import os
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,12 +27,21 @@ from hamgr.ports import LocalRecords
 T = TypeVar("T")
 SALVAGE_TIMEOUT_S = 3.0
 """How long a cleanup waits for the state directory if the run directory has no copies."""
+OLD_STATE_MARKER = "upgrade-checked"
+"""A file that the agent of version 0.4 creates in its state directory, and no later one does.
+
+packaging/debian/preinst looks for the same file.
+"""
 
 log = logging.getLogger(__name__)
 
 
 class StoreError(OSError):
     """The state directory cannot be used; the message names the path and the remedy."""
+
+
+class OldStateError(StoreError):
+    """The state directory belongs to a version whose state this one cannot read."""
 
 
 class Incarnation(Struct, frozen=True, forbid_unknown_fields=True):
@@ -138,6 +148,15 @@ def current_boot_id() -> str:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
+
+
+def refuse_old_state(state_dir: Path) -> None:
+    """Raise OldStateError if version 0.4 has used the directory. Nothing is changed."""
+    if os.path.exists(state_dir / OLD_STATE_MARKER):
+        raise OldStateError(
+            f"{state_dir} has the state of hamgr 0.4, which this version cannot use and has not "
+            "changed; install the previous version again, and see docs/how-to/upgrade.md"
+        )
 
 
 def load_configuration(state_dir: Path) -> StoredConfiguration:

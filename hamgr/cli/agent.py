@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from hamgr.adapters.runtime.lock import AgentAlreadyRunningError
-from hamgr.adapters.store import salvage
+from hamgr.adapters.store import OldStateError, refuse_old_state, salvage
 from hamgr.agent.startup.daemon import cleanup, run
 from hamgr.agent.startup.startup import load_startup_config
 from hamgr.cli.options import STATE_DIR
@@ -72,12 +72,14 @@ def agent(
 
     Exit status: 0 clean shutdown or cleanup; 1 temporary failure to start, forced stop, or
     incomplete cleanup; 70 internal error, after exclusive services were stopped; 78 unusable
-    configuration, or another machine runs as this node.
+    configuration, state of version 0.4, or another machine runs as this node.
 
     Environment: `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID`, `JOURNAL_STREAM` and
     `CREDENTIALS_DIRECTORY`, as set by systemd.
     """
     try:
+        if not cleanup_only:  # A cleanup never writes to that directory, and its disk may hang.
+            refuse_old_state(state_dir)
         startup = load_startup_config(
             config,
             lambda parsed: identify_node(parsed, node, host_names(), local_node_addresses(parsed)),
@@ -102,7 +104,7 @@ def agent(
         )
         click.echo(f"hamgr agent: {error}; {outlook}", err=True)
         sys.exit(1)
-    except (ConfigError, IdentityError, SecretFileError) as error:
+    except (ConfigError, IdentityError, OldStateError, SecretFileError) as error:
         click.echo(error, err=True)
         sys.exit(EX_CONFIG)
     except (AgentAlreadyRunningError, OSError) as error:

@@ -172,12 +172,10 @@ def install(
 )
 @click.option("--database-name", default="", help="Its database, if the server has several.")
 @click.option("--login", default="", help="Its role or account. Default: the database's owner.")
-@click.option("--group", "groups", multiple=True, help="A hand-written group to replace.")
 def adopt(
     name: str,
     alerts: Any,
     further: dict[str, Any],
-    groups: tuple[str, ...],
     yes: bool,
     timeout: float,
     run_dir: Path,
@@ -189,9 +187,6 @@ def adopt(
     Users wait while its database restarts, and at the cutover. Afterwards it cannot start again,
     but its files are kept. Repeat the command to continue after an interruption.
 
-    If hand-written groups run the application, the command replaces them with an [app] table. Their
-    database group stays.
-
     --unit and the options after it are needed only if the command says so. Most are repeatable.
     """
     facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
@@ -200,9 +195,9 @@ def adopt(
         cluster = AppAdoption(run_dir, timeout, changes.progress)
         _, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
-        adoption, defaults = starting_point(config, name, groups, facts)
+        adoption, defaults = starting_point(config, name)
         cluster.undo_cutover(name)
-        asks = not (yes or adoption.groups)
+        asks = not yes
         keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
         if name in config.app and config.application(name).is_installed:
             draft = cluster.share_files(cluster.draft(name, keys, receivers))
@@ -210,7 +205,7 @@ def adopt(
             draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
             screen.echo("\n".join(_adoption_plan(draft)))
             draft = cluster.share_files(cluster.fit(draft))
-            cluster.check_nodes(draft)
+            cluster.check(draft)
             if not yes:
                 screen.confirm("")
         with cluster.announced(draft):
@@ -226,10 +221,6 @@ def _adoption_plan(draft: AppDraft) -> Iterator[str]:
     yield f"adopting {application.table.profile} as {draft.name} on {', '.join(application.nodes)}"
     yield f"  address: {application.url}"
     yield from (f"  files: {path} is copied" for path in found.directories.values())
-    if found.groups:
-        yield f"  database: {found.database} stays in the group {found.database_group}"
-        yield f"  removed with all their settings and jobs: the groups {', '.join(found.groups)}"
-        return
     yield f"  database: {found.database}; its whole server is replicated, and closed to other hosts"
     yield f"  disabled for good: {', '.join(found.units)}, and the database login {found.login}"
     if units := ", ".join(application.replaced_units):
@@ -340,8 +331,6 @@ def summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
         yield f"  backups: in {backup.repository}; keep the passphrase in {file} off site"
     else:
         yield "  backups: none; repeat this command with --backup"
-    if group := application.adoption.database_group:
-        yield f"  backups: the database has only those of the group {group}"
     if not (ALERTS_FILE in secrets.copies or config.alerts.urls_file or config.alerts.command):
         yield "  alerts: nobody receives them; repeat this command with --alerts"
     yield from (f"warning: {problem}" for problem in problems)

@@ -158,7 +158,6 @@ def _add_command(kind: DrillKind, text: str, own: tuple[Option, ...]) -> None:
                 screen.echo_json(
                     state="predicted",
                     fault=msgspec.to_builtins(plan.fault),
-                    predicted_outage_s=None,
                     prediction=[each.text for each in plan.prediction],
                 )
 

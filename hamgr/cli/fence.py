@@ -60,7 +60,7 @@ def _test_devices(node: str, run_dir: Path, timeout: float, as_json: bool) -> No
     with screen.progress(title, quiet=as_json) as progress:
         result = run_fence_test(node, run_dir, timeout, progress)
     if as_json:
-        screen.echo_json(**msgspec.to_builtins(result), cycle=None, seconds=elapsed_s(started))
+        screen.echo_json(**msgspec.to_builtins(result), seconds=elapsed_s(started))
     else:
         echo_outcome(title, msgspec.structs.replace(result, reason=_remarks(result)), started)
     sys.exit(TEST_EXIT[result.state])

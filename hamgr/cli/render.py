@@ -180,8 +180,7 @@ def _fence_test(node: NodeRow) -> str:
         return UNKNOWN if node.fence_tested is None else "never"
     if node.fence_test_age_s is None:
         return node.fence_test.at
-    age = f"{format_duration(node.fence_test_age_s)} ago"
-    return f"{age}, cycle" if node.fence_test.cycle else age
+    return f"{format_duration(node.fence_test_age_s)} ago"
 
 
 def _group_rows(status: ClusterStatus, group: GroupRow) -> Iterator[Cells]:

@@ -83,8 +83,6 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
             groups = {name: groups[name] for name in map(app.group, kept) if name in groups}
             if app.is_adopting and app.old_server:
                 _spare_old_server(app, groups)
-        elif not app.is_installed and isinstance(own := tree.get("group"), dict):
-            tree["group"] = {name: own[name] for name in own if name not in app.adoption.groups}
         _add(tree, "group", groups, app, issues)
         _check_directives(tree, app, issues)
         _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
@@ -135,7 +133,7 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
     single = {"colocate_with": data, "stop_within": stop_within}
     users = {"end_to_end_check": app.group("users")}
     tables: dict[str, Table | None] = {
-        "db": None if app.adoption.database_group else {"service": [_database(app)]},
+        "db": {"service": [_database(app)]},
         "data": {"mode": "clone", "start_after": [app.group("db")], "service": [*_data(app)]},
         "services": single | {"service": [*_services(app)]} if profile.service else None,
         "app": {"mode": "clone", "colocate_with": data, "service": [*_servers(app)]},
@@ -149,9 +147,6 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
         # Its only job is in `config.jobs`. It also runs while the application is stopped.
         "backup": {"colocate_with": data} if app.backup else None,
     }
-    if app.adoption.database_group and (clone := tables["data"]):
-        # Other clients may use the hand-written database.
-        clone["service"][0]["private_ports"] = app.internal_ports[1:]
     return {
         app.group(suffix): {"nodes": [*app.nodes], **table}
         for suffix, table in tables.items()

@@ -497,7 +497,7 @@ class Job(Struct, frozen=True, kw_only=True):
     time_zone: TimeZone = TimeZone("UTC")
     """Time zone of a cron schedule, such as `"Europe/Berlin"`."""
     user: str = "root"
-    """User that runs the command. Required: only a job from version 0.3 has the default. For root,
+    """User that runs the command. A change that omits this key is refused. For root,
     no other user may control a file among the arguments."""
     timeout: LongTimeSpan = LongTimeSpan(3600 * SECOND)
     """Time after which a run is stopped and has failed. `"0s"` means no limit."""

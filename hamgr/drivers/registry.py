@@ -155,16 +155,13 @@ def _load_entry_point(entry: "EntryPoint") -> "DriverClass":
     settings_type = getattr(driver, "settings_type", None)
     if not (isinstance(settings_type, type) and issubclass(settings_type, Struct)):
         raise DriverLoadError(f"{subject} does not set settings_type to a Struct; {remedy}")
-    if hasattr(driver, "operate"):
-        # Nothing would call it, so a request that it refuses would be executed.
-        raise DriverLoadError(
-            f"{subject} defines operate, which Database.begin_operation and Database.run_task "
-            f"have replaced (docs/developer/write-a-driver.md); {remedy}"
-        )
     if missing_bases := undeclared(driver):
-        # A driver for version 0.3 declares no protocol. Without this, hamgr would ignore its
-        # `self_electing` or `quiesce`, for example.
-        return type(driver.__name__, (driver, *missing_bases), {"__module__": driver.__module__})
+        # hamgr finds members such as `quiesce` by their base class, and would silently ignore them.
+        names = ", ".join(base.__name__ for base in missing_bases)
+        raise DriverLoadError(
+            f"{subject} defines members of {names} without inheriting from that class "
+            f"(docs/developer/write-a-driver.md); {remedy}"
+        )
     return driver
 
 

@@ -194,9 +194,6 @@ class HeartbeatCodec(DatagramCodec):
         if isinstance(body, DropReason):
             return body
         heartbeat = unpack(self._decoder, body)
-        # Version 0.2 has the same format number, but ignores stop orders and other later records.
-        if heartbeat is not None and heartbeat.version.startswith("0.2."):
-            return DropReason.FORMAT
         return heartbeat if heartbeat is not None and _is_valid(heartbeat) else DropReason.MALFORMED
 
 

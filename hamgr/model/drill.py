@@ -83,8 +83,6 @@ class DrillResult(Struct, frozen=True, kw_only=True):
     """What the observer has probed, such as tcp://10.0.0.100:5432."""
     state: DrillState = DrillState.UNFINISHED
     reason: str = ""
-    predicted_outage_s: float | None = None
-    """Only version 0.3 sets this."""
     outage_s: float | None = None
     """The longest time between two replies to the probe."""
     max_outage_s: float | None = None

@@ -499,7 +499,6 @@ class Code(Enum):
     STOP_ORDERED = "stopped at the request of {operator}"
     STOP_ORDER_ENDED = "may start again"
     GROUP_IS_STOPPED = "an operator has stopped {group}; run `{command}`"
-    # Only a leader of version 0.3 gives this reason.
     CONCURRENT_STANDBY = (
         "{node} has just been put in standby, and a database may need one of the two nodes; repeat "
         "the command"

@@ -326,7 +326,7 @@ class ConfigRecord(BaseRecord, frozen=True, kw_only=True):
     applied_at: int = 0
     """The Unix time on the author's node; 0 if it is not known."""
     serial: int = 0
-    """Counts the writes, including those that keep the revision. Version 0.2 writes none."""
+    """Counts the writes, including those that keep the revision."""
     note: str = ""
     failure: str = ""
     """Why the revision failed its trial."""
@@ -392,7 +392,7 @@ class Request(BaseRecord, frozen=True, kw_only=True):
         if self.operation is None:
             return None
         state = self.operation.checkpoint.state
-        if state.is_open and self.state != RequestState.OPEN:  # A leader of version 0.2 refused it.
+        if state.is_open and self.state != RequestState.OPEN:  # Answered without a checkpoint.
             is_pending = state is OperationState.PENDING
             return OperationState.REFUSED if is_pending else OperationState.FAILED
         return state

@@ -86,7 +86,7 @@ def initial_records() -> dict[str, bytes]:
     return {path: encode(record) for path, record in records.items()} | {
         "attributes/n2": b'{"boot":"b","forever":{"a":"1"},"reboot":{"b":"2"},'
         b'"by":{"forever":{"a":[5,"n2"]},"reboot":{"b":[6,"n2"]}}}',
-        "fence-tests/n2": b'{"at":"2026-01-01T00:00:00+00:00","by":"n1","cycle_at":""}',
+        "fence-tests/n2": b'{"at":"2026-01-01T00:00:00+00:00","by":"n1","wiring":""}',
         "sessions/n2": b'{"node":"n2","version":"1","macs":["02:00:00:00:00:01"]}',
     }
 

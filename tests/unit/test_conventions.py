@@ -23,13 +23,11 @@ STARTED_BY_NAME = frozenset(
     {
         "hamgr.__main__",
         "hamgr.deadman",
-        "hamgr.drivers.replicated",
-        "hamgr.drivers.self_electing",
         "hamgr.admin.provision.initial_members",
         "hamgr.admin.provision.quorum_filter",
     }
 )
-"""Modules that are run as programs, or that only third-party drivers import."""
+"""Modules that are run as programs."""
 
 THREADS = frozenset({"to_thread", "run_in_executor", "wrap_future", "Thread", "ThreadPoolExecutor"})
 THREAD_USERS = {

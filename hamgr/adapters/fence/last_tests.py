@@ -1,8 +1,8 @@
 """ZooKeeper records of the last successful fence test of each node.
 
-A record has the fields `format`, `at`, `by`, `devices`, `cycle`, `cycle_at` and `wiring`. The agent
-that ran the test writes it. Every agent caches all records and restores them if ZooKeeper loses its
-data. Of two concurrent tests, the one written last wins, regardless of wall clocks.
+A record has the fields `format`, `at`, `by`, `devices` and `wiring`. The agent that ran the test
+writes it. Every agent caches all records and restores them if ZooKeeper loses its data. Of two
+concurrent tests, the one written last wins, regardless of wall clocks.
 """
 
 import asyncio
@@ -84,11 +84,7 @@ class FenceTestRecords:
         if found is None and known is not None:
             # hamgr never deletes these records, so this one was lost. Restore it.
             self._pending.setdefault(name, known)
-        elif (
-            found is not None
-            and pending is not None
-            and found == replace(pending, cycle_at=pending.cycle_at or found.cycle_at)
-        ):
+        elif found is not None and found == pending:
             del self._pending[name]
         self._known[name] = found
         self._changed.set()
@@ -102,8 +98,6 @@ class FenceTestRecords:
             stored = decoded(data) if data is not None else None
         except msgspec.MsgspecError:
             return None  # `read` has already logged the error.
-        if stored is not None and not wanted.cycle_at:
-            wanted = replace(wanted, cycle_at=stored.cycle_at)
         return encoded(wanted) if wanted != stored else None
 
 

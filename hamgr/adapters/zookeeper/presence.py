@@ -21,7 +21,6 @@ from hamgr.adapters.zookeeper.records import (
 )
 from hamgr.adapters.zookeeper.session import NotAnswered, ZooKeeperSession
 from hamgr.adapters.zookeeper.tree import Tree
-from hamgr.model.codec import WORKER_MESSAGES
 from hamgr.model.types import NodeName
 
 log = logging.getLogger(__name__)
@@ -61,7 +60,6 @@ class SessionRecord:
                 node=self._node,
                 version=hamgr.__version__,
                 macs=tuple(self._macs()),
-                worker_format=WORKER_MESSAGES.version,
             )
         )
         try:

@@ -58,8 +58,6 @@ class AgentSession(Struct, frozen=True, kw_only=True):
     version: str
     macs: tuple[str, ...] = ()
     """The MAC addresses with which the node answers for VIPs."""
-    worker_format: int = 0
-    """The wire format of the database workers' reports. Version 0.3 reads it at its first start."""
 
 
 class Znode(NamedTuple):

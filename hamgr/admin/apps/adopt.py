@@ -14,7 +14,7 @@ import pwd
 import re
 import signal
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,7 +26,6 @@ from hamgr.admin.apps import old_installation as old
 from hamgr.admin.apps.database import LocalServer, await_pooler
 from hamgr.admin.apps.install import SETTLE_S, AppChanges, AppDraft
 from hamgr.admin.apps.mirror import Mirror
-from hamgr.admin.apps.old_groups import find_groups, without_groups
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.provision import host
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
@@ -64,7 +63,7 @@ class AppAdoption(AppChanges):
             self.progress("starting the old installation again")
             self._await(app, ("db",))
             if self._confirm_adopting(name):
-                old.resume(app, old.database_server(app, config))
+                old.resume(app, old.database_server(app))
 
     def examine(
         self,
@@ -82,11 +81,11 @@ class AppAdoption(AppChanges):
             raise AppError(f"{name} needs this node and at least one other; correct its nodes")
         if not adoption.product:
             app = replace(app, state=old.with_server(app))
-        app = replace(app, state=old.with_facts(app, config, given))
+        app = replace(app, state=old.with_facts(app, given))
         if not app.is_adopting:
-            tuned = old.database_server(app, config).with_tuning(app.adoption)
+            tuned = old.database_server(app).with_tuning(app.adoption)
             app = replace(app, state=structs.replace(app.state, adoption=tuned))
-        values = old.old_secrets(app, config, given)
+        values = old.old_secrets(app, given)
         # In a cluster without applications, each draft encrypts with another key.
         state = structs.replace(app.state, secrets=state.secrets)
         draft = self.draft(name, keys, alerts, state=state, values=values)
@@ -97,29 +96,25 @@ class AppAdoption(AppChanges):
                     f"its configuration file with --config, or give --secret {each}=FILE"
                 )
         if not app.is_adopting:
-            server = old.database_server(app, config)
+            server = old.database_server(app)
             old.verify_directories(app, server, values.get(DATABASE_PASSWORD, ""))
             for path in (Path(app.files, each) for each in app.profile.directory):
                 if any(path.glob("*")):
                     raise AppError(f"{path} has files, which the copy would replace; move them")
         return draft
 
-    def check_nodes(self, draft: AppDraft) -> None:
-        """Like `check`. The groups that are to be converted still have the address and ports."""
-        self.check(draft, RUNNING if draft.app.old_server else TESTING)
-
     def take_over(self, draft: AppDraft) -> AppDraft:
         """Do all steps up to the revision that opens the new installation, and return that."""
         app, password = draft.app, draft.secrets.value(DATABASE_PASSWORD)
-        server = old.database_server(app, draft.config)
-        if app.old_server and app.state.stage not in (COPYING, TESTING):
+        server = old.database_server(app)
+        if app.state.stage not in (COPYING, TESTING):
             draft = self._restart_old_database(draft, server)
         self.progress("setting up the nodes and replicating the database")
         draft = self._apply(draft, draft.at_stage(COPYING), test=False)
         app = draft.app
         self._await(app, ("db",))
-        if app.old_server:  # After a power cut, its units can have started before the database.
-            old.resume(app, server)
+        # After a power cut, the old units can have started before the database, and failed.
+        old.resume(app, server)
         old.add_login(app, server, password)
         self._await(app, ("data",))
         await_pooler(app, password)
@@ -133,7 +128,7 @@ class AppAdoption(AppChanges):
             raise AppError(f"{cause}; see `hamgr app logs`, correct the profile, and try again")
         if cause := self._poll(lambda inputs: _missing_replica(app, inputs), self.timeout_s):
             raise AppError(f"{cause}; repeat this command when `hamgr database status` lists it")
-        self.check_nodes(draft)
+        self.check(draft)
         old.verify_directories(app, server, password)
         longer = (
             f", and about {seconds:.0f} s for files" if (seconds := self._copy(mirrors)) > 5 else ""
@@ -164,27 +159,16 @@ class AppAdoption(AppChanges):
         return seconds
 
     def _cut_over(self, draft: AppDraft, server: LocalServer, mirrors: list[Mirror]) -> AppDraft:
-        app, groups, closed = draft.app, draft.app.adoption.groups, draft
+        app = draft.app
         try:
-            if app.old_server:
-                old.stop(app, server)
-            else:  # A VIP cannot change its group in one revision.
-                text = without_groups(draft.text, draft.config, groups, keep_mounts=True)
-                closed = self._apply(draft, text, test=False)
-                if nodes := self._client().read_from_agent().stopping_orphans:
-                    raise AppError(f"the old services do not stop on {', '.join(nodes)}")
-                text = without_groups(closed.text, closed.config, groups, keep_mounts=False)
-                closed = replace(closed, text=text)
+            old.stop(app, server)
             for mirror in mirrors:
                 mirror.update(is_final=True)
             old.verify_directories(app, server, draft.secrets.value(DATABASE_PASSWORD))
-            return self._apply(closed, closed.at_stage(RUNNING), test=not app.old_server)
+            return self._apply(draft, draft.at_stage(RUNNING), test=False)
         except Exception:
-            revision = self._confirm_adopting(app.name)
-            if revision and app.old_server:
+            if self._confirm_adopting(app.name):
                 old.resume(app, server)
-            elif revision > draft.revision:
-                self._apply(replace(draft, revision=draft.revision + 1), draft.text, test=False)
             raise
 
     def _confirm_adopting(self, name: str) -> int:
@@ -197,17 +181,14 @@ class AppAdoption(AppChanges):
         return client.amend(applied.record, proposal=None).revision
 
 
-def starting_point(
-    config: Config, name: str, groups: Sequence[str], given: old.OldFacts
-) -> tuple[StoredAdoption, dict[str, object]]:
+def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str, object]]:
     """Return what is known before the profile is read, and defaults for the table.
 
     Raises AppError or ProvisionError.
     """
     node = host.local_node(config, None)
     if (state := config.stored.app.get(name)) is None:
-        found, keys = (StoredAdoption(), {}) if given.units else find_groups(config, groups, node)
-        return (found, keys) if keys else (StoredAdoption(node=node), {"all_addresses": True})
+        return StoredAdoption(node=node), {"all_addresses": True}
     if not state.adoption.node or state.stage in (REMOVED, INITIALIZING):
         raise AppError(f"the name {name} has data of its own; give another --name")
     if state.adoption.node != node:

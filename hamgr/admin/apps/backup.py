@@ -370,9 +370,6 @@ def saved_configuration(
     """Collect from this node what a recovery of the site needs."""
     paths = bundle.shared_files(config).keys() - {*bundle.required_files(config), KEY_FILE}
     paths |= {config.alerts.urls_file} - {""}
-    for service in config.group[app.group("db")].service:
-        if app.adoption.database_group and (own := getattr(service.settings, "backup", None)):
-            paths |= {*own.secret_files.values(), own.ca_file} - {""}
     texts, version = {}, ""
     for path in paths:
         with suppress(OSError, UnicodeError):  # Only the nodes of a group need its secrets.

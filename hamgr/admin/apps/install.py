@@ -234,12 +234,12 @@ class AppChanges:
         self.progress("copying files to all nodes")
         return replace(draft, revision=self._apply(draft, with_stored(text, stored)).revision)
 
-    def check(self, draft: AppDraft, stage: str = RUNNING) -> None:
+    def check(self, draft: AppDraft) -> None:
         """Have the application's nodes report what they lack for the finished installation."""
         self._await_nodes(draft)
         self.progress("checking the software, ports and addresses of all nodes")
         try:
-            rehearse(self._client(), self._compare(draft.at_stage(stage), draft.revision))
+            rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
         except ChangeRefused as error:
             raise ChangeRefused(_one_per_line(str(error))) from None
         prepare_directory(draft.app)
@@ -331,7 +331,7 @@ class AppChanges:
         """Remove an application's table and overrides. Its data and secrets stay."""
         text, config, revision = self.applied()
         tree: Any = tomlkit.parse(without_stored(text))
-        if (app := config.application(name)).is_adopting and app.old_server:
+        if config.application(name).is_adopting:
             raise AppError(
                 "the old installation needs the database that hamgr now runs; repeat `hamgr app "
                 "adopt`, or give it up as docs/how-to/application.md says"
@@ -479,7 +479,7 @@ def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
         if not texts.get(path, "").strip():
             raise AppError(f"{path} is empty or cannot be read; create it on this node")
         copies[path] = texts[path]
-    if app.backup and app.database_backup:
+    if app.backup:
         if len(passphrase := copies[app.backup.encryption_key_file].strip()) < PASSPHRASE_CHARS_MIN:
             raise AppError(
                 f"the passphrase in {app.backup.encryption_key_file} is too short; write at least "

@@ -111,21 +111,7 @@ class LostSite:
         for kind, names in generated.items():
             for each in sorted(names & tree.get(kind, {}).keys()):
                 tables[kind, each] = {k: v for k, v in tree[kind][each].items() if k not in dropped}
-        if group := app.adoption.database_group:
-            tables["group", f"{name}-db"] = {"service": [self._converted_database(group)]}
         return tables
-
-    def _converted_database(self, group: str) -> dict[str, Any]:
-        """Return what a generated database needs to continue a hand-written one's backups."""
-        for service in self.tree["group"][group]["service"]:
-            if "backup" in service:
-                backup = convert(AppBackup, service["backup"], Issues({}))
-                assert backup is not None, "the configuration is valid"
-                stanza = backup.stanza_name(self.config.cluster.name, f"{group}.{service['name']}")
-                kept = {key: service[key] for key in ("parameters", "version") if key in service}
-                explicit = {"stanza": stanza, "encryption_key_file": backup.encryption_key_file}
-                return {"name": "db", **kept, "backup": service["backup"] | explicit}
-        raise AppError(f"the group {group} had no backups, so the database cannot be recovered")
 
     def omitted(self, hosts: list[str]) -> list[str]:
         """Return the names of the operator's tables that `tables` lacks."""

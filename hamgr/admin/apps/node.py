@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import DecodeError, Struct, json
 
 from hamgr.adapters.machine import read_machine
-from hamgr.adapters.store import StoredConfiguration, load_configuration
+from hamgr.adapters.store import StoredConfiguration, load_configuration, refuse_old_state
 from hamgr.admin.apps import generated, shipped
 from hamgr.admin.apps.generated import GeneratedFile
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
@@ -276,7 +276,7 @@ def _set_up_member(
         wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
-    elif not (app.is_converting or (app.is_installed and prerequisites.is_set_up(app))):
+    elif not (app.is_installed and prerequisites.is_set_up(app)):
         # On a node that has served users, the files could be theirs, so `link` reports them.
         own.keep_shipped(links)
     problems += (*own.link(links), *own.write(wanted, user.pw_gid))
@@ -397,6 +397,7 @@ def current_configuration(state_dir: Path) -> tuple[Config, bool]:
 def main(state_dir: Path) -> None:
     """Set up this node, and write the report. Exit with status 1 if that is impossible."""
     try:
+        refuse_old_state(state_dir)
         followed = None
         # hamgr-apps.path ignores a change that happens while the unit runs.
         while (saved := load_configuration(state_dir)) != followed:

@@ -20,7 +20,6 @@ from hamgr.admin.apps.secrets import AppError
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import POSTGRESQL, StoredApp
-from hamgr.config.schema import Config
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.files import directory_of, make_directory, sync_directory, write_file
@@ -69,12 +68,10 @@ class OldFacts:
     login: str = ""
 
 
-def database_server(app: Application, config: Config) -> LocalServer:
+def database_server(app: Application) -> LocalServer:
     """Return the access to the old installation's server, whether or not hamgr runs it yet."""
     settings: Any = MariadbSettings()
-    if group := app.adoption.database_group:
-        settings = next(s.settings for s in config.group[group].service if s.driver == app.product)
-    elif app.product == POSTGRESQL:
+    if app.product == POSTGRESQL:
         settings = PostgresqlSettings(port=app.database_port)
     return LocalServer(app, settings)
 
@@ -100,22 +97,22 @@ def database_names(app: Application, server: LocalServer) -> list[str]:
     return server.sql(_DATABASES[app.product == POSTGRESQL]).splitlines()
 
 
-def with_facts(app: Application, config: Config, given: OldFacts) -> StoredApp:
+def with_facts(app: Application, given: OldFacts) -> StoredApp:
     """Return the application's state with all that the profile and the options lead to."""
-    adoption, server = app.adoption, database_server(app, config)
+    adoption, server = app.adoption, database_server(app)
     if not adoption.database or given.database_name not in ("", adoption.database):
         wanted = given.database_name or app.table.database.name
         names = [name for name in database_names(app, server) if wanted in ("", name)]
         database = _single(names, "database", "--database-name")
         adoption = replace(adoption, database=database, login="")
     if not adoption.login or given.login not in ("", adoption.login):
-        pooled, new = _pooler_secrets(app, config), f"app_{app.name.replace('-', '_')}"
+        new = f"app_{app.name.replace('-', '_')}"
         named = given.login and _single([given.login], "login", "--login")
         query = _LOGINS[app.product == POSTGRESQL]
         found = server.sql(query.format(given=named, database=adoption.database, new=new))
         login = _single(found.splitlines(), "login to the database", "--login")
-        adoption = replace(adoption, login=login, user=login if login in pooled else new)
-    units = _units(app, given.units) if app.old_server else ()
+        adoption = replace(adoption, login=login, user=new)
+    units = _units(app, given.units)
     directories = dict(_directories(app, {**adoption.directories, **given.directories}))
     return replace(app.state, adoption=replace(adoption, units=units, directories=directories))
 
@@ -125,12 +122,6 @@ def _single(names: Sequence[str], what: str, option: str) -> str:
         found = ", ".join(names) or "none"
         raise AppError(f"cannot tell the old installation's {what} (found: {found}); give {option}")
     return names[0]
-
-
-def _pooler_secrets(app: Application, config: Config) -> dict[str, str]:
-    groups = (config.group[name] for name in app.adoption.groups if name in config.group)
-    poolers = (each for group in groups for each in group.service if each.driver == "pgbouncer")
-    return {role: file for each in poolers for role, file in each.secrets.items()}
 
 
 def _units(app: Application, named: Sequence[str]) -> tuple[str, ...]:
@@ -156,28 +147,26 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         if path:  # With a link of its own, the application could get a copy of /etc/hamgr.
             with directory_of(Path(path, "*")):
                 path = os.path.realpath(path)
-        # The old mount of a converted application can be down for now.
+        # A directory that an earlier run has found must be copied, even if it is absent for now.
         if path := path or app.adoption.directories.get(name, ""):
             yield name, path
         elif name in known or not each.optional:
             raise AppError(f"the old directory {name} was not found; give --directory {name}=PATH")
 
 
-def old_secrets(app: Application, config: Config, given: OldFacts) -> dict[str, str]:
+def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     """Return the secret variables that the old installation's files and the options determine."""
     paths = given.files or sorted(p for each in app.profile.adopt.files for p in glob.glob(each))
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
         raise AppError(f"the profile has no {name}; correct --secret")
-    if file := _pooler_secrets(app, config).get(app.database_user):
-        files[DATABASE_PASSWORD] = file
     try:
         values = {name: read_secret(file) for name, file in files.items()}
     except SecretFileError as error:
         raise AppError(str(error)) from None
     query = "" if app.is_adopting else app.render(app.profile.adopt.query)
-    rows = query and database_server(app, config).query(query, values.get(DATABASE_PASSWORD, ""))
+    rows = query and database_server(app).query(query, values.get(DATABASE_PASSWORD, ""))
     for name, pattern in app.profile.adopt.secrets.items():
         search = re.compile(pattern, re.MULTILINE).findall
         if len(found := {*(search(text) or search(rows))}) == 1:

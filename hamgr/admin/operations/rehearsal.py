@@ -12,7 +12,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 def require_start(run: OperationAttempt, node: NodeName, *subjects: str) -> None:
-    """Within a step, wait for a new rehearsal on `node`. Version 0.3 has none, and passes.
+    """Within a step, wait for a new rehearsal on `node`. A node that reports none passes.
 
     `subjects` are keys of `Rehearsal.start_errors`. Raises OperationError if one could not start.
     """

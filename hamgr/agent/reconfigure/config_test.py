@@ -74,7 +74,7 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
     ports = {port for each in offers for port in (each.port, *each.other_ports)}
-    all_errors += _application_errors(old, new, node, ports)
+    all_errors += _application_errors(old, new, node)
     # `_application_errors` has examined who has these ports.
     ports.update(*(app.public_ports for app in old.applications.values() if app.is_adopting))
     adopted = {app.group("db") for app in new.applications.values() if app.old_server}
@@ -110,7 +110,7 @@ def _despite_unit(adopt: Callable[[], Iterable[Diagnosis]]) -> Iterable[Diagnosi
     return [each for each in adopt() if each.key != PRESENT_UNIT]
 
 
-def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int]) -> Iterator[str]:
+def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
     # A node that is too small already must not block other changes.
     if sizing.needed_mib(new, node) > sizing.needed_mib(old, node):
         yield from sizing.missing_memory(new, node, read_machine())
@@ -126,7 +126,6 @@ def _application_errors(old: Config, new: Config, node: NodeName, ports: set[int
             yield from (each for each in prerequisites.missing_software(app) if each not in known)
         own = [*former.internal_ports] if former else []
         own += former.public_ports if former and not former.is_adopting else ()
-        own += ports if app.adoption.groups else ()
         yield from prerequisites.occupied_ports(app, own, node)
         if node != app.old_server and not prerequisites.is_set_up(app):
             yield from prerequisites.occupied_paths(app)

@@ -21,7 +21,6 @@ from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.reconfigure.reload import loaded_config
 from hamgr.agent.startup.port_filter import maintain_filter
 from hamgr.agent.startup.startup import StartupConfig
-from hamgr.agent.startup.upgrade import check_upgrade
 from hamgr.agent.startup.wiring import (
     Adapters,
     create_addresses,
@@ -51,8 +50,8 @@ def run(startup: StartupConfig) -> int:
 
     Raises AgentRunsError if another agent is running, SecretFileError if the cluster key is
     unusable, and ConfigError if the configuration lacks a group or VIP that is in maintenance on
-    this node. Raises OSError if a directory or socket is unusable, if an upgrade is refused, or if
-    the previous agent's deadman (the process that removes VIPs on lease expiry) does not exit.
+    this node. Raises OSError if a directory or socket is unusable, or if the previous agent's
+    deadman (the process that removes VIPs on lease expiry) does not exit.
     """
     configure_logging()
     if address := startup.config.log.ecs_address:
@@ -62,7 +61,6 @@ def run(startup: StartupConfig) -> int:
     lock.take()
     store = create_store(startup)
     _check_maintenance(startup, store)
-    check_upgrade(startup)
     lock.stop_previous_deadman()
     registry.preload()
     realtime = become_realtime()

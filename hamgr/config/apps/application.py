@@ -127,7 +127,7 @@ class Application:
     @property
     def old_server(self) -> NodeName:
         """The node of the single-server installation that the application comes from, or ""."""
-        return "" if self.adoption.groups else self.adoption.node
+        return self.adoption.node
 
     @property
     def server_nodes(self) -> dict[NodeName, tuple[Address, ...]]:
@@ -152,8 +152,8 @@ class Application:
 
     @property
     def database_backup(self) -> dict[str, Scalar]:
-        """The `backup` table of the generated database. A hand-written one keeps its own."""
-        if self.backup is None or self.adoption.database_group:
+        """The `backup` table of the generated database; empty without backups."""
+        if self.backup is None:
             return {}
         shared = {key: value for key, value in self.table.backup.items() if key != "files_interval"}
         if place := self.backup.drill_directory:  # That belongs to root, for the copies.
@@ -173,7 +173,7 @@ class Application:
 
     def group(self, suffix: str) -> GroupName:
         """Return the name of the group with one of GROUP_SUFFIXES, or of a check."""
-        return (suffix == "db" and self.adoption.database_group) or f"{self.name}-{suffix}"
+        return f"{self.name}-{suffix}"
 
     @property
     def parts(self) -> dict[str, tuple[str, ...]]:
@@ -487,11 +487,6 @@ class Application:
         """For each directory with a `path`, where a node keeps the files that it had there."""
         directories = () if self.image() else self.profile.directory.items()
         return {name: each.path + SHIPPED_SUFFIX for name, each in directories if each.path}
-
-    @property
-    def is_converting(self) -> bool:
-        """Whether hand-written groups still run the application, and use its paths on all nodes."""
-        return self.is_adopting and bool(self.adoption.groups)
 
     @property
     def foreign_paths(self) -> set[str]:

@@ -201,8 +201,6 @@ def _why_occupied(app: Application, path: str) -> str:
         return "is not a directory; move it away"
     if os.path.ismount(path):
         return "is a mount point; mount that file system elsewhere"
-    if app.is_converting and os.listdir(path):
-        return "has files that may be in use; move it away"
     # A new installation would stop that site, and publish its users' files as the software's.
     found = {file for pattern in app.profile.adopt.files for file in glob.glob(pattern)}
     settings = found - app.templates.keys()

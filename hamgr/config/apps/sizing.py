@@ -54,8 +54,7 @@ def fitted(config: Config, name: str, machines: Mapping[NodeName, Machine]) -> S
         for node in app.nodes
     )
     workers = 0
-    # hamgr cannot raise max_connections in a hand-written group, so more workers could be rejected.
-    if app.profile.workers and not app.adoption.database_group:
+    if app.profile.workers:
         rule = app.profile.workers
         budget_mib = min(free_mib // 2, free_mib - app.adoption.cache_mib)
         workers = min(cores * rule.per_core, budget_mib // rule.memory_mib, _WORKERS_MAX)

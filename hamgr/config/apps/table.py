@@ -127,9 +127,6 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
     max_connections: int = 0
     cache_mib: int = 0
     """The tuning of the old database server, which hamgr does not reduce."""
-    database_group: str = ""
-    groups: tuple[str, ...] = ()
-    """For a conversion: the hand-written group that stays, and those that are replaced."""
 
 
 class StoredSize(Struct, frozen=True, kw_only=True):

@@ -87,7 +87,6 @@ class MariadbServer(SelfElectingServer):
 
     settings: MariadbSettings
     lock_file = "aria_log_control"
-    log_name = ""
     pauses_for_schema_changes = True
     has_change_test = True
 

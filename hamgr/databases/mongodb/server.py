@@ -110,7 +110,6 @@ class MongodbServer(OnlineJoinServer):
 
     settings: MongodbSettings
     lock_file = "WiredTiger.lock"
-    log_name = "mongod.log"
 
     def __init__(self, configure: Configure, unit: UnitClient) -> None:
         super().__init__(configure, unit)

@@ -226,7 +226,6 @@ class MysqlServer(OnlineJoinServer):
 
     settings: MysqlSettings
     lock_file = "ibdata1"
-    log_name = "mysqld.log"
     _observer: MysqlSession | None = None
     _log_directories: tuple[Path, ...] = ()
     _donor_problem = ""

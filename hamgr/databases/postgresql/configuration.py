@@ -8,7 +8,6 @@ import hmac
 import logging
 import re
 import time
-import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_address
@@ -110,8 +109,8 @@ class ServerFiles:
             f"dbname=postgres application_name=hamgr options='{SUPERUSER_OPTIONS}'"
         )
         self._is_loaded = False
-        self.parameter_error = self.hba_error = ""
-        """Why a part of the key `parameters`, or the key `pg_hba`, is not in effect."""
+        self.parameter_error = ""
+        """Why a part of the key `parameters` is not in effect."""
         self._parameters: dict[str, object] = {}
         """The values of `parameters` that the server's program has accepted."""
         self._checked: Mapping[str, object] = {}
@@ -172,7 +171,7 @@ class ServerFiles:
     async def check_parameters(self) -> None:
         """Accept the valid values of `parameters`. Raises ServerError or OSError.
 
-        The node test does not cover the first revision, `--no-test`, or a revision of version 0.2.
+        The node test does not cover the first revision, or one applied with `--no-test`.
         An invalid value is left out, because the server would ignore every reload, including the
         one that detaches a replica (rule R2), and a rollback comes too late for that.
         """
@@ -356,24 +355,10 @@ class ServerFiles:
             return self.settings.backup is not None
         return name in MANAGED_PARAMETERS
 
-    def _rejection(self) -> str:
-        """Return the comment by which version 0.2 kept rejected lines out of the file."""
-        checksum = zlib.crc32("\n".join(self.settings.pg_hba).encode())
-        return (
-            f"# The server rejected the pg_hba key ({checksum:08x}); these are the previous lines"
-        )
-
     def _update_hba(self) -> bool:
         settings, service = self.settings, self.service
         file = self.layout.config / "pg_hba.conf"
         text = file.read_text(errors=_RAW)
-        block = "".join(_BLOCK.findall(text))
-        current = block.partition(_LAST_RULE)[2].splitlines()[1:-1]
-        wanted, self.hba_error = list(settings.pg_hba), ""
-        # An upgrade has no trial, and no member could start with the rejected lines.
-        if self._rejection() in current:
-            wanted = current
-            self.hba_error = f"pg_hba is not applied; correct it (see {self.log})"
         lines = [_BEGIN, f"local all {settings.user} peer"]
         for node in service.policy.members:
             for address in service.addresses.get(node, ()):
@@ -385,7 +370,7 @@ class ServerFiles:
             # Whoever may create a database chooses its name, which must not become a rule.
             quoted = f'"{name}"' if re.fullmatch(r"[\w .-]+", name, re.ASCII) else "all"
             lines += [f"local {quoted} all reject", f"host {quoted} all all reject"]
-        lines += [_LAST_RULE, *wanted, _END, _BLOCK.sub("", text)]
+        lines += [_LAST_RULE, *settings.pg_hba, _END, _BLOCK.sub("", text)]
         return _update(file, "\n".join(lines), durable=True)
 
 

@@ -183,7 +183,6 @@ class PostgresServer:
             self._error,
             periodic.source_error,
             files.parameter_error,
-            files.hba_error,
             periodic.config_error,
             self._periodic_error,
         )

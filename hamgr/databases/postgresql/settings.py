@@ -243,7 +243,7 @@ def _validate_parameters(service: ServiceConfig[PostgresqlSettings], issues: Iss
             issues.error(path, "is set by hamgr; remove it")
         elif settings.backup is not None and name.lower() in ARCHIVE_PARAMETERS:
             issues.error(path, "is set by the `backup` table; remove one of the two")
-        elif name.lower() == "update_process_title":  # Version 0.2 accepted it.
+        elif name.lower() == "update_process_title":
             issues.refuse(path, f"hamgr keeps {name} on, because a failover needs it; remove it")
         elif not str(value).isprintable():
             issues.error(path, "contains a line break; write the value on one line")

@@ -299,7 +299,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     ) -> None:
         """Ask the member on `node` for an operation. Raises RequestRefusedError or CommandError."""
         with self._relaying_worker(key, node, operation) as worker:
-            # The worker passes on a peer's answer, in which "" is the consent, as in version 0.3.
+            # The worker passes on a peer's answer, in which "" is the consent.
             refusal = await worker.call(Operate(operation, node), str, OPERATE_TIMEOUT_S)
         if refusal:
             raise RequestRefusedError(refusal)

@@ -58,8 +58,6 @@ class SelfElectingServer(ABC):
     settings: ServerSettings
     lock_file: ClassVar[str]
     """A file in the data directory that always exists, and that a running server locks."""
-    log_name: ClassVar[str]
-    """The log file in the data directory that version 0.2 may have left."""
     pauses_for_schema_changes: ClassVar[bool] = False
     """All commits wait for a schema change, so a test commit that waits is no reason to kill."""
     has_change_test: ClassVar[bool] = False
@@ -300,9 +298,8 @@ class SelfElectingServer(ABC):
 
     def entries(self) -> list[Path]:
         """Return the contents of the data directory, except files that are not the database's."""
-        ignored = ("lost+found", self.log_name)
         paths = sorted(self.data.iterdir())
-        return [path for path in paths if path.name not in ignored and path.name[0] != "."]
+        return [path for path in paths if path.name != "lost+found" and path.name[0] != "."]
 
     def is_initialized(self) -> bool:
         """Return whether the directory has a database. Raises ServerError if it has other files."""

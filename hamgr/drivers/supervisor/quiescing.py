@@ -38,7 +38,7 @@ POLL_S = 0.02
 
 
 class Order(Struct, frozen=True, array_like=True):
-    """A request to one service. The reply is the obstacle, or "", as version 0.3 expects."""
+    """A request to one service. The reply is the obstacle, or "" if there is none."""
 
     service: ServiceKey
     group: GroupName

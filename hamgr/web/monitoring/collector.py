@@ -156,7 +156,6 @@ class Collector:
             self._web_state,
             can_send=can_send,
             is_failing=any(each.is_failing for each in receivers),
-            record=receivers[0].record,
             receivers=receivers,
         )
 

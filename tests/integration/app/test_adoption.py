@@ -1,4 +1,4 @@
-"""`hamgr app adopt` takes over from a single server, and from the groups of version 0.3.
+"""`hamgr app adopt` takes over from a single server.
 
 The tests of each product share one cluster and run in order.
 """
@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 
@@ -27,7 +26,7 @@ from tests.integration.app.single_servers import (
     SingleServer,
 )
 from tests.integration.app.users import ERRORS, Browser, Session, Staff
-from tests.integration.install.nodes import STORAGE, Node, wait_for
+from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -232,46 +231,3 @@ def test_old_installation_never_runs_again(cluster: AppCluster, old: SingleServe
     n1.run(f"hamgr switchover crm-db --to n1 --yes; {adopt(old.product.profile)}", INSTALL_S)
     assert n1.attempt(f"{old.client} 'SELECT 1'").returncode
     assert kept and n1.run(listing) == kept and session.download(name) == CONTENT
-
-
-def hand_written(cluster: AppCluster, notes: SingleNotes) -> None:
-    """Replace all with groups like those of the example of version 0.3."""
-    site, n1 = cluster.site, cluster.site["n1"]
-    n1.attempt("hamgr app remove --yes", INSTALL_S)
-    n1.run(f"systemctl stop {notes.unit}; install -d -o www-data {STORAGE}/uploads")
-    site.each(lambda node: node.run(f"{NEW_SERVER}; systemctl disable --now pgbouncer"))
-    notes.create_database(n1)
-    for node in site.nodes:
-        node.write("/etc/pooler-password", f"{PASSWORD}\n", 0o600)
-        node.write("/etc/systemd/system/notes-server.service", notes.unit_text("serve 8000", 6432))
-        notes.write_settings(node, uploads=f"{STORAGE}/uploads")
-    site.each(lambda node: node.run("systemctl daemon-reload"))
-    groups = (Path(__file__).parent / "notes/groups-0.3.toml").read_text()
-    n1.write("0.3.toml", f"{n1.run('hamgr config show --applied')}\n{groups}")
-    n1.run("hamgr config apply --yes --no-rollback --no-test 0.3.toml", INSTALL_S)
-
-
-@only_notes
-def test_groups_of_version_0_3_are_converted(cluster: AppCluster, notes: SingleNotes) -> None:
-    n1, n2, _ = cluster.site.nodes
-    if "[group.web]" not in n2.read("/etc/hamgr/hamgr.toml"):
-        hand_written(cluster, notes)
-    cluster.wait_healthy()
-    identity = (
-        f"{PSQL} 'SELECT system_identifier, pg_postmaster_start_time() FROM pg_control_system()'"
-    )
-    before = cluster.site.each(lambda node: node.run(identity))
-    with users.working([log_in(cluster, "10.0.0.101") for _ in range(2)]) as staff:
-        began = time.monotonic()
-        options = f"--name sales --yes --directory uploads={STORAGE}/uploads"
-        print(n1.run(f"hamgr app adopt ./notes.toml {options}", INSTALL_S))  # noqa: T201
-        seconds = waited_s(staff, began)
-    staff.assert_nothing_lost()
-    assert cluster.site.each(lambda node: node.run(identity)) == before
-    shown = json.loads(n2.run("hamgr config show --json"))["config"]
-    assert [*shown["group"]] == ["crm"] and [*shown["app"]] == ["sales"]
-    assert not any(node.processes("notes serve 8000") for node in cluster.site.nodes)
-    cluster.wait_healthy()
-    n2.run("hamgr switchover crm --yes")
-    staff.sessions[0].write("switched")
-    assert seconds <= WAIT_S  # The start of this application takes no time worth allowing for.

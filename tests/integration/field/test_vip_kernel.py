@@ -1,6 +1,5 @@
 """The address adapter and the deadman never damage what is not hamgr's, whatever others change."""
 
-import hashlib
 import select
 import signal
 import socket
@@ -473,11 +472,8 @@ def test_hardware_id_survives_late_rings_and_an_upgrade(lan, tmp_path, kind):
     lan.ip("a", "link add unrelated up type bridge")
     lan.ip("a", "address add 10.0.1.1/24 dev ring2")
     recorded = hardware_id().merged_with("")
-    macs = sorted(lan.mac("a", name).replace(":", "") for name in ("eth0", "ring2"))
-    recorded_by_0_2 = hashlib.sha256(" ".join((uuid, *macs)).encode()).hexdigest()[:16]
-    assert hardware_id().matches(recorded_by_0_2)
     lan.ip("a", "address flush dev ring2")
-    assert hardware_id().matches(recorded) and hardware_id().matches(recorded_by_0_2)
+    assert hardware_id().matches(recorded)
     lan.ip("a", "link delete ring2")
     assert hardware_id().matches(recorded)
     lan.ip("a", f"link set eth0 address {MAC}")

@@ -13,7 +13,7 @@ from tests.support import conda
 _VERSION = "import sysconfig; print(sysconfig.get_python_version())"
 
 
-def provide_sources(site: Site, node: Node, extras: str = "", *others: str) -> None:
+def provide_sources(site: Site, node: Node, extras: str = "") -> None:
     """Give the node a clone, an interpreter, and wheels in place of the package index."""
     clone, python = node.root / "usr/src/hamgr", sys.executable
     for name in ("hamgr", "systemd"):
@@ -31,6 +31,6 @@ def provide_sources(site: Site, node: Node, extras: str = "", *others: str) -> N
     options = ["--wheel-dir", f"{site.repository}/wheels", "-c", f"{ROOT}/constraints.txt"]
     # Debian's pip otherwise needs the package `wheel`, which a virtual environment lacks.
     options.append("--use-pep517")
-    wanted = (f"{clone}{extras}", "setuptools", *others)
+    wanted = (f"{clone}{extras}", "setuptools")
     subprocess.run([python, "-m", "pip", "wheel", "-qq", *options, *wanted], check=True)
     node.write("/etc/pip.conf", f"[global]\nno-index = yes\nfind-links = {REPOSITORY}/wheels\n")

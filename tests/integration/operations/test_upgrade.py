@@ -1,4 +1,4 @@
-"""A PostgreSQL cluster of version 0.3 is upgraded by docs/how-to/upgrade.md under writes."""
+"""A PostgreSQL cluster gets a second build by docs/how-to/upgrade.md under writes."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -8,23 +8,19 @@ from signal import SIGKILL
 import psycopg
 import pytest
 
-from hamgr import __version__
+from hamgr.adapters.store import OLD_STATE_MARKER
 from tests.integration.app.products import Product
 from tests.integration.install import guide, images
-from tests.integration.install.cluster import VIP, status
+from tests.integration.install.cluster import VIP
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.install.sources import provide_sources
 from tests.integration.operations.cluster import OperatedCluster
 from tests.integration.postgresql.writer import Writer, conninfo
 from tests.integration.security.database_members import (
-    VERSION_0_2,
-    VERSION_0_3,
     assert_impostor_is_refused,
     install,
-    use_release,
     wait_replicating,
 )
-from tests.lab.netns import run
 from tests.lab.spec import LabError
 from tests.soak.database import running
 
@@ -52,10 +48,8 @@ class Varied(OperatedCluster):
         if node.name != "n2":
             node.run("cd /etc/postgresql/*/main; echo 'ssl = off' > conf.d/tls.conf")
         if node.name == "n3":
-            provide_sources(self.site, node, EXTRAS, "tomli-w")  # Only 0.3 needs it.
-            run("git", "-C", str(images.ROOT), "archive", f"-o{node.file('old.tar')}", VERSION_0_3)
-            node.run(f"dpkg --purge hamgr; mv {SOURCES} new; mkdir {SOURCES}")
-            node.run(f"tar -C {SOURCES} -xf old.tar")
+            provide_sources(self.site, node, EXTRAS)
+            node.run(f"dpkg --purge hamgr; cp -a {SOURCES} new")
             install_with_pip(node)
 
     def configuration(self) -> str:
@@ -63,8 +57,8 @@ class Varied(OperatedCluster):
 
 
 @pytest.fixture
-def package(monkeypatch: pytest.MonkeyPatch) -> Path:
-    return use_release(monkeypatch, VERSION_0_3)
+def package() -> Path:
+    return images.build_package("+upgrade")
 
 
 @pytest.fixture
@@ -115,7 +109,7 @@ def check_units(cluster: OperatedCluster) -> None:
 
 
 @pytest.mark.parametrize("installed", [Varied], indirect=True)
-def test_upgrade_from_0_3(cluster: OperatedCluster, writer: Writer, package: Path) -> None:
+def test_rolling_upgrade(cluster: OperatedCluster, writer: Writer, package: Path) -> None:
     def servers() -> list[object]:
         return [node.processes(cluster.server_pattern) for node in cluster.nodes]
 
@@ -129,7 +123,10 @@ def test_upgrade_from_0_3(cluster: OperatedCluster, writer: Writer, package: Pat
         session.execute("SELECT 1")
     print(f"longest pause of the commits: {writer.longest_gap_s():.1f} s")  # noqa: T201
     assert (servers(), cluster.holder()) == (before, primary)
-    assert {node["version"] for node in status(primary)["nodes"]} == {__version__}
+    for node in cluster.others(cluster.site["n3"]):
+        assert node.run("dpkg-query -W hamgr").strip().endswith("+upgrade")
+        release = node.run("readlink /usr/lib/hamgr/current").strip()
+        assert release in node.run("cat /proc/$(systemctl show -P MainPID hamgr)/cmdline")
     [file] = cluster.sql(primary, "SELECT pg_walfile_name(pg_switch_wal())")
     wait_for(primary.file(f"{ARCHIVE}/{file}").exists, "the archiving")
 
@@ -139,13 +136,12 @@ def test_upgrade_from_0_3(cluster: OperatedCluster, writer: Writer, package: Pat
     wait_for(lambda: not any(cluster.missing(n, commits) for n in cluster.nodes), "all commits")
 
 
-def test_direct_upgrade_from_0_2_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    package = use_release(monkeypatch, VERSION_0_2)
-    with running(OperatedCluster) as cluster:
-        cluster.wait_healthy()
-        node = cluster.holder()
-        node.run("hamgr maintenance on --yes")
-        with pytest.raises(LabError, match=r"version 0\.3"):
-            install(node, package)
-        node.run("hamgr maintenance off")
-        cluster.wait_healthy()
+def test_refused_upgrade_leaves_the_agent_running(cluster: OperatedCluster, package: Path) -> None:
+    node = cluster.holder()
+    identify = "systemctl show -P MainPID hamgr; readlink /usr/lib/hamgr/current; dpkg -s hamgr"
+    before = node.run(identify)
+    node.run(f"echo 0.4.0 >/var/lib/hamgr/{OLD_STATE_MARKER}")
+    with pytest.raises(LabError, match="/var/lib/hamgr"):
+        install(node, package)
+    assert node.run(identify) == before
+    cluster.wait_healthy()

@@ -12,7 +12,6 @@ from tests.integration.install.system_upgrade import offer_debian_13
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(2400)]
 
 APT = "apt-get -y --no-install-recommends -o Dpkg::Options::=--force-unsafe-io"
-VERSION_0_3 = "2dc3b526"
 CONFIGURATION = f"""
 [cluster]
 name = "crm"
@@ -88,14 +87,3 @@ def test_agent_keeps_working_and_restarts_with_the_new_python(monkeypatch):
         wait_for(lambda: node.has_address(VIP), "the group")
         assert node.run(f"readlink /proc/{agent(node).strip()}/exe").strip().endswith("3.13")
         assert "Traceback" not in node.journal("-t", "hamgr")
-
-
-@pytest.mark.skipif(images.HOST_RELEASE != "bookworm", reason="0.3 is built for this machine")
-def test_upgrade_from_0_3_leaves_its_agent_a_working_release():
-    with fresh_nodes(1) as site:
-        node, old = site["n1"], images.build_release(VERSION_0_3)
-        node.file("old.deb").write_bytes(old.read_bytes())
-        release = node.run("dpkg --install old.deb >&2; readlink /usr/lib/hamgr/current").strip()
-        install_package(node)
-        node.run("dpkg --verify hamgr; hamgr app --help")
-        node.run(f"ln -sf false /usr/bin/python3; {release}/bin/hamgr --version")

@@ -18,7 +18,7 @@ from tests.lab.lab import Progress
 from tests.lab.netns import run
 
 HANDWRITTEN = ROOT / "tests/integration/handwritten"
-"""Tryton and Creme with hand-written groups and units, as version 0.3 ran them."""
+"""Tryton and Creme with hand-written groups and units."""
 READABLE = ("sh", "-c", 'umask 022; exec "$@"', "sh")
 """Prefix for a command whose files the server's user must be able to read."""
 _EXPECT_FOREIGN_KEYS = f"""

@@ -1,21 +1,17 @@
-"""Installs an earlier release, and checks that database members refuse an impostor."""
+"""Installs another build, and checks that database members refuse an impostor."""
 
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
 from hamgr.adapters import certificates
-from tests.integration.install import images
 from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.security import impostor
 from tests.soak.database import Database
 from tests.soak.postgresql import Postgresql
 
-VERSION_0_2, VERSION_0_3 = "2a5248e5", "2dc3b526"
 MEMBER_PORTS = {"postgresql": 5432, "mysql": 3306, "mongodb": 27017}
 _RECORD = "/var/log/impostor"
 
@@ -60,16 +56,6 @@ def assert_impostor_is_refused(database: Database) -> None:
         if is_postgresql:
             node.run("hamgr maintenance off")
         database.holder(other_than=node)
-
-
-def use_release(monkeypatch: pytest.MonkeyPatch, commit: str) -> Path:
-    """Make fresh nodes install an earlier release. Return the package of this checkout."""
-    old, new = images.build_release(commit), images.build_package()
-    monkeypatch.setattr(images, "build_package", lambda: old)
-    # The nodes reach no mirror from which apt could install a new dependency.
-    dependencies = images.dependencies(new)
-    monkeypatch.setattr(images, "dependencies", lambda package: dependencies)
-    return new
 
 
 def install(node: Node, package: Path) -> None:

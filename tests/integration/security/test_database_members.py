@@ -1,4 +1,4 @@
-"""Database members verify each other, in a new cluster and after the upgrade from version 0.3."""
+"""Database members verify each other, in a new cluster and after a rolling upgrade."""
 
 import time
 from collections.abc import Iterator
@@ -6,13 +6,12 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.integration.install import images
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.security.database_members import (
-    VERSION_0_3,
     assert_impostor_is_refused,
     impostor_on_primary,
     install,
-    use_release,
     wait_replicating,
 )
 from tests.soak.database import GROUP, Database, running
@@ -73,9 +72,9 @@ def test_new_cluster_refuses_an_impostor_after_a_key_rotation(kind: type[Databas
 
 
 @pytest.mark.parametrize("kind", [Mysql, Mongodb], ids=lambda kind: kind.driver)
-def test_upgrade_from_0_3(kind: type[Database], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rolling_upgrade(kind: type[Database]) -> None:
     """Follow docs/how-to/upgrade.md. The suite `operations` does so for PostgreSQL."""
-    new = use_release(monkeypatch, VERSION_0_3)
+    new = images.build_package("+upgrade")
     with running(kind) as database, client(database):
         primary = database.holder()
 

@@ -1,4 +1,4 @@
-"""hamgr 0.3, Debian 12 and PostgreSQL 15 are upgraded by docs/how-to/upgrade.md, under writes.
+"""Debian 12 and PostgreSQL 15 are upgraded by docs/how-to/upgrade.md, under writes.
 
 The tests share a cluster, and run in this order. HAMGR_SITE names a cluster that is kept.
 """
@@ -17,7 +17,6 @@ from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.install.system_upgrade import offer_debian_13
 from tests.integration.postgresql.writer import DATABASE, Writer
-from tests.integration.security.database_members import VERSION_0_3, install, use_release
 from tests.integration.upgrade.cluster import OPERATION_S, OPTIONS, UPGRADE, Upgradable
 from tests.integration.upgrade.newer_postgresql import NEW, OLD, conversion_s
 from tests.soak.database import running
@@ -49,12 +48,9 @@ class WithLocale(Upgradable):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[WithLocale]:
-    with pytest.MonkeyPatch.context() as patches:
-        use_release(patches, VERSION_0_3)
-        with running(WithLocale, OPTIONS, os.environ.get("HAMGR_SITE", "")) as installed:
-            patches.undo()
-            with installed.single_holder():
-                yield installed
+    site = os.environ.get("HAMGR_SITE", "")
+    with running(WithLocale, OPTIONS, site) as installed, installed.single_holder():
+        yield installed
 
 
 @pytest.fixture(scope="module")
@@ -101,20 +97,8 @@ def upgrade_debian(nodes: list[Node], directory: Path) -> None:
         node.flush()  # dpkg would have done that without force-unsafe-io.
 
 
-def test_hamgr_is_upgraded(cluster, writer):
-    cluster.wait_healthy()
-    primary, package = cluster.holder(), images.build_package()
-    primary.run("hamgr maintenance on --yes")
-    cluster.site.each(lambda node: install(node, package))
-    for node in (*cluster.others(primary), primary):
-        node.run("systemctl restart hamgr")
-        wait_for(lambda: cluster.member(node).get("state"), "the new worker")  # noqa: B023
-        cluster.wait_online()
-    primary.run("hamgr maintenance off")
-    cluster.wait_healthy("pending_restart")
-
-
 def test_two_nodes_get_debian_13(cluster, writer, tmp_path):
+    cluster.wait_healthy()
     primary = cluster.holder()
     upgrade_debian([primary, cluster.others(primary)[0]], tmp_path)
 

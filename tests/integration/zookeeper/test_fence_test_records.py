@@ -5,13 +5,12 @@ import uuid
 from collections.abc import Iterator
 
 import pytest
-from msgspec.structs import replace
 
 from hamgr.adapters.fence import FenceTestRecords
 from hamgr.ports import FenceTestRecord
 from tests.support.coordinator import TIMEOUT_S, Node
 from tests.support.zookeeper import Server, ensemble
-from tests.unit.adapters.fence_test_records import CYCLE, TEST
+from tests.unit.adapters.fence_test_records import EARLIER, TEST
 
 pytestmark = pytest.mark.nightly
 
@@ -52,11 +51,11 @@ def test_successful_fence_test_is_replicated_to_all_nodes(server: Server) -> Non
         try:
             await n1.node.zk.start()
             await n1.node.change(up=True)
-            assert await n1.passed("n2", CYCLE)
+            assert await n1.passed("n2", EARLIER)
             await n2.node.zk.start()
-            await n2.wait_for_test("n2", CYCLE)
+            await n2.wait_for_test("n2", EARLIER)
             assert await n2.passed("n2", TEST)
-            await n1.wait_for_test("n2", replace(TEST, cycle_at=CYCLE.at))
+            await n1.wait_for_test("n2", TEST)
             assert (await n1.node.zk.tree.fence_tests())["n2"].by == "n2"
         finally:
             for follower in (n1, n2):

@@ -3,12 +3,11 @@
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from hamgr.adapters.fence import FenceTestRecords, last_tests
 from hamgr.adapters.fence.last_tests import decoded, encoded
 from hamgr.ports import FenceTestRecord
-from tests.unit.adapters.fence_test_records import CYCLE, TEST
+from tests.unit.adapters.fence_test_records import EARLIER, TEST
 
 pytestmark = pytest.mark.quick
 
@@ -55,11 +54,11 @@ def test_a_success_is_written_once() -> None:
     assert records.merged("n1", data) is None
 
 
-def test_the_last_real_cycle_is_remembered() -> None:
+def test_new_record_replaces_the_stored_one() -> None:
     records = FenceTestRecords({"n1": "a"})
     waits(records, TEST)
-    data = records.merged("n1", encoded(CYCLE))
-    assert data is not None and decoded(data) == replace(TEST, cycle_at=CYCLE.at)
+    data = records.merged("n1", encoded(EARLIER))
+    assert data is not None and decoded(data) == TEST
     records.read("n1", data)
     assert records.merged("n1", data) is None, "that is what was to be written"
 

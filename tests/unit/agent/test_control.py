@@ -77,12 +77,11 @@ def run_with_server(
             '{"kind":"poll","id":"7"}',
             Task(kind=TaskKind.POLL, id="7"),
             TaskState(progress="1%"),
-            # Version 0.3 ignores the later field `is_staged`.
             '{"progress":"1%","error":"","result":null,"is_staged":false,"origin":null}',
         ),
     ],
 )
-def test_database_command_has_the_format_of_version_0_3(
+def test_database_command_keeps_its_wire_format(
     tmp_path: Path, operation: str, expected: object, result: object, answer: str
 ) -> None:
     database = AsyncMock(side_effect=[result])

@@ -107,7 +107,7 @@ def test_passed_test_is_recorded() -> None:
     harness = Harness(IPMI, PDU)
     harness.test()
     test = harness.tests["n1"]
-    assert (test.by, test.devices, test.cycle, test.cycle_at) == ("n2", ("ipmi", "pdu"), False, "")
+    assert (test.by, test.devices) == ("n2", ("ipmi", "pdu"))
     assert test.at.endswith("+00:00")
 
 

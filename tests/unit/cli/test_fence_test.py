@@ -69,7 +69,7 @@ def test_json_is_one_line(agent: Agent) -> None:
     code, output = run(fence, agent(responses(PASSED)), "n1", "--test", "--json")
     payload = json.loads(output)
     assert (code, payload.pop("seconds") >= 0) == (0, True)
-    assert payload == {"schema": 2, **PASSED, "cycle": None}
+    assert payload == {"schema": 2, **PASSED}
 
 
 @pytest.mark.parametrize("as_json", [(), ("--json",)])

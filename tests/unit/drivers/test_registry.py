@@ -22,8 +22,7 @@ from hamgr.config.load import cluster_spec, parse
 from hamgr.config.schema import Config
 from hamgr.config.specs import drivers_config
 from hamgr.drivers import registry
-from hamgr.drivers.protocols import as_change_test, as_proxy, undeclared
-from hamgr.drivers.settings import QuiesceUse
+from hamgr.drivers.protocols import undeclared
 from hamgr.drivers.supervisor.manager import DriverManager
 from hamgr.model.database.requests import MemberOperation, RequestRefusedError
 from hamgr.model.effects import NotifyReplicas, RunService
@@ -72,20 +71,6 @@ class Exiting(PodmanDriver):
         super().finish(effect, result)
         event = ServiceChanged(group="web", service="shop", found="failed", reason="status 7")
         asyncio.get_running_loop().call_soon(self.context.post, event)
-"""
-UNDECLARED = """
-from hamgr.drivers.settings import QuiesceUse
-
-class Undeclared(PodmanDriver):
-    supports_promotion = self_electing = True
-
-    @classmethod
-    def quiesce_use(cls, settings):
-        return QuiesceUse(7)
-
-    @classmethod
-    def secret_files(cls, settings):
-        return {**super().secret_files(settings), "key": settings.container}
 """
 
 Install = Callable[..., None]
@@ -249,16 +234,6 @@ def test_any_driver_gets_notifications_topology_and_replay(
     asyncio.run(scenario())
 
 
-def test_driver_for_version_0_3_keeps_its_hooks(install: Install, tmp_path: Path) -> None:
-    install(EXAMPLE + UNDECLARED, podman="hamgr_podman:Undeclared")
-    config = load_config(tmp_path, "promotable = true")
-    assert [group.name for group in cluster_spec(config).self_electing_groups] == ["web"]
-    (service,) = config.group["web"].service
-    driver, settings = service.driver_class, service.settings
-    assert as_proxy(driver).quiesce_use(settings) == QuiesceUse(7)
-    assert as_change_test(driver).secret_files(settings) == {"key": "shop"}
-
-
 @pytest.mark.parametrize("name", registry.BUILTIN)
 def test_builtin_driver_declares_the_protocols_that_it_implements(name: str) -> None:
     assert not undeclared(registry.load(name))
@@ -313,9 +288,9 @@ def test_error_in_a_driver_key_has_a_line_number(
         (EXAMPLE.replace("def execute", "def other"), "does not implement execute"),
         (EXAMPLE.replace("settings_type =", "other ="), "does not set settings_type"),
         (EXAMPLE.replace("    program: str", "    name: str"), "the reserved key name"),
-        (f"{EXAMPLE}\n    async def operate(self, *arguments): ...", "defines operate"),
+        (f"{EXAMPLE}\n    def quiesce_use(self): ...", "Proxy"),
     ],
-    ids=["import", "attribute", "class", "abstract", "settings", "reserved key", "operate"],
+    ids=["import", "attribute", "class", "abstract", "settings", "reserved key", "undeclared"],
 )
 def test_broken_driver_is_a_configuration_error(
     install: Install, source: str, message: str

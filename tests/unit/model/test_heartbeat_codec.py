@@ -225,13 +225,6 @@ def test_fields_missing_from_an_older_version_take_their_defaults() -> None:
     assert isinstance(decoded, Heartbeat) and decoded.groups == () and decoded.version == ""
 
 
-@pytest.mark.parametrize(("version", "is_dropped"), [("0.2.0", True), ("0.20.0", False)])
-def test_heartbeat_of_version_0_2_is_dropped(version: str, is_dropped: bool) -> None:
-    sent = heartbeat(version=version)
-    expected = DropReason.FORMAT if is_dropped else sent
-    assert CODEC.decode(CODEC.encode(sent, "n2"), "n2") == expected
-
-
 def test_other_wire_format_is_reported() -> None:
     datagram = bytearray(CODEC.encode(heartbeat(), "n2"))
     datagram[4] += 1

@@ -20,7 +20,7 @@ DAY_S = 86400
 MONTH_S = 30.0 * DAY_S
 NOW = "2026-11-30T12:00:00+00:00"
 TEST = FenceTestRecord(at="2026-11-27T12:00:00+00:00", by="n2", devices=("ipmi",))
-OLD = replace(TEST, at="2026-10-01T12:00:00+00:00", cycle=True)
+OLD = replace(TEST, at="2026-10-01T12:00:00+00:00")
 DEVICES = (
     DeviceSpec(name="pdu", nodes=("n1",), level=2),
     DeviceSpec(name="ipmi", nodes=("n1", "n2")),
@@ -77,7 +77,6 @@ def test_each_node_shows_its_last_successful_test(source: Source) -> None:
     ("tests", "cell"),
     [
         ({"n1": TEST}, "3d00h ago"),
-        ({"n1": replace(TEST, cycle=True)}, "3d00h ago, cycle"),
         ({"n1": None}, "never"),
         ({}, "?"),
         ({"n1": replace(TEST, at="monday")}, "monday"),

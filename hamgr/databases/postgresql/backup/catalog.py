@@ -236,7 +236,8 @@ class Catalog:
         newest = await self.lineage(max(self.timelines))
         own = [int(key.partition("@")[0]) for key, is_own in self.owners.items() if is_own]
         with_backup = (timeline_of(each.archive.stop or "0") for each in self.backups)
-        # Version 0.3 has recorded no owners, but has followed each restore with a backup.
+        # Without recorded owners, a failover cannot be told from another server's promotion. Only a
+        # restore is then suspect, because hamgr follows each of its own with a backup.
         is_checked = bool(own) or newest.last_restore == newest.timeline
         return newest if is_checked and newest.timeline > max([1, *own, *with_backup]) else None
 

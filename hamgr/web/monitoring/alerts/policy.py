@@ -152,8 +152,8 @@ class AlertPolicy:
         )
 
     def _state_of(self, web: WebState) -> ReceiverState | None:
-        if not web.receivers:  # Version 0.2 has one state for all receivers.
-            return ReceiverState(record=web.record, is_failing=web.is_failing)
+        if not web.receivers:  # The node's web process has published no delivery yet.
+            return ReceiverState(record=DeliveryRecord())
         return web.receivers[self._receiver] if self._receiver < len(web.receivers) else None
 
     def _adopt_record(self, observation: PollResult) -> None:

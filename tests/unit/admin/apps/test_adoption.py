@@ -5,24 +5,20 @@ from subprocess import CompletedProcess
 from typing import Any
 
 import pytest
-import tomlkit
 from msgspec.structs import replace
 
 from hamgr.admin.apps.node import NodeFiles
-from hamgr.admin.apps.old_groups import find_groups, without_groups
 from hamgr.admin.apps.old_installation import database_server, verify_directories
-from hamgr.admin.apps.secrets import AppError
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING, StoredAdoption
-from hamgr.config.diff import guarded_removals, moved_services, unsupported_changes
+from hamgr.config.diff import moved_services, unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.model.spec import FORBIDDEN
-from tests.unit.config.applications import COMPLETE, PATH, TABLE, stored_text, valid
+from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
 
-EXAMPLES = Path(__file__).parents[3] / "integration/app"
 SINGLE = StoredAdoption(
     node="n2",
     product="postgresql",
@@ -83,40 +79,6 @@ def test_optional_directory_exists_only_if_it_was_adopted() -> None:
         assert app.render("{{uses.uploads}}") == str(app.has_replicated_files).lower() == expected
 
 
-@pytest.mark.parametrize(
-    ("name", "groups", "mounts"),
-    [
-        ("tryton", {"tryton", "scheduler", "lb", "web"}, []),
-        ("creme", {"creme", "jobs", "lb", "web"}, ["files"]),
-    ],
-)
-def test_conversion_keeps_the_database_and_the_address(
-    name: str, groups: set[str], mounts: list[str]
-) -> None:
-    before = valid(text := (EXAMPLES / f"{name}-0.3.toml").read_text())
-    adoption, keys = find_groups(before, (), "n1")
-    assert {*adoption.groups} == groups
-    text += tomlkit.dumps({"app": {"crm": {"profile": PATH, **keys}}})
-    testing = valid(text := adopted(text, adoption, TESTING))
-    assert all(testing.group[each] == group for each, group in before.group.items())
-    closed = valid(text := without_groups(text, testing, adoption.groups, keep_mounts=True))
-    assert [s.name for g in groups & {*closed.group} for s in closed.group[g].service] == mounts
-    text = without_groups(text, closed, adoption.groups, keep_mounts=False)
-    after = valid(adopted(text, adoption, RUNNING))
-    for old, new in ((before, testing), (testing, closed), (closed, testing), (closed, after)):
-        assert_applicable(old, new)
-    assert after.group["crm"] == before.group["crm"] and groups.isdisjoint(after.group)
-    assert after.group["crm-address"].vips == before.group["web"].vips
-    assert {*guarded_removals(before, after)} <= {"the VIP 10.0.0.102"}
-    assert before.check.keys().isdisjoint(after.check)
-
-
-def test_database_group_is_never_replaced() -> None:
-    config = valid((EXAMPLES / "tryton-0.3.toml").read_text())
-    with pytest.raises(AppError):
-        find_groups(config, ("crm", "tryton", "lb", "web"), "n1")
-
-
 def test_old_file_is_kept_once(tmp_path: Path) -> None:
     for text in ("old", "generated"):
         (tmp_path / "site.conf").write_text(text)
@@ -145,5 +107,5 @@ def test_superuser_never_runs_a_query_of_the_profile(
 
     monkeypatch.setattr("subprocess.run", run)
     app = config.application("crm")
-    verify_directories(app, database_server(app, config), "secret")
+    verify_directories(app, database_server(app), "secret")
     assert is_confined == [True]

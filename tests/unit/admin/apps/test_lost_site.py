@@ -21,15 +21,6 @@ pytestmark = pytest.mark.quick
 PASSPHRASE = "a passphrase of sufficient length"
 BACKUP = 'backup = { repository = "/old", encryption_key_file = "/old.key", retention = "30d" }\n'
 NEW = CLUSTER.replace("n1", "m1").replace("n2", "m2").replace("n3", "m3")
-CONVERTED = """
-[group.main]
-nodes = ["n1", "n2", "n3"]
-[[group.main.service]]
-name = "pg"
-driver = "postgresql"
-promotable = true
-backup = { repository = "/srv/pg", encryption_key_file = "/etc/pg.key" }
-"""
 
 
 def site(tables: str = "", **adoption: Any) -> LostSite:
@@ -94,11 +85,3 @@ def test_an_adopted_database_keeps_its_names_but_not_the_old_server() -> None:
     found = draft(site(node="n1", product="postgresql", port=5432, database="a", user="b")).app
     assert (found.database_name, found.database_user, found.old_server) == ("a", "b", "")
     assert found.database_port != 5432
-
-
-def test_a_converted_database_keeps_its_repository_and_key() -> None:
-    adoption = {"node": "n1", "port": 5432, "database_group": "main", "groups": ("web",)}
-    found = draft(lost := site(CONVERTED, **adoption))
-    backup = validated(found.at_stage(RUNNING)).group["crm-db"].service[0].settings.backup
-    assert (backup.repository, backup.stanza) == ("/srv/pg", f"{lost.config.cluster.name}-main-pg")
-    assert found.secrets.copies[backup.encryption_key_file] == "own\n"

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.quick
 def test_report_has_the_final_result_of_the_drills_in_its_period(tmp_path):
     fault = DrillFault(kind=DrillKind.ISOLATE, group="web", node="n2")
     started = DrillResult(id="1", at=1000.0, by="<op>", fault=fault, observer="n1", probe="ping")
-    finished = replace(started, state=DrillState.PASSED, outage_s=0.4, predicted_outage_s=0.3)
+    finished = replace(started, state=DrillState.PASSED, outage_s=0.4)
     store = MonitoringStore(tmp_path)
     store.add_samples(1000, ["web"], {})
     store.add_drills([replace(started, id="0", at=10.0), started])

@@ -5,7 +5,15 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from hamgr.control import FIRING_MAX, DeliveryRecord, Outage, OutageCause, Timeline, WebState
+from hamgr.control import (
+    FIRING_MAX,
+    DeliveryRecord,
+    Outage,
+    OutageCause,
+    ReceiverState,
+    Timeline,
+    WebState,
+)
 from hamgr.status.model import (
     ClusterStatus,
     GroupRow,
@@ -55,8 +63,9 @@ class Cluster:
                     elif self.is_delivering:
                         self.sent[notice.state, notice.key] += 1
                         policy.delivered(record or policy.published)
+                receiver = ReceiverState(record=policy.published, is_failing=policy.is_failing)
                 self.states[node] = WebState(
-                    can_send=policy.can_send, is_failing=policy.is_failing, record=policy.published
+                    can_send=policy.can_send, is_failing=policy.is_failing, receivers=(receiver,)
                 )
 
     def crash(self, node: str) -> None:

@@ -23,6 +23,7 @@ from hamgr.control import (
     STATUS_SOCKET,
     Anomaly,
     DeliveryRecord,
+    ReceiverState,
     WebState,
     WebStateCommand,
 )
@@ -177,8 +178,9 @@ def test_connection_without_a_complete_request_is_closed(
 
 def test_agent_accepts_the_largest_web_state(tmp_path: Path) -> None:
     keys = [f"{number:080}" for number in range(1024)]
+    record = DeliveryRecord(firing=tuple(keys[:FIRING_MAX]), epochs=dict.fromkeys(keys, 2**62))
     state = WebState(
-        record=DeliveryRecord(firing=tuple(keys[:FIRING_MAX]), epochs=dict.fromkeys(keys, 2**62)),
+        receivers=(ReceiverState(record=record),),
         anomalies=(Anomaly(signal=keys[0], text='"' * 300),) * ANOMALIES_MAX,
     )
     published: list[WebState] = []
