@@ -110,6 +110,8 @@ nav:
       - developer/fencing.md
       - developer/threat-model.md
       - developer/zookeeper-versions.md
+      - developer/testing.md
+      - developer/ci.md
       - developer/lab.md
       - developer/simulator.md
       - developer/models.md

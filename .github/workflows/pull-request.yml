@@ -1,5 +1,5 @@
 # This runs the code of a pull request as root, so it needs a machine that is discarded afterwards.
-# See "Hosted workflows" in CONTRIBUTING.md before you change the runner.
+# See "Hosted workflows" in docs/developer/ci.md before you change the runner.
 name: Pull request
 
 on: pull_request

@@ -1,4 +1,4 @@
-# This builds a release and publishes nothing. See "Releases" in CONTRIBUTING.md.
+# This builds a release and publishes nothing. See "Releases" in docs/developer/ci.md.
 name: Release
 
 on: workflow_dispatch

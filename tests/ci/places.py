@@ -1,7 +1,7 @@
 """A pytest plugin that requires a place for each test, and selects tests by their place.
 
 The place of a test is its closest marker out of `PLACES`, so a function's marker overrides that
-of its module. CONTRIBUTING.md says which to choose.
+of its module. docs/developer/testing.md says which to choose.
 """
 
 import re

@@ -137,6 +137,10 @@ def test_package_and_change_log_have_the_version_of_the_program() -> None:
     assert re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text(), re.M)[0] == __version__
 
 
+def test_contributing_stays_within_its_word_limit() -> None:
+    assert written_words(ROOT / "CONTRIBUTING.md") <= 700, "move text to docs/developer"
+
+
 def test_operators_manual_stays_within_its_word_limit() -> None:
     words = sum(map(written_words, OPERATOR_PAGES))
     assert words <= WORD_LIMIT, "shorten a page; see Writing in CONTRIBUTING.md"
@@ -152,7 +156,7 @@ def test_pages_that_the_code_and_samples_refer_to_exist() -> None:
     sources = [
         *(ROOT / "hamgr").rglob("*.py"),
         *(ROOT / "systemd").iterdir(),
-        ROOT / "etc/hamgr.toml",
+        *(ROOT / "etc").rglob("*.toml"),
     ]
     missing = [
         (relative(file), page)
@@ -173,7 +177,7 @@ def test_each_limitation_has_an_expected_failure_or_says_why_not() -> None:
     assert stated.keys() == {row for row in rows if row.startswith("L")}
     for row, text in stated.items():
         pattern = "Expected failure" if row in cited else r"None( yet)?: \w+( \S+){2,}"
-        assert re.fullmatch(pattern, text), f"see CONTRIBUTING.md for the column Test of {row}"
+        assert re.fullmatch(pattern, text), f"column Test of {row}: see docs/developer/testing.md"
 
 
 def test_documented_exit_statuses_of_status_are_correct() -> None:

@@ -1,4 +1,4 @@
-"""Tests with systemd or data use installed nodes. See "Where tests go" in CONTRIBUTING.md."""
+"""Tests with systemd or data use installed nodes. See docs/developer/testing.md."""
 
 import re
 from pathlib import Path
@@ -95,7 +95,7 @@ def modules_with_other_harness() -> set[str]:
 
 def test_no_new_module_runs_systemd_or_data_outside_installed_nodes() -> None:
     new = modules_with_other_harness() - EXEMPT - NOT_YET_MOVED
-    assert not new, f"use installed nodes in {sorted(new)}; see CONTRIBUTING.md"
+    assert not new, f"use installed nodes in {sorted(new)}; see docs/developer/testing.md"
 
 
 def test_list_has_no_module_that_has_moved() -> None:

@@ -97,8 +97,10 @@ def assert_partition_leaves_one_writer(lab: Lab, group: str) -> None:
         assert client.wait_served(60) == holder
 
 
-def test_default_sample_never_runs_its_hook_service_twice():
-    with running_sample("etc/hamgr.toml", systemd=True, units={"app.service": WRITER}) as lab:
+def test_hook_sample_never_runs_its_service_twice():
+    with running_sample(
+        "etc/examples/hooks.toml", systemd=True, units={"app.service": WRITER}
+    ) as lab:
         assert_partition_leaves_one_writer(lab, "crm")
 
 

@@ -15,7 +15,7 @@ from hamgr.cli.main import COMMANDS, SECTIONS, LazyGroup, Subcommand, main
 pytestmark = pytest.mark.quick
 
 
-SAMPLE = Path(__file__).parents[3] / "etc/hamgr.toml"
+SAMPLE = Path(__file__).parents[3] / "etc/examples/hooks.toml"
 HEAVY = {"kazoo", "pyroute2", "scapy", "asyncio", "rich"}
 
 MODULES_AFTER = """

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.quick
 
 
 ROOT = Path(__file__).parents[3]
-SAMPLE = ROOT / "etc/hamgr.toml"
+SAMPLE = ROOT / "etc/examples/hooks.toml"
 GENERATOR = runpy.run_path(str(ROOT / "docs/generate_configuration.py"))
 
 
