@@ -11,7 +11,7 @@ import click
 
 from hamgr.admin.apps.adopt import AppAdoption, exclusive, starting_point
 from hamgr.admin.apps.certificate import expiry
-from hamgr.admin.apps.install import ALERTS_FILE, AppDraft
+from hamgr.admin.apps.install import ALERTS_FILE, AppChanges, AppDraft
 from hamgr.admin.apps.old_installation import OldFacts
 from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.operations.apps import RestartApp, StopApp
@@ -20,6 +20,7 @@ from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
 from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
+from hamgr.cli.app_differences import differences, require_same_options
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
 from hamgr.cli.options import (
     assignments,
@@ -60,9 +61,7 @@ def app() -> None:
 
 
 app.add_command(app_backup.backup)
-app.add_command(app_backup.list_backups)
 app.add_command(app_restore.restore)
-app.add_command(app_restore.remove_copy)
 app.add_command(app_upgrade.upgrade)
 app.add_command(app_upgrade.downgrade)
 
@@ -77,13 +76,10 @@ def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
     return {renamed.get(key, key): value for key, value in keys.items()}
 
 
-_table_options = with_options(
-    click.argument("profile", required=False),
-    click.option("--name", default="", help=f"Name of the application. Default: {DEFAULT_NAME}."),
-    click.option("--address", help="The VIP for users, such as 10.0.0.100/24. Default: none."),
+_change_options = with_options(
+    click.option("--address", help="The VIP for users, such as 10.0.0.100/24."),
     click.option("--hostname", help="The host name in the users' URL."),
     _certificate_options,
-    click.option("--database", help="postgresql or mariadb, if the profile supports both."),
     click.option("--backup", metavar="REPOSITORY", help="A mounted path, or s3://BUCKET/PATH."),
     click.option(
         "--alerts",
@@ -101,6 +97,12 @@ _table_options = with_options(
     yes_option,
     _timeout_option,
     run_dir_option,
+)
+_table_options = with_options(
+    click.argument("profile", required=False),
+    click.option("--name", default="", help=f"Name of the application. Default: {DEFAULT_NAME}."),
+    click.option("--database", help="postgresql or mariadb, if the profile supports both."),
+    _change_options,
 )
 
 
@@ -121,33 +123,56 @@ def install(
     that the nodes lack. It then creates the database, secrets, files and units, and prints the URL
     and the first login. On a terminal, it asks for what no option gives.
 
-    Repeat the command to continue after an interruption, or to change an option. It keeps existing
-    data.
+    Repeat the command to continue after an interruption. It keeps existing data, and refuses other
+    options for an installed application; use `hamgr app configure` for those.
     """
     with app_changes(run_dir, timeout) as cluster:
         cluster.await_leader()
-        _, config, _ = cluster.applied()
+        text, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         state = config.stored.app.get(name)
         if state and state.adoption.node and not state.profile:
             raise AppError(f"{name} is being adopted; repeat `hamgr app adopt`, or give a --name")
         if name in config.app and config.application(name).is_recovering:
             raise AppError(f"{name} is being recovered; repeat `hamgr init --from-backup`")
-        draft = cluster.draft(name, *_answers(config, name, given, further, alerts, asks=not yes))
-        screen.echo(
-            f"installing {draft.app.table.profile} as {name} on {', '.join(draft.app.nodes)}"
-        )
-        draft = cluster.share_files(cluster.fit(draft))
-        if not draft.app.is_installed:
+        is_installed = _is_installed(config, name)
+        asks = not (yes or is_installed)
+        keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
+        if is_installed:
+            require_same_options(text, config, name, keys, receivers)
+            draft = cluster.draft(name, keys, receivers)
+            problems = _finish_installation(cluster, config, draft)
+        else:
+            draft = cluster.draft(name, keys, receivers)
+            nodes = ", ".join(draft.app.nodes)
+            screen.echo(f"installing {draft.app.table.profile} as {name} on {nodes}")
+            draft = cluster.share_files(cluster.fit(draft))
             cluster.check(draft)
             _confirm(draft.app, yes)
-        with cluster.announced(draft):
-            if not draft.app.is_installed:
+            with cluster.announced(draft):
                 draft = cluster.prepare(draft)
                 cluster.initialize(draft)
-            _have_passphrase_saved(draft, yes)
-            problems = cluster.open(draft)
+                _have_passphrase_saved(draft, yes)
+                problems = cluster.open(draft)
     screen.echo("\n".join(summary(draft, problems)))
+
+
+def _is_installed(config: Config, name: str) -> bool:
+    return name in config.app and config.application(name).is_installed
+
+
+def _finish_installation(cluster: AppChanges, applied: Config, draft: AppDraft) -> list[str]:
+    """Repeat the last step unless that would change the application, and return warnings.
+
+    An application counts as installed once its servers may start. A command that was interrupted
+    then has neither waited for them nor turned the alerts on.
+    """
+    remedy = f"run `hamgr app configure {draft.name}`"
+    pending = [f"not applied: {line}; {remedy}" for line in differences(applied, draft)]
+    if pending:
+        return pending
+    with cluster.announced(draft):
+        return cluster.open(draft)
 
 
 @app.command(epilog=EXIT_HELP, short_help="Take over a running installation with its data.")
@@ -193,13 +218,14 @@ def adopt(
     with app_changes(run_dir, timeout) as changes, exclusive():
         changes.await_leader()
         cluster = AppAdoption(run_dir, timeout, changes.progress)
-        _, config, _ = cluster.applied()
+        text, config, _ = cluster.applied()
         name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         adoption, defaults = starting_point(config, name)
         cluster.undo_cutover(name)
         asks = not yes
         keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
-        if name in config.app and config.application(name).is_installed:
+        if _is_installed(config, name):
+            require_same_options(text, config, name, keys, receivers)
             draft = cluster.share_files(cluster.draft(name, keys, receivers))
         else:
             draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
@@ -238,7 +264,7 @@ def _answers(
 ) -> tuple[dict[str, object], str]:
     """Return the keys of the [app] table, and the text of the receivers of alerts."""
     receivers, known = alerts.read() if alerts else "", config.app.get(name)
-    if screen.is_interactive() and asks:
+    if screen.is_interactive() and asks and not _is_installed(config, name):
         given = given if known else _asked(given)
         receivers = receivers or _asked_receiver(config)
     keys = _table_keys(given) | further
@@ -316,11 +342,18 @@ def _confirm(application: Application, yes: bool) -> None:
 
 def summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
     """Yield the last lines of an installation's output."""
-    application, config, secrets = draft.app, draft.config, draft.secrets
+    application = draft.app
     yield f"{draft.name} is installed at {application.url}"
     if not (application.adoption.node or application.state.site):
-        password = secrets.value(ADMIN_PASSWORD)
+        password = draft.secrets.value(ADMIN_PASSWORD)
         yield f"  first login: {application.profile.login}, password {password}"
+    yield from _advice(draft, problems)
+
+
+def _advice(draft: AppDraft, problems: list[str]) -> Iterator[str]:
+    application = draft.app
+    config = draft.config
+    secrets = draft.secrets
     if application.table.hostname:
         targets = application.vip or ", ".join(str(each[0]) for each in application.nodes.values())
         yield f"  DNS: point {application.hostname} to {targets}"
@@ -330,31 +363,78 @@ def summary(draft: AppDraft, problems: list[str]) -> Iterator[str]:
         file = backup.encryption_key_file
         yield f"  backups: in {backup.repository}; keep the passphrase in {file} off site"
     else:
-        yield "  backups: none; repeat this command with --backup"
+        yield "  backups: none; run `hamgr app configure --backup`"
     if not (ALERTS_FILE in secrets.copies or config.alerts.urls_file or config.alerts.command):
-        yield "  alerts: nobody receives them; repeat this command with --alerts"
+        yield "  alerts: nobody receives them; run `hamgr app configure --alerts`"
     yield from (f"warning: {problem}" for problem in problems)
 
 
-@app.command(epilog=EXIT_HELP, short_help="Renew the users' certificate on all nodes.")
+@app.command(epilog=EXIT_HELP, short_help="Change backups, alerts, certificate or settings.")
 @name_argument
-@_certificate_options
-@run_dir_option
-def certificate(name: str, run_dir: Path, **given: str | None) -> None:
-    """Renew the users' certificate on all nodes, without a restart.
+@click.option("--renew-certificate", is_flag=True, help="Replace only the users' certificate.")
+@_change_options
+def configure(
+    name: str,
+    renew_certificate: bool,
+    alerts: Any,
+    further: dict[str, Any],
+    yes: bool,
+    timeout: float,
+    run_dir: Path,
+    **given: str | None,
+) -> None:
+    """Change an installed application. The command shows the difference and asks first.
 
-    Without options, the command reads the files that the [app] table names. If that names none,
-    hamgr issues a certificate from the same authority as before.
+    What no option names keeps its value. The command also reads the profile, the certificate and
+    the backup keys on this node again, and fits the application to the size of the nodes. Repeat it
+    to continue after an interruption.
+
+    --renew-certificate needs no restart. It reads the files that the options or the [app] table
+    name. If there are none, hamgr issues a certificate from the same authority as before.
     """
-    with app_changes(run_dir) as cluster:
-        found, keys = installed(cluster.applied()[1], name), _table_keys(given)
-        if "certificate" in keys and found.table.certificate_key:
-            keys.setdefault("certificate_key", keys["certificate"])
-        draft = cluster.draft(found.name, keys, renew=True)
-        cluster.update(draft)
-    screen.echo(f"the certificate of {found.url} is valid until {expiry(draft.secrets):%Y-%m-%d}")
-    if not draft.app.table.certificate:
-        screen.echo(f"browsers must trust {found.authority_file}, which changes with the host name")
+    others = (alerts, further, given["address"], given["hostname"], given["backup"])
+    if renew_certificate and any(others):
+        raise click.UsageError("--renew-certificate changes nothing else; run two commands")
+    with app_changes(run_dir, timeout) as cluster:
+        cluster.await_leader()
+        _, config, _ = cluster.applied()
+        found = installed(config, name)
+        keys, receivers = _answers(config, found.name, given, further, alerts, asks=not yes)
+        certificate = keys.get("certificate", found.table.certificate)
+        if certificate != found.table.certificate and found.table.certificate_key:
+            # The key file of the former certificate does not belong to the new one.
+            keys.setdefault("certificate_key", certificate)
+        draft = cluster.draft(found.name, keys, receivers, renew=renew_certificate)
+        if renew_certificate:
+            _confirm_differences(config, draft, yes=yes)
+            cluster.update(draft)
+            until = expiry(draft.secrets)
+            screen.echo(f"the certificate of {found.url} is valid until {until:%Y-%m-%d}")
+            return
+        draft = cluster.fit(draft)
+        _confirm_differences(config, draft, yes=yes)
+        # Even without a difference, these steps finish what an interrupted command has begun.
+        draft = cluster.share_files(draft)
+        with cluster.announced(draft):
+            _have_passphrase_saved(draft, yes)
+            problems = cluster.open(draft)
+    screen.echo(f"{draft.name} is configured at {draft.app.url}")
+    for line in _advice(draft, problems):
+        screen.echo(line)
+
+
+def _confirm_differences(applied: Config, draft: AppDraft, *, yes: bool) -> None:
+    lines = list(differences(applied, draft))
+    if not lines:
+        screen.echo("no difference")
+        return
+    screen.echo(f"changes to {draft.name} at {applied.application(draft.name).url}:")
+    for line in lines:
+        screen.echo(f"  {line}")
+    if draft.adds_backup:
+        screen.echo("The database will restart on one node at a time, which backups need.")
+    if not yes:
+        screen.confirm("")
 
 
 @app.command(epilog=EXIT_HELP, short_help="Remove an application, and keep its data.")

@@ -1,4 +1,4 @@
-"""`hamgr app backup` and `backups`."""
+"""`hamgr app backup`."""
 
 from pathlib import Path
 
@@ -32,18 +32,27 @@ def _database_with_backups(run_dir: Path, config: Config, found: Application) ->
             return DatabaseClient(run_dir, found.group("db"), service.name)
     if found.backup:
         raise AppError(f"the group {found.group('db')} has no backups; give it a `backup` table")
-    raise AppError(f"{found.name} has no backups; run `hamgr app install --backup REPOSITORY`")
+    raise AppError(f"{found.name} has no backups; run `hamgr app configure --backup REPOSITORY`")
 
 
-@click.command(epilog=EXIT_HELP, short_help="Take a backup now.")
+@click.command(epilog=EXIT_HELP, short_help="Take a backup now, or list the backups.")
 @name_argument
+@click.option("--list", "lists", is_flag=True, help="Only list the periods that can be restored.")
 @accept_deletion_option
+@json_option
 @run_dir_option
-def backup(name: str, accept_deletion: bool, run_dir: Path) -> None:
+def backup(name: str, lists: bool, accept_deletion: bool, as_json: bool, run_dir: Path) -> None:
     """Back up the configuration, the directories and the database, outside the schedule.
 
-    If the repository is empty, the command begins a new one.
+    If the repository is empty, the command begins a new one. --json needs --list.
     """
+    if lists and accept_deletion:
+        raise click.UsageError("--list takes no backup; omit --accept-deletion")
+    if lists:
+        _list_periods(name, run_dir, as_json=as_json)
+        return
+    if as_json:
+        raise click.UsageError("--json needs --list")
     shown = set[str]()
     accepted = (ACCEPT_DELETION,) if accept_deletion else ()
 
@@ -68,11 +77,7 @@ def backup(name: str, accept_deletion: bool, run_dir: Path) -> None:
             show(last.message)
 
 
-@click.command("backups", epilog=EXIT_HELP, short_help="List the periods that can be restored.")
-@name_argument
-@json_option
-@run_dir_option
-def list_backups(name: str, as_json: bool, run_dir: Path) -> None:
+def _list_periods(name: str, run_dir: Path, *, as_json: bool) -> None:
     """List the periods to which both the database and the directories can be restored."""
     with app_changes(run_dir) as cluster:
         found = installed(config := cluster.applied()[1], name)

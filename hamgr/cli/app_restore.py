@@ -1,9 +1,10 @@
-"""`hamgr app restore` and `remove-copy`."""
+"""`hamgr app restore`."""
 
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from hamgr.admin import backups
 from hamgr.admin.apps import copy as copies
@@ -15,10 +16,9 @@ from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.operations.app_restore import RestoreApp
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
-from hamgr.cli.backup import check_restore, replica_warnings, restore_options
+from hamgr.cli.backup import check_restore, replica_warnings, restore_options, time_option
 from hamgr.cli.database_output import reported_errors
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
-from hamgr.cli.options import run_dir_option
 from hamgr.client import agent
 from hamgr.client.database import DatabaseClient
 from hamgr.config.apps.application import Application
@@ -30,6 +30,7 @@ COPY_PORT = 8443
 
 @click.command(epilog=EXIT_HELP, short_help="Return the data, or a copy, to an earlier time.")
 @name_argument
+@time_option(required=False)
 @restore_options
 @click.option("--copy", is_flag=True, help="Start a copy on this node, and leave production alone.")
 @click.option(
@@ -38,8 +39,11 @@ COPY_PORT = 8443
 @click.option("--hostname", default="", help="A name of this node's address, for the copy's URL.")
 @click.option("--accept-version", is_flag=True, help="Accept the data of another version.")
 @click.option("--database-only", is_flag=True, help="Keep the present files.")
+@click.option("--remove-copy", is_flag=True, help="Only stop and delete the copy on this node.")
 @operation_options
-def restore(name: str, copy: bool, port: int | None, hostname: str, **options: Any) -> None:
+def restore(
+    name: str, copy: bool, remove_copy: bool, port: int | None, hostname: str, **options: Any
+) -> None:
     """Return the database and the files to a time. The configuration and passwords stay.
 
     Users are served until both have been restored beside the present data, and then get a
@@ -47,7 +51,22 @@ def restore(name: str, copy: bool, port: int | None, hostname: str, **options: A
     replaced data is kept. After an interruption, repeat the command.
 
     A copy has no network and runs no scheduler, so it reaches neither production nor a mail server.
+
+    --to is required, except with --remove-copy.
     """
+    context = click.get_current_context()
+    given = {
+        key
+        for key in context.params
+        if context.get_parameter_source(key) is ParameterSource.COMMANDLINE
+    }
+    if remove_copy:
+        if given - {"name", "remove_copy", "yes", "run_dir"}:
+            raise click.UsageError("--remove-copy restores nothing; omit the other options")
+        _remove_copy(name, options["run_dir"])
+        return
+    if "to" not in given:
+        raise click.UsageError("give --to with a time, or with `latest`")
     if (port or hostname) and not copy:
         raise click.UsageError("--port and --hostname need --copy")
     if copy and (options["database_only"] or options["no_wait"]):
@@ -119,13 +138,10 @@ def _start_copy(
     )
     if missing:
         screen.echo(f"  warning: {missing}")
-    screen.echo(f"  to remove it: hamgr app remove-copy {app.name}")
+    screen.echo(f"  to remove it: hamgr app restore --remove-copy {app.name}")
 
 
-@click.command("remove-copy", epilog=EXIT_HELP, short_help="Remove this node's restored copy.")
-@name_argument
-@run_dir_option
-def remove_copy(name: str, run_dir: Path) -> None:
+def _remove_copy(name: str, run_dir: Path) -> None:
     """Stop the copy that `hamgr app restore --copy` has started on this node, and delete it."""
     with app_changes(run_dir) as cluster:
         app = installed(cluster.applied()[1], name)

@@ -1,4 +1,4 @@
-"""`hamgr database backup`, `backups`, `ignore-timeline` and `restore`, and the restore drill."""
+"""`hamgr database backup`, `ignore-timeline` and `restore`, and the restore drill."""
 
 import shlex
 import subprocess
@@ -20,7 +20,7 @@ from hamgr.cli import completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
 from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
-from hamgr.cli.options import EXIT_REFUSED, json_option, run_dir_option, with_options
+from hamgr.cli.options import EXIT_REFUSED, Option, json_option, run_dir_option, with_options
 from hamgr.client import agent, jobs
 from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.database.backups import (
@@ -50,8 +50,8 @@ accept_deletion_option = click.option(
 )
 
 
-def _time(_: click.Context, __: click.Parameter, text: str) -> float | None:
-    if text == "latest":
+def _time(_: click.Context, __: click.Parameter, text: str | None) -> float | None:
+    if text is None or text == "latest":
         return None
     try:
         value = datetime.fromisoformat(text.replace(" UTC", "Z"))
@@ -86,8 +86,14 @@ def _run_job(
         screen.echo(run.message)
 
 
-@click.command(epilog=_EPILOG, short_help="Take a backup now.")
+@click.command(epilog=_EPILOG, short_help="Take a backup now, or list the backups.")
 @_GROUP
+@click.option(
+    "--list",
+    "lists",
+    is_flag=True,
+    help="Only list the latest 200 backups and the recoverable periods.",
+)
 @click.option("--full", is_flag=True, help="Copy everything, even if no full backup is due.")
 @accept_deletion_option
 @click.option(
@@ -98,7 +104,7 @@ def _run_job(
 @json_option
 @run_dir_option
 def backup(
-    group: str, full: bool, accept_deletion: bool, discard_future: bool, **options: Any
+    group: str, lists: bool, full: bool, accept_deletion: bool, discard_future: bool, **options: Any
 ) -> None:
     """Take a backup of the primary. It continues if this command is interrupted."""
     arguments = ["full"] if full else []
@@ -106,6 +112,11 @@ def backup(
         arguments.append(ACCEPT_DELETION)
     if discard_future:
         arguments.append(DISCARD_FUTURE)
+    if lists and arguments:
+        raise click.UsageError("--list takes no backup; omit the options for one")
+    if lists:
+        _list_backups(group, **options)
+        return
     _run_job(group, BACKUP_JOB, tuple(arguments), EXIT_REFUSED, **options)
 
 
@@ -122,11 +133,7 @@ def drill_restore(group: str, **options: Any) -> None:
     _run_job(group, DRILL_JOB, (), EXIT_DRILL_FAILED, **options)
 
 
-@click.command("backups", epilog=_EPILOG, short_help="List the backups and recoverable periods.")
-@_GROUP
-@json_option
-@run_dir_option
-def list_backups(group: str, as_json: bool, run_dir: Path) -> None:
+def _list_backups(group: str, *, as_json: bool, run_dir: Path) -> None:
     """List the latest 200 backups, and the periods to which the database can be restored."""
     with reported_errors():
         target = DatabaseClient.find(run_dir, group)
@@ -171,14 +178,18 @@ def ignore_timeline(group: str, timeline: int, yes: bool, run_dir: Path) -> None
     screen.echo(f"The backups of {target} no longer include timeline {timeline}.")
 
 
-restore_options = with_options(
-    click.option(
+def time_option(*, required: bool) -> Option:
+    """Return the option --to. Its value is a Unix time, or None for `latest` or if omitted."""
+    return click.option(
         "--to",
-        required=True,
+        required=required,
         metavar="TIME",
         callback=_time,
         help="A time with its zone, such as `2026-03-01 14:30:00+01`, or `latest`.",
-    ),
+    )
+
+
+restore_options = with_options(
     click.option(
         "--backup", default="", metavar="LABEL", help="Begin with this backup of the database."
     ),
@@ -192,6 +203,7 @@ restore_options = with_options(
 
 @click.command(epilog=_EPILOG, short_help="Return the database, or a copy, to an earlier time.")
 @_GROUP
+@time_option(required=True)
 @restore_options
 @click.option(
     "--into",

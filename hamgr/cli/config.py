@@ -1,4 +1,4 @@
-"""`hamgr config`: check, show, compare and apply configuration files, and create a key."""
+"""`hamgr config`: check, show, compare and apply configuration files."""
 
 import sys
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.cli import apply, revisions, screen
 from hamgr.cli.options import file_argument, json_option, run_dir_option
 from hamgr.config.expansion import generated_names
-from hamgr.config.keys import new_key, read_keys
+from hamgr.config.keys import read_keys
 from hamgr.config.load import ParseResult, digest, parse, profile_errors, read, to_tables
 from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError, ConfigIssue
@@ -104,16 +104,35 @@ def _read_before_init(file: Path) -> ParseResult:
     help="Print the text of this revision instead.",
 )
 @click.option("--expanded", is_flag=True, help="Include the groups and checks of applications.")
+@click.option("--completed", is_flag=True, help="Add only what `hamgr init --from-file` adds.")
+@click.option("--timing", metavar="PRESET", help="With --completed: as for `hamgr init`.")
 @json_option
 @run_dir_option
 def show(
-    file: Path, as_json: bool, applied: bool, revision: int | None, expanded: bool, run_dir: Path
+    file: Path,
+    as_json: bool,
+    applied: bool,
+    revision: int | None,
+    expanded: bool,
+    completed: bool,
+    timing: str | None,
+    run_dir: Path,
 ) -> None:
     """Print FILE with all defaults filled in, or the text of a revision.
+
+    With --completed, configuration management can keep one file for both `hamgr init` and
+    `hamgr config apply`.
 
     Exit status: 0 shown; 1 FILE is invalid, or the revision is not kept; 3 the applied
     configuration cannot be read.
     """
+    if completed and (applied or revision or expanded or as_json):
+        raise click.UsageError("--completed excludes --applied, --revision, --expanded and --json")
+    if completed:
+        _show_completed(file, timing)
+        return
+    if timing:
+        raise click.UsageError("--timing needs --completed")
     if applied or revision:
         revisions.show_text(ConfigClient(run_dir, file), revision, as_json)
         return
@@ -130,21 +149,13 @@ def show(
         click.echo(tomlkit.dumps(tables), nl=False)
 
 
-@config.command()
-@click.argument("file", type=click.Path(path_type=Path))
-@click.option("--timing", metavar="PRESET", help="The heartbeat interval, as for `hamgr init`.")
-@click.pass_context
-def complete(context: click.Context, file: Path, timing: str | None) -> None:
-    """Print FILE with the keys that `hamgr init --from-file` adds.
-
-    Configuration management can thus keep one file for both `hamgr init` and `hamgr config apply`.
-
-    Exit status: 0 shown; 1 FILE is invalid.
-    """
+def _show_completed(file: Path, timing: str | None) -> None:
     from hamgr.admin.provision import config_text, files
     from hamgr.cli.provision import parse_interval
 
-    interval = parse_interval(context, context.command.params[1], timing)
+    context = click.get_current_context()
+    option = next(each for each in context.command.params if each.name == "timing")
+    interval = parse_interval(context, option, timing)
     try:
         text = config_text.complete(files.read_text(file), str(file), interval, None)
         if errors := parse(text).errors:
@@ -152,22 +163,6 @@ def complete(context: click.Context, file: Path, timing: str | None) -> None:
     except files.ProvisionError as error:
         screen.fail(error, 1)
     click.echo(text, nl=False)
-
-
-@config.command("new-key")
-@click.argument("file", type=click.Path(path_type=Path), default="/etc/hamgr/cluster.key")
-def create_key(file: Path) -> None:
-    """Write a new cluster key to FILE.
-
-    FILE defaults to /etc/hamgr/cluster.key. Run this on one node and copy the file to the others.
-
-    Exit status: 0 created; 1 FILE exists or cannot be written.
-    """
-    try:
-        new_key(file)
-    except SecretFileError as error:
-        screen.fail(error, 1)
-    screen.echo(f"{file}: created, readable only by its owner; copy it to every cluster node")
 
 
 def _key_file_warnings(checked: Config) -> Iterator[ConfigIssue]:

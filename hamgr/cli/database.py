@@ -7,7 +7,6 @@ from typing import Any
 import click
 
 from hamgr.admin import backups
-from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.cli import backup, completion, screen
 from hamgr.cli.database_output import EXIT_HELP, reported_errors
@@ -15,7 +14,6 @@ from hamgr.cli.layout import styled_table
 from hamgr.cli.operation import operation_options, run_operation
 from hamgr.cli.options import (
     json_option,
-    node_option,
     run_dir_option,
     seconds_option,
     with_options,
@@ -45,9 +43,11 @@ def _confirm(warning: str, yes: bool) -> None:
         screen.confirm(warning)
 
 
-@click.group(commands=[backup.backup, backup.list_backups, backup.ignore_timeline, backup.restore])
+@click.group(commands=[backup.backup, backup.ignore_timeline, backup.restore])
 def database() -> None:
     """Show and operate the databases that hamgr replicates, such as PostgreSQL.
+
+    To restart one, use `hamgr group restart --database`.
 
     Exit status: 0 done; 1 refused; 3 the outcome is unknown.
     """
@@ -109,22 +109,6 @@ def reinit(group: str, node: str, **options: Any) -> None:
         _confirm(f"The data of {target} on {node} will be replaced.", options["yes"])
         target.operate("reinit", node)
         target.wait_for(node, State.STREAMING, options["timeout"], screen.echo)
-
-
-@database.command(epilog=EXIT_HELP, short_help="Restart the members one at a time.")
-@click.argument("group", shell_complete=completion.groups)
-@node_option("Restart only NODE.")
-@click.option("--pending", is_flag=True, help="Restart only the nodes with a pending restart.")
-@operation_options
-def restart(group: str, node: str, pending: bool, **options: Any) -> None:
-    """Restart the replicas one at a time, and then the primary.
-
-    A PostgreSQL primary keeps its role; the other databases change it. Clients lose their
-    connections. The cluster continues if the command is interrupted.
-    """
-    if node and pending:
-        raise click.UsageError("--node cannot be combined with --pending")
-    run_operation(RestartDatabase(group, node, pending), **options)
 
 
 @database.command(epilog=EXIT_HELP, short_help="Upgrade PostgreSQL to a new major version.")

@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.groups import RestartGroup, StartGroup, StopGroup
 from hamgr.cli import completion
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
@@ -38,9 +39,13 @@ def start(name: str, **options: Any) -> None:
 
 @group.command(epilog=EXIT_HELP, short_help="Restart a group in place, or node by node.")
 @_group_argument
-@node_option("Restart a clone group only on NODE.")
+@click.option("--database", is_flag=True, help="Restart only the database, one member at a time.")
+@click.option(
+    "--pending", is_flag=True, help="Restart only the database members with a pending restart."
+)
+@node_option("Restart a clone group or a database only on NODE.")
 @operation_options
-def restart(name: str, node: str, **options: Any) -> None:
+def restart(name: str, database: bool, pending: bool, node: str, **options: Any) -> None:
     """Restart GROUP.
 
     A clone group restarts on one node at a time. Each node is drained first, and the groups that
@@ -48,5 +53,14 @@ def restart(name: str, node: str, **options: Any) -> None:
     use the instance again. The first failure ends the operation.
 
     Any other group stops and starts on its holder, with the groups that must be colocated with it.
+
+    With --database or --pending, the replicas restart one at a time, and then the primary. A
+    PostgreSQL primary keeps its role; the other databases change it. Clients lose their
+    connections. Write GROUP/SERVICE if the group has several databases.
     """
-    run_operation(RestartGroup(name, node), **options)
+    if node and pending:
+        raise click.UsageError("--node cannot be combined with --pending")
+    if database or pending:
+        run_operation(RestartDatabase(name, node, pending=pending), **options)
+    else:
+        run_operation(RestartGroup(name, node), **options)

@@ -1,4 +1,4 @@
-"""`hamgr key`: rotate the cluster key."""
+"""`hamgr key`: create and rotate the cluster key."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,6 +24,8 @@ from hamgr.cli.options import (
     run_dir_option,
     yes_option,
 )
+from hamgr.config.keys import new_key
+from hamgr.options.secrets import SecretFileError
 
 EXIT_HELP = (
     "Exit status: 0 done; 1 refused or cancelled; 3 the file was changed, but the agent has not "
@@ -35,11 +37,27 @@ EXIT_HELP = (
 def key() -> None:
     """Rotate the cluster key without interrupting the cluster.
 
-    Create a key with `hamgr config new-key FILE` and copy FILE to all nodes. Then run `add`, `use`
+    Create a key with `hamgr key new FILE` and copy FILE to all nodes. Then run `add`, `use`
     and `drop`, completing each step on all nodes before the next. A step that would disconnect a
     reachable node is refused, and repeating a step is harmless. Keys are identified by the
     fingerprints that `hamgr key show` prints.
     """
+
+
+@key.command("new")
+@click.argument("file", type=click.Path(path_type=Path), default="/etc/hamgr/cluster.key")
+def create_key(file: Path) -> None:
+    """Write a new cluster key to FILE.
+
+    FILE defaults to /etc/hamgr/cluster.key. Run this on one node and copy the file to the others.
+
+    Exit status: 0 created; 1 FILE exists or cannot be written.
+    """
+    try:
+        new_key(file)
+    except SecretFileError as error:
+        screen.fail(error, 1)
+    screen.echo(f"{file}: created, readable only by its owner; copy it to every cluster node")
 
 
 @key.command()

@@ -73,7 +73,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
     "recover": Subcommand("hamgr.cli.recover:recover", "Run the last surviving node alone."),
     "rebuild": Subcommand("hamgr.cli.rebuild:rebuild", "Recreate lost ZooKeeper data."),
-    "key": Subcommand("hamgr.cli.key:key", "Rotate the cluster key."),
+    "key": Subcommand("hamgr.cli.key:key", "Create or rotate the cluster key."),
     "certificate": Subcommand("hamgr.cli.provision:certificate", "Renew this node's certificate."),
     "bundle": Subcommand("hamgr.cli.provision:bundle", "Write a bundle for `hamgr join`."),
 }

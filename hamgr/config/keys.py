@@ -30,7 +30,7 @@ def parse_keys(path: str | Path, text: str) -> tuple[bytes, ...]:
     if not 1 <= len(keys) <= 2:
         raise SecretFileError(
             f"{path}: contains {len(keys)} keys, but must contain one or two, each as a line of "
-            "hex digits; `hamgr config new-key` creates a key file"
+            "hex digits; `hamgr key new` creates a key file"
         )
     if len(set(keys)) != len(keys):
         raise SecretFileError(f"{path}: both keys are the same; remove one")
@@ -104,7 +104,7 @@ def _is_key(line: str) -> bool:
 
 def _text(path: str | Path) -> str:
     raw = read_private(
-        path, f"create it with `hamgr config new-key {path}` on one node and copy it to the others"
+        path, f"create it with `hamgr key new {path}` on one node and copy it to the others"
     )
     try:
         return raw.decode("ascii")
@@ -124,6 +124,6 @@ def _key(path: str | Path, line: str) -> bytes:
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise SecretFileError(
             f"{path}: a key has {len(key)} bytes, but must have {KEY_BYTES_MIN} to "
-            f"{KEY_BYTES_MAX}; `hamgr config new-key` creates a valid key"
+            f"{KEY_BYTES_MAX}; `hamgr key new` creates a valid key"
         )
     return key

@@ -152,7 +152,7 @@ def _backups(
         what = " of the database" if application.backup_group else ""
         return row(None, f"hamgr takes no backups{what}, so deleted data cannot be restored")
     if not application.backup_group and "files" in application.parts:
-        return row(None, "the files have none; run `hamgr app install --backup REPOSITORY`")
+        return row(None, "the files have none; run `hamgr app configure --backup REPOSITORY`")
     scope = "database and files" if application.has_saved_files else "database"
     findings = [
         each

@@ -351,7 +351,7 @@ DESCRIPTIONS = {
     ),
     ProblemCode.NOT_RECOVERABLE: Description(
         "The latest commits of a database with a `backup` table can be restored.",
-        "see `hamgr database backups` and `hamgr job list`",
+        "see `hamgr database backup --list` and `hamgr job list`",
         Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.DATA_SHRUNK: Description(

@@ -56,7 +56,7 @@ def database_notes(group: GroupRow) -> Iterator[str]:
     """Yield a note for each database with parameters that take effect only after a restart."""
     for name in sorted({row.name for row in group.services if row.details.get(PENDING_RESTART)}):
         subject = f"{group.name}/{name}"
-        yield f"{subject} has a pending restart; run `hamgr database restart {subject} --pending`"
+        yield f"{subject} has a pending restart; run `hamgr group restart {subject} --pending`"
 
 
 def _no_candidate_message(

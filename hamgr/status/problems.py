@@ -102,7 +102,7 @@ def find_notes(
             yield from (f"anomaly on {name}: {anomaly.text}" for anomaly in each.web.anomalies)
             yield from (
                 f"a copy of {app} is at {report.copy_url}; to remove it, run `hamgr app "
-                f"remove-copy {app}` on {name}"
+                f"restore --remove-copy {app}` on {name}"
                 for app, report in each.apps.items()
                 if report.copy_url
             )

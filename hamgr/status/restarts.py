@@ -89,7 +89,7 @@ def restart_notes(inputs: StatusInputs) -> Iterator[str]:
     }
     for name, group in sorted(old.items()):
         is_database = summary_of(inputs, name) is not None
-        command = f"database restart {name} --pending" if is_database else f"group restart {group}"
+        command = f"group restart {name} --pending" if is_database else f"group restart {group}"
         yield f"{name} has a pending restart for its changed settings; run `hamgr {command}`"
 
 
@@ -118,8 +118,10 @@ def last_failure(inputs: StatusInputs) -> str:
 def exclusion(inputs: StatusInputs, target: Pending) -> str:
     """Return why only an operator may do a restart, with the remedy, or ""."""
     assert inputs.spec is not None
-    command = f"`hamgr {'database' if summary_of(inputs, target.name) else 'group'} restart"
-    remedy = f"run {command} {target.group}`" if target.group else f"restart it by hand {_BY_HAND}"
+    command = f"hamgr group restart {target.group}"
+    if summary_of(inputs, target.name):
+        command += " --database"
+    remedy = f"run `{command}`" if target.group else f"restart it by hand {_BY_HAND}"
     if target.found.cause is Change.VERSION:
         return f"that may be a new version, so follow its upgrade instructions, and {remedy}"
     is_unprobed = any(name.startswith(ProbeKind.ZOOKEEPER) for name in inputs.expected.disabled)

@@ -76,8 +76,8 @@ class WithBackups(OperatedCluster):
         wait_for(is_recoverable, "the recoverable period to reach the present")
 
     def periods(self) -> list[Period]:
-        """Return the result of `hamgr database backups`."""
-        listing = json.loads(self.holder().run("hamgr database backups --json"))
+        """Return the result of `hamgr database backup --list`."""
+        listing = json.loads(self.holder().run("hamgr database backup --list --json"))
         return [Period(**each) for each in listing["periods"]]
 
     def current_rows(self) -> list[str]:

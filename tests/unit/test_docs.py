@@ -1,8 +1,9 @@
 """The README and the manual agree with the code. mkdocs checks the links within the manual."""
 
+import ast
 import re
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
@@ -36,6 +37,7 @@ OPERATOR_PAGES = [
     page for page in sorted((ROOT / "docs").rglob("*.md")) if page.parent.name != "developer"
 ]
 WORD_LIMIT = 45_000
+COMMAND_LIMIT = 80
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]*)(?:#([^)\s]+))?\)")
 
 
@@ -109,11 +111,36 @@ def test_page_has_one_title(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=relative)
 def test_mentioned_commands_and_options_exist(page: Path) -> None:
-    for arguments in invocations(page):
+    assert_commands_exist(invocations(page))
+
+
+def test_commands_and_options_in_messages_exist() -> None:
+    for path in (ROOT / "hamgr").rglob("*.py"):
+        if "`hamgr " in path.read_text():
+            assert_commands_exist(invocations_in_strings(path))
+
+
+def test_number_of_commands_stays_within_its_limit() -> None:
+    assert len(COMMANDS) <= COMMAND_LIMIT, "prefer a good default, or an option of another command"
+
+
+def invocations_in_strings(module: Path) -> Iterator[list[str]]:
+    """Yield the arguments of each hamgr command that a module's strings quote in backticks."""
+    for node in ast.walk(ast.parse(module.read_text())):
+        if isinstance(node, ast.Constant | ast.JoinedStr):
+            parts = node.values if isinstance(node, ast.JoinedStr) else [node]
+            text = "".join(str(p.value) if isinstance(p, ast.Constant) else "VALUE" for p in parts)
+            for span in re.findall(r"`(hamgr [^`]+)`", text):
+                yield span.partition(" -- ")[0].split()
+
+
+def assert_commands_exist(mentioned: Iterable[list[str]]) -> None:
+    for arguments in mentioned:
         text = " ".join(arguments)
         if not re.match(r"[a-z]", arguments[1]):
             continue
-        if any(name.startswith(f"{text} ") for name in COMMANDS):
+        words = re.split(r" (?:--|\{|VALUE)", text)[0]
+        if any(name.startswith(f"{words} ") for name in COMMANDS):
             continue  # a command group, such as "hamgr config"
         names = [name for name in COMMANDS if f"{text} ".startswith(f"{name} ")]
         assert names or "COMMAND" in arguments, text

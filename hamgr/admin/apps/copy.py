@@ -129,7 +129,9 @@ class AppCopy:
     def created(self, bound_to: str = "") -> Iterator[None]:
         """Create the empty copy. It is also removed when the unit `bound_to` stops."""
         if not output("systemctl", "is-active", self._unit).returncode:
-            raise AppError("this node already has a copy; run `hamgr app remove-copy` first")
+            raise AppError(
+                "this node already has a copy; run `hamgr app restore --remove-copy` first"
+            )
         if self.listener:
             family = socket.AF_INET6 if ":" in self.listener[0] else socket.AF_INET
             try:

@@ -1,4 +1,4 @@
-"""The steps of `hamgr app install`, `certificate` and `remove`.
+"""The steps of `hamgr app install`, `configure` and `remove`.
 
 Each step applies a revision or runs a job, so the nodes do the work, and the cluster is consistent
 wherever the command ends. A repeated command finds its place from `StoredApp.stage`.

@@ -181,7 +181,7 @@ def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
 
 def _edited(name: str, file: GeneratedFile) -> str:
     if file.is_copy:
-        remedy = "delete it to get that again, or run `hamgr app install` here to store this one"
+        remedy = "delete it to get that again, or run `hamgr app configure` here to store this one"
         return f"{name} differs from the copy in the revision; {remedy}"
     return (
         f"{name} has been edited; put the change into the profile or the [app] table, delete the "

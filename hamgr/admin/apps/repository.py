@@ -160,7 +160,7 @@ class AppRepository:
     ) -> None:
         """`texts` has the table's files by path. Creating and restoring need `app`."""
         if missing := [path for path in backup.secret_files.values() if path not in texts]:
-            raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app install`")
+            raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app configure`")
         secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
         cache = CACHE / app.name / "restic" if app else None
         self.restic, self.app = Restic(backup, secrets, SUBDIRECTORY, cache), app
@@ -169,7 +169,7 @@ class AppRepository:
     def open(cls, config: Config, app: Application) -> "AppRepository":
         """Return the repository of an application that has been installed on this node."""
         if app.backup is None:
-            raise AppError(f"{app.name} has no backups; run `hamgr app install --backup`")
+            raise AppError(f"{app.name} has no backups; run `hamgr app configure --backup`")
         secrets = unseal(app.state.secrets, secrets_key(config), app.name)
         return cls(app.backup, secrets.copies, app)
 

@@ -175,7 +175,7 @@ class RestoreApp(Procedure, frozen=True):
         for group, service in inputs.expected.backups:
             if group == name:
                 return group, service
-        raise OperationError(f"{self.app} has no backups; see `hamgr app install --backup`")
+        raise OperationError(f"{self.app} has no backups; see `hamgr app configure --backup`")
 
     def _attempt(self, run: OperationAttempt, steps: Callable[[RestoreDatabase], None]) -> None:
         """Run steps with the primary, and again with the next one if the database fails over."""

@@ -77,7 +77,8 @@ class UpgradeApp(Procedure, frozen=True):
         if self.migrates or self.only_rehearses:
             if not has_backups:
                 raise OperationError(
-                    "the rehearsal and the way back need backups; run `hamgr app install --backup`"
+                    "the rehearsal and the way back need backups; "
+                    "run `hamgr app configure --backup`"
                 )
             RestoreApp(self.app).check(inputs)
         if self.only_rehearses:

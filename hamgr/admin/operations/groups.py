@@ -103,11 +103,12 @@ class RestartGroup(Procedure, frozen=True):
         if risk := _zookeeper_risk(inputs, names):
             raise OperationError(
                 f"{self.group} would stay down if ZooKeeper failed during the restart, and {risk}; "
-                "use `hamgr switchover` or `hamgr database restart`, or stop and start the group"
+                "use `hamgr switchover` or `hamgr group restart --database`, "
+                "or stop and start the group"
             )
         warning = f"{', '.join(names)} will be stopped and started again."
         if any(group == self.group for group, _ in inputs.expected.databases):
-            warning += " This includes the replicas; `hamgr database restart` has a shorter outage."
+            warning += " This includes the replicas; --database has a shorter outage."
         return warning
 
     def run(self, run: OperationAttempt) -> str:

@@ -82,7 +82,7 @@ class App(Struct, frozen=True, kw_only=True):
     http_port: Annotated[int, Range(0, 65535)] = 80
     """A port that redirects to HTTPS, or 0 for none."""
     certificate: Annotated[str, ABSOLUTE_PATH] = ""
-    """Certificate chain (PEM), which `hamgr app install` and `hamgr app certificate` copy to all
+    """Certificate chain (PEM), which `hamgr app install` and `hamgr app configure` copy to all
     nodes. Without it, hamgr issues a certificate."""
     certificate_key: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `certificate`, unless that file contains it."""
@@ -100,7 +100,7 @@ class App(Struct, frozen=True, kw_only=True):
     """[Backs up](../how-to/backups.md) the database, the directories and the configuration. It has
     the keys of a [database's table](#driver-postgresql), and `files_interval` (default `"5m"`).
     The directories are saved twice in that time, so a file that exists for as long is in a backup.
-    Change the table with `hamgr app install`, which copies the files that it names to all nodes."""
+    Change the table with `hamgr app configure`, which copies the named files to all nodes."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Values for the `[settings]` of the profile."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500

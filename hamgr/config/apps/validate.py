@@ -130,7 +130,7 @@ def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
         return
     validate_backup(backup, path, issues)
     if not backup.encryption_key_file:
-        issues.error(path, "has no encryption_key_file; `hamgr app install --backup` creates one")
+        issues.error(path, "has no encryption_key_file; `hamgr app configure --backup` creates one")
 
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:

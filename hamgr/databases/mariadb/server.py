@@ -531,7 +531,9 @@ class MariadbServer(SelfElectingServer):
             await upgrade_tables(settings, await run_blocking(self._version))
             self._upgrade_error = ""
         except (ServerError, OSError) as error:
-            self._upgrade_error = f"{error}; remove the cause, and run `hamgr database restart`"
+            self._upgrade_error = (
+                f"{error}; remove the cause, and run `hamgr group restart --database`"
+            )
 
     def _version(self) -> str:
         with closing(MariadbSession(self.settings)) as session:
@@ -619,7 +621,7 @@ class MariadbServer(SelfElectingServer):
             details[WARNING] = state.UNLISTED
         if member.is_writable and member.votes < len(member.component):
             details[WARNING] = (
-                "a member has no vote yet; if none is joining, run `hamgr database restart`"
+                "a member has no vote yet; if none is joining, run `hamgr group restart --database`"
             )
         if is_full:
             details[WARNING] = CONNECTIONS_EXHAUSTED

@@ -35,7 +35,7 @@ class MariadbSettings(Struct, frozen=True, kw_only=True):
     """The silence after which Galera evicts a member. Commits wait this long when any member
     fails. The default is `heartbeat.failure_timeout`, but from 1.2 to 10 seconds. With an
     arbitrator it is at least 5 seconds, because a shorter time does not tolerate packet loss. All
-    members need the same value, so run `hamgr database restart` after a change."""
+    members need the same value, so run `hamgr group restart --database` after a change."""
     flush_timeout: Annotated[TimeSpan, Range(TimeSpan(6 * SECOND))] = TimeSpan(8 * SECOND)
     """How long a member's disk may hang or fail before hamgr kills its server."""
     commit_timeout: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(60 * SECOND)

@@ -9,7 +9,7 @@ from hamgr.databases.mariadb.directory import GaleraPosition
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError, Rows
 
 MISSING = (ER.NO_SUCH_TABLE, ER.BAD_DB_ERROR)
-UNLISTED = "the server does not know the cluster's members; run `hamgr database restart`"
+UNLISTED = "the server does not know the cluster's members; run `hamgr group restart --database`"
 HEARTBEAT = "INSERT hamgr.heartbeat VALUES (1, 1) ON DUPLICATE KEY UPDATE beats = beats + 1"
 _TABLES = {
     "writer": "id int PRIMARY KEY, term bigint, node text, member text, successor text",

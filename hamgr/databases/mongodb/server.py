@@ -716,7 +716,7 @@ class MongodbServer(OnlineJoinServer):
         if self.settings.tls is None and not is_verifying:
             details[ERROR] = (
                 "this member does not verify the others, because not all of them have hamgr's "
-                "certificates yet; run `hamgr database restart`"
+                "certificates yet; run `hamgr group restart --database`"
             )
         if files := list((self.data / "rollback").glob("*/*.bson")):
             details["rollback_files"] = str(len(files))

@@ -55,7 +55,7 @@ WHERE backend_type = 'client backend' AND datname <> 'postgres' AND NOT rolsuper
 """
 _STILL_READ_ONLY = (
     "sessions that began while default_transaction_read_only was on may still refuse writes; "
-    "end them with `hamgr database restart`"
+    "end them with `hamgr group restart --database`"
 )
 _READ_ONLY = (
     "default_transaction_read_only is on; remove it from `parameters` or postgresql.conf, or "

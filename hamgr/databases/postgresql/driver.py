@@ -82,9 +82,9 @@ class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
         if old.pg_hba != new.pg_hba:
             yield "pg_hba changes; only an end_to_end_check would notice a client that it locks out"
         if old.limits != new.limits:
-            yield "run `hamgr database restart` to apply the limits"
+            yield "run `hamgr group restart --database` to apply the limits"
         if old.parameters != new.parameters or (old.backup is None) != (new.backup is None):
-            yield "if `hamgr status` then shows a pending restart, run `hamgr database restart`"
+            yield "if the status then shows a pending restart, run `hamgr group restart --pending`"
 
     @classmethod
     def missing_prerequisites(cls, services: Sequence[Service]) -> Iterable[Diagnosis]:

@@ -24,7 +24,9 @@ _DATABASES = (
     "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit > -2"
 )
 """A limit of -2 marks a database whose DROP was interrupted."""
-_LIBRARY_REMEDY = "install its package; after an upgrade, run `hamgr database restart {group}`"
+_LIBRARY_REMEDY = (
+    "install its package; after an upgrade, run `hamgr group restart {group} --database`"
+)
 _WAL_RECEIVER = "LOAD 'libpqwalreceiver'"
 _C_FUNCTIONS = "SELECT count(fmgr_c_validator(oid)) FROM pg_proc WHERE prolang = 13"
 """This loads the library of each procedural language and extension, and finds each function."""

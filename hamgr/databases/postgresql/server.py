@@ -344,7 +344,7 @@ class PostgresServer:
         ):
             return (
                 "the deadman cannot kill the server, which asynchronous mode requires, because it "
-                "runs outside its unit; run `hamgr database restart`"
+                "runs outside its unit; run `hamgr group restart --database`"
             )
         return ""
 

@@ -27,7 +27,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     reports_lag = False  # The databases do not measure it in bytes.
     accepts_secrets = True
     change_notice = (
-        "the servers are not restarted; run `hamgr database restart` to apply the change"
+        "the servers are not restarted; run `hamgr group restart --database` to apply the change"
     )
     library: ClassVar[str]
     """The module of the client library, which only the worker imports."""

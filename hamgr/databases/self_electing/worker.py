@@ -537,7 +537,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             if names := [name for name, value in own.items() if other.get(name, value) != value]:
                 details[WARNING] = (
                     f"the primary has another {', '.join(names)}, so clients could fail after a "
-                    "failover; make the option files equal, and run `hamgr database restart`"
+                    "failover; make the option files equal, "
+                    "and run `hamgr group restart --database`"
                 )
         if self._member.operation:
             details[OPERATION] = "restart" if self._member.operation is Action.STOP else "reinit"

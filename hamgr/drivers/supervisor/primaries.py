@@ -21,7 +21,7 @@ POLL_S = 1.0
 def working_primary(instance: Instance | None, summaries: Iterable[Summary]) -> PrimaryRun | None:
     """Return the primary of a group that is up as `instance`, or None if it does not work.
 
-    A primary that `hamgr database restart` restarts keeps its epoch, and its group stays up.
+    In `hamgr group restart --database`, a primary keeps its epoch, and its group stays up.
     """
     if instance is None:
         return None

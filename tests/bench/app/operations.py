@@ -57,7 +57,7 @@ def recoverable(bench: Bench) -> Iterator[Figure]:
         time.sleep(bench.period_s(1800 if bench.setup.size.on_disk else 360))
         ended = math.floor(time.time())
     cluster.run(_BACK_UP_FILES)
-    periods = json.loads(cluster.run("hamgr app backups --json"))["periods"]
+    periods = json.loads(cluster.run("hamgr app backup --list --json"))["periods"]
     seconds = range(began, ended)
     covered = {at for at in seconds for each in periods if each["start"] <= at <= each["end"]}
     yield Figure("hamgr", "Observed", len(seconds))
@@ -111,7 +111,7 @@ def site_recovery(bench: Bench) -> Iterator[Figure]:
     cluster = bench.cluster()
     site = cluster.site
     checksums = cluster.checksums()
-    cluster.run("hamgr app backup; hamgr app backups")
+    cluster.run("hamgr app backup; hamgr app backup --list")
     passphrase = site.nodes[0].read("/etc/hamgr/crm-backup.key")
     site.power_off()
     for node in site.nodes:

@@ -144,7 +144,7 @@ def test_restore_returns_deleted_records_and_no_later_ones(crm: Crm) -> None:
     assert user.records() == {"after the mistake"}
 
     restore = f"hamgr app restore --to {format_time(target)} --yes"
-    crm.nodes[0].run(f"hamgr app backups; {restore}", RESTORE_S)
+    crm.nodes[0].run(f"hamgr app backup --list; {restore}", RESTORE_S)
     assert crm.app.log_in().records() == expected
     crm.cluster.wait_healthy()
     assert wrong_commits(crm.rows(), client.commits(), target) == []

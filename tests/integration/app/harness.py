@@ -55,6 +55,14 @@ class App:
         self.password = re.findall(r"password (\S+)", output)[0]
         self.product.first_login(self.browser(), self.password)
 
+    def configure_command(self, options: str) -> str:
+        return f"hamgr app configure {self.name} --yes {options}"
+
+    def configure(self, options: str) -> None:
+        """Run `hamgr app configure` on the first node."""
+        output = self.cluster.site.nodes[0].run(self.configure_command(options), INSTALL_S)
+        print(output)  # noqa: T201 - pytest shows this only for a failed test
+
     def browser(self, node: Node | None = None) -> Browser:
         """Return a browser for the users' address, or else for `node` or the first node."""
         site = self.cluster.site

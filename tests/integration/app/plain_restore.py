@@ -55,7 +55,7 @@ def seconds(app: App, at: int) -> float:
     The writer must not have changed since the last backup.
     """
     node, target = app.holder("db"), format_time(at).replace("T", " ").removesuffix("Z")
-    node.run("hamgr app backups")  # This archives the latest commits.
+    node.run("hamgr app backup --list")  # This archives the latest commits.
     is_mariadb = "mariadb-server" in app.product.packages
     database = f"snapshots='{_snapshots(node)}'{_MARIADB}" if is_mariadb else _POSTGRESQL
     files = f"files restore latest --tag=part=files --target={_FILES}"

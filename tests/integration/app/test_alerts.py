@@ -67,7 +67,7 @@ def test_installation_raises_no_alert(notices: list[Any]) -> None:
 def test_adding_backups_is_planned(app: App, notices: list[Any]) -> None:
     app.cluster.site["n1"].run(f"mkdir -p {STORAGE}/crm")
     with planned(app, notices):
-        app.install(f"--backup {STORAGE}/crm")
+        app.configure(f"--backup {STORAGE}/crm")
     wait_for(lambda: any("switchover/crm-db" in each for each in titles(*notices)), "the notice")
 
 

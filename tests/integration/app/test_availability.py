@@ -87,7 +87,7 @@ def test_rolling_reboot_fails_no_request(app: App) -> None:
 def test_restart_and_new_certificate_fail_no_request(app: App) -> None:
     node, before = app.cluster.site.nodes[1], app.browser().certificate()
     with app.judged() as staff:
-        node.run("hamgr app certificate; hamgr app restart --yes", 900)
+        node.run("hamgr app configure --renew-certificate --yes; hamgr app restart --yes", 900)
         wait_for(lambda: app.browser().certificate() != before, "the new certificate")
     staff.assert_no_failure()
 

@@ -233,11 +233,11 @@ def test_superseded_primary_acknowledges_no_write(app: App, fault: str) -> None:
     assert {each.result() for each in writes if not each.exception(0)} <= app.log_in().records()
 
 
-def test_backups_are_added_by_repeating_the_command(app: App) -> None:
+def test_backups_are_added_to_an_installed_application(app: App) -> None:
     n1 = app.cluster.site["n1"]
     n1.run(f"mkdir -p {STORAGE}/crm")
     with app.judged() as staff:
-        app.install(f"--backup {STORAGE}/crm")
+        app.configure(f"--backup {STORAGE}/crm")
     staff.assert_no_failure()
     app.cluster.site["n2"].run("hamgr drill restore", 600)
 
@@ -254,13 +254,13 @@ def test_given_certificate_reaches_all_nodes(app: App) -> None:
         return False
 
     try:
-        node.run("hamgr app certificate --certificate own.pem", 600)
+        node.run("hamgr app configure --renew-certificate --yes --certificate own.pem", 600)
         wait_for(is_trusted, "the new certificate")
         copies = {each.read("/etc/hamgr/apps/crm/certificate.pem") for each in node.site.nodes}
         assert len(copies) == 1
     finally:
         node.run("sed -i '/^certificate = /d' /etc/hamgr/hamgr.toml; hamgr config apply --yes", 600)
-        node.run("hamgr app certificate", 600)
+        node.run("hamgr app configure --renew-certificate --yes", 600)
     app.log_in()
 
 

@@ -85,8 +85,8 @@ def test_later_node_must_be_large_enough_and_brings_back_no_file(cluster: AppClu
 
 def test_connections_follow_the_operators_workers(cluster: AppCluster) -> None:
     n1 = cluster.site["n1"]
-    n1.run(cluster.app.install_command("--set settings.workers=80"), INSTALL_S)
+    cluster.app.configure("--set settings.workers=80")
     wait_for(lambda: "--pending" in n1.attempt("hamgr status -v").stdout, "the pending restart")
-    n1.run("hamgr database restart crm-db --yes; hamgr app restart --yes", INSTALL_S)
+    n1.run("hamgr group restart crm-db --database --yes; hamgr app restart --yes", INSTALL_S)
     cluster.wait_healthy()
     assert int(setting(n1, "max_connections")) > 4 * 80

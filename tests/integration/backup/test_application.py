@@ -195,7 +195,7 @@ def test_copy_shows_what_was_deleted_and_reaches_nothing(app: App) -> None:
             connection.request("GET", "/", headers={"Host": f"{app.hostname}:8443"})
             assert node.address in connection.getresponse().headers["Location"]
     finally:
-        node.run("hamgr app remove-copy")
+        node.run("hamgr app restore --remove-copy")
     assert node.run("ls /var/lib/hamgr-copies; systemctl list-units -q --all 'hamgr-copy*'") == ""
 
 
@@ -240,7 +240,7 @@ def test_impossible_time_wrong_key_and_damaged_backups_leave_production_alone(ap
         for impossible in (at - 86400, at + 86400):
             refusal(restore_command(impossible))
         assert "hamgr app restore" in refusal("hamgr database restore --to latest --yes")
-        wrong_key = app.install_command("--set backup.encryption_key_file=$PWD/wrong.key")
+        wrong_key = app.configure_command("--set backup.encryption_key_file=$PWD/wrong.key")
         assert "passphrase" in refusal(wrong_key)
         with damaged(site, "crm/application/"):
             assert "crm/application" in refusal(restore_command(at))
@@ -279,7 +279,7 @@ def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> 
         app.cluster.wait_healthy()
         recovered = moment()
         node.run("hamgr job run crm-backup/files")
-        periods = json.loads(node.run("hamgr app backups --json"))["periods"]
+        periods = json.loads(node.run("hamgr app backup --list --json"))["periods"]
     end = periods[-1]["end"]
     seconds = [at for at in range(began, end) for p in periods if p["start"] <= at <= p["end"]]
     deleted = sum(each.deletion.acknowledged < end for each in ledger.attachments)
@@ -381,7 +381,7 @@ def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: A
     first.run(f"{command} --old-site-down", INSTALL_S)
     assert "recovered" in session.records()
     cluster.wait_healthy()
-    shown = new[1].run("hamgr app backup; hamgr app backups; hamgr status -v", 600)
+    shown = new[1].run("hamgr app backup; hamgr app backup --list; hamgr status -v", 600)
     print(shown)  # noqa: T201
     shown += output + "".join(node.journal() for node in new)
     assert [secret for secret in (passphrase.strip(), s3.SECRET) if secret in shown] == []

@@ -81,7 +81,7 @@ class BackedUp(Galera):
         wait_for(is_recoverable, "a recoverable period", RESTORE_S)
 
     def listing(self) -> dict[str, list[dict[str, int]]]:
-        return dict(json.loads(self.holder().run("hamgr database backups --json")))
+        return dict(json.loads(self.holder().run("hamgr database backup --list --json")))
 
     def moment(self) -> int:
         """Return a time with commits shortly before and after it."""

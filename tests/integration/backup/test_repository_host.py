@@ -35,7 +35,7 @@ def installed() -> Iterator[WithRepositoryHost]:
         cluster.wait_healthy()
         node, file = cluster.nodes[0], "/etc/hamgr/hamgr.toml"
         node.write(file, node.read(file).replace("# backup\n", cluster.backup_table()))
-        node.run("hamgr config apply --yes; hamgr database restart crm --pending --yes")
+        node.run("hamgr config apply --yes; hamgr group restart crm --pending --yes")
         yield cluster
 
 
@@ -76,7 +76,7 @@ def restore(cluster: WithRepositoryHost, target: float, options: str = "") -> No
 def test_first_backup_is_taken_and_proven_without_a_command(cluster: WithRepositoryHost) -> None:
     wait_for(lambda: LAST_PROVEN_RESTORE in cluster.details(), "the first drill")
     replica = cluster.others(cluster.holder())[0]
-    replica.run("hamgr database backup; hamgr drill restore; hamgr database backups")
+    replica.run("hamgr database backup; hamgr drill restore; hamgr database backup --list")
     assert cluster.details()[RECOVERABLE_FROM] in replica.attempt("hamgr status").stdout
     metrics = f"import urllib.request as u; print(u.urlopen('{METRICS}').read().decode())"
     series = "hamgr_last_proven_restore_timestamp_seconds{"

@@ -160,7 +160,7 @@ def test_member_that_could_not_start_is_not_restarted(postgresql: OperatedCluste
     file = replica.run("echo /etc/postgresql/*/main/conf.d").strip() + "/preload.conf"
     replica.write(file, "shared_preload_libraries = 'absent_library'\n")
     try:
-        result = replica.attempt(f"hamgr database restart crm --node {replica} --yes")
+        result = replica.attempt(f"hamgr group restart crm --database --node {replica} --yes")
         assert result.returncode and "absent_library" in result.stdout + result.stderr
         assert postgresql.sql(replica, "SELECT pg_postmaster_start_time()") == started
     finally:

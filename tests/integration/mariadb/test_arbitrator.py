@@ -123,7 +123,7 @@ def test_member_and_arbitrator_rejoin_after_a_rotation_of_the_cluster_key(cluste
         return set(re.findall(r"\b[0-9a-f]{8}\b", first.run("hamgr key show")))
 
     [old] = fingerprints()
-    first.run("hamgr config new-key /etc/hamgr/new.key")
+    first.run("hamgr key new /etc/hamgr/new.key")
     key = first.read("/etc/hamgr/new.key")
     cluster.site.each(lambda node: node.write("/etc/hamgr/new.key", key, 0o600))
     cluster.site.each(lambda node: node.run("hamgr key add /etc/hamgr/new.key"))
@@ -132,7 +132,7 @@ def test_member_and_arbitrator_rejoin_after_a_rotation_of_the_cluster_key(cluste
         for node in cluster.nodes:
             wait_for(lambda: not node.attempt(f"hamgr key {command}").returncode, command)  # noqa: B023
     cluster.wait_healthy()
-    first.run(f"hamgr database restart crm --node {cluster.replicas()[0]} --yes")
+    first.run(f"hamgr group restart crm --database --node {cluster.replicas()[0]} --yes")
 
 
 def test_witness_becomes_a_member_and_the_arbitrator_again(cluster: Arbitrated):

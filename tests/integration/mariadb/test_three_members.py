@@ -250,7 +250,7 @@ def test_replication_port_tells_a_stranger_nothing(cluster: Galera):
 def test_rolling_restart_restarts_every_server(cluster: Galera):
     cluster.wait_healthy()
     began = time.monotonic()
-    cluster.nodes[0].run("hamgr database restart crm --yes")
+    cluster.nodes[0].run("hamgr group restart crm --database --yes")
     for node in cluster.nodes:
         [(_, uptime)] = cluster.sql(node, "SHOW STATUS LIKE 'uptime'")
         assert int(uptime) <= time.monotonic() - began + 1

@@ -62,7 +62,9 @@ def test_rolling_reboot_fails_no_request(site):
 
 def test_restart_of_the_primary_fails_no_request(site):
     with site.users() as failures:
-        site.nodes[0].run(f"hamgr database restart {GROUP} --node {site.holder().name} --yes")
+        site.nodes[0].run(
+            f"hamgr group restart {GROUP} --database --node {site.holder().name} --yes"
+        )
     assert not failures
 
 

@@ -91,7 +91,7 @@ def test_reader_can_reconnect_after_a_restart_of_its_replica(cluster):
     proxy, replicas = cluster.primary(), cluster.replicas()
     with connect(cluster, proxy, READS) as reader:
         replica = server(cluster, reader)
-        cluster.hamgr(proxy, "database", "restart", GROUP, "--node", replica, "--yes")
+        cluster.hamgr(proxy, "group", "restart", GROUP, "--database", "--node", replica, "--yes")
         assert server(cluster, reader) is None
     assert_served_by(cluster, proxy, READS, set(replicas))
 

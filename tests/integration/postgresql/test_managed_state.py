@@ -83,7 +83,7 @@ def test_replicas_restart_with_a_limit_that_was_raised_on_the_primary(cluster: C
     primary = cluster.primary()
     cluster.sql(primary, "ALTER SYSTEM SET max_connections = 120", "SELECT pg_reload_conf()")
     cluster.wait(lambda: "pending_restart" in cluster.member(primary)["details"], "the change")
-    cluster.hamgr(primary, "database", "restart", GROUP, "--pending", "--yes")
+    cluster.hamgr(primary, "group", "restart", GROUP, "--pending", "--yes")
     for node in cluster.nodes:
         wait_rows(cluster, node, "SHOW max_connections", "120")
 

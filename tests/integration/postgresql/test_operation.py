@@ -86,7 +86,7 @@ def test_rolling_restart_lowers_a_limit_on_all_members(cluster: Cluster) -> None
         ),
         "pending restarts",
     )
-    cluster.hamgr(primary, "database", "restart", GROUP, "--pending", "--yes")
+    cluster.hamgr(primary, "group", "restart", GROUP, "--pending", "--yes")
     assert [cluster.sql(node, "SHOW max_connections") for node in cluster.nodes] == [["60"]] * 3
     assert cluster.primary() == primary
 

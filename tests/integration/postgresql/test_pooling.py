@@ -127,7 +127,7 @@ def test_switchover_of_the_vip_fails_no_request(cluster):
 
 def test_restart_of_the_primary_fails_no_request(cluster):
     with clients(cluster, NODES):
-        arguments = ("database", "restart", GROUP, "--node", cluster.primary(), "--yes")
+        arguments = ("group", "restart", GROUP, "--database", "--node", cluster.primary(), "--yes")
         cluster.hamgr(cluster.replicas()[0], *arguments)
 
 

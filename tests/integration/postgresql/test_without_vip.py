@@ -71,7 +71,9 @@ def test_listening_session_gets_notifications_and_delays_no_move(site):
 
 def test_restart_of_the_primary_fails_no_request(site):
     with site.users() as failures:
-        site.nodes[0].run(f"hamgr database restart {GROUP} --node {site.holder().name} --yes")
+        site.nodes[0].run(
+            f"hamgr group restart {GROUP} --database --node {site.holder().name} --yes"
+        )
     assert not failures
 
 

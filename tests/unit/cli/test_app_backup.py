@@ -30,9 +30,11 @@ def test_only_periods_with_database_and_files_are_recoverable(monkeypatch, files
     monkeypatch.setattr(app_backup, "backups", Mock(complete=lambda *_: (found, None)))
     repository = Mock(periods=lambda: [Period(*each) for each in files])
     monkeypatch.setattr(app_backup.AppRepository, "open", lambda *_: repository)
-    output = CliRunner().invoke(app.app, ["backups", "--json"], catch_exceptions=False).output
+    output = (
+        CliRunner().invoke(app.app, ["backup", "--list", "--json"], catch_exceptions=False).output
+    )
     assert [(each["start"], each["end"]) for each in json.loads(output)["periods"]] == both
-    text = CliRunner().invoke(app.app, ["backups"], catch_exceptions=False).output
+    text = CliRunner().invoke(app.app, ["backup", "--list"], catch_exceptions=False).output
     assert text.count("recoverable:") == max(1, len(both))
 
 

@@ -67,7 +67,7 @@ def test_unusable_key_file_is_only_a_warning(file: Path) -> None:
     assert result.output.startswith(
         f"{file}: cluster.key_file: the agent cannot start on this machine: "
     )
-    assert "hamgr config new-key" in result.output
+    assert "hamgr key new" in result.output
     assert run("check", "--no-files", file).output.startswith(f"{file}: ok: ")
 
 
@@ -143,11 +143,11 @@ def test_show_of_an_invalid_file_prints_the_errors(file: Path) -> None:
 
 def test_new_key_does_not_overwrite_a_key(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
-    result = run("new-key", key)
+    result = CliRunner().invoke(main, ["key", "new", str(key)])
     assert result.exit_code == 0
     assert f"{key}: created" in result.output
     (created,) = read_keys(key)
-    again = run("new-key", key)
+    again = CliRunner().invoke(main, ["key", "new", str(key)])
     assert again.exit_code == 1
     assert "exists" in again.stderr
     assert read_keys(key) == (created,)

@@ -93,7 +93,7 @@ def test_a_file_of_another_user_is_refused(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_missing_or_irregular_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(SecretFileError, match="hamgr config new-key"):
+    with pytest.raises(SecretFileError, match="hamgr key new"):
         read_keys(tmp_path / "none")
     with pytest.raises(SecretFileError, match="cannot be read"):
         read_keys(tmp_path)

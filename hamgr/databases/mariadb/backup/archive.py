@@ -146,7 +146,9 @@ class LogArchive:
         """Raise ServerError unless the server writes the binary log. Blocks."""
         with closing(MariadbSession(self.settings)) as session:
             if not session.query("SELECT 1 WHERE @@log_bin_basename LIKE %s", f"%/{BINARY_LOG}"):
-                raise ServerError("archiving needs a restart; run `hamgr database restart GROUP`")
+                raise ServerError(
+                    "archiving needs a restart; run `hamgr group restart GROUP --database`"
+                )
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:

@@ -116,7 +116,7 @@ class SnapshotCatalog:
         if target is None or not known:
             raise ServerError(
                 f"the repository has no backup {label}".strip()
-                + " with the logs that it needs; see `hamgr database backups`"
+                + " with the logs that it needs; see `hamgr database backup --list`"
             )
         for entry in sorted(usable.entries, key=lambda each: each.time):
             chain = usable._chain(entry.end, target) if entry.time >= target else []

@@ -108,7 +108,7 @@ def _choose(chains: Iterable[Chain], target: float | None, label: str) -> Chain:
     if not (known := merge_periods(usable)):
         raise ServerError(
             f"the repository has no backup {label}".strip()
-            + " with the WAL that it needs; see `hamgr database backups`"
+            + " with the WAL that it needs; see `hamgr database backup --list`"
         )
     if target is None:
         return max(usable, key=_progress)

@@ -131,7 +131,9 @@ class BackupMonitor(ArchiveMonitor):
             await catalog.record_owner(primary.lineage, is_own=True)
         self._state.merge({f"{keys.REPOSITORY}:{repository.settings.checksum}": 1})
         if await session.query("SHOW archive_mode") != [("on",)]:
-            raise ServerError("archiving needs a restart; run `hamgr database restart GROUP`")
+            raise ServerError(
+                "archiving needs a restart; run `hamgr group restart GROUP --database`"
+            )
         permit = f"{repository.settings.checksum}\n".encode()
         write_file(files.directory / PERMIT_FILE, permit, durable=False)
         has_copied = await self._copy_missing(catalog, primary)

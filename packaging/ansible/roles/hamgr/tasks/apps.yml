@@ -4,12 +4,13 @@
   register: hamgr_tables
   changed_when: false
 
-# For an installed application, the command only copies a changed certificate or backup key.
-- name: Run hamgr app install
+# `install` leaves an installed application alone. `configure` copies a changed certificate or backup key.
+- name: Install and configure the applications
   ansible.builtin.shell:
     cmd: >-
       before=$(hamgr config show --applied) &&
       hamgr app install --yes --name {{ item | quote }} --timeout {{ hamgr_wait | int }} >/dev/null &&
+      hamgr app configure --yes {{ item | quote }} --timeout {{ hamgr_wait | int }} >/dev/null &&
       if [ "$before" != "$(hamgr config show --applied)" ]; then echo changed; fi
   loop: "{{ (hamgr_tables.stdout | from_json).config.app | list }}"
   register: hamgr_installed

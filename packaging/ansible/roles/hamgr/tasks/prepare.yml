@@ -12,7 +12,7 @@
   ansible.builtin.shell:
     cmd: >-
       cat >hamgr_config &&
-      hamgr config complete --timing {{ hamgr_timing | quote }} hamgr_config >hamgr.toml
+      hamgr config show --completed --timing {{ hamgr_timing | quote }} hamgr_config >hamgr.toml
     chdir: "{{ hamgr_work }}"
     stdin: "{{ hamgr_config }}"
   changed_when: false

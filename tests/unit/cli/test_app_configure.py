@@ -1,0 +1,194 @@
+"""`hamgr app install` only installs, and `hamgr app configure` changes what is installed."""
+
+from contextlib import nullcontext
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner, Result
+
+from hamgr.adapters import certificates
+from hamgr.admin.apps import install
+from hamgr.admin.apps.install import AppChanges, validated
+from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.cli import app, screen
+from hamgr.cli.main import EX_USAGE, main
+from hamgr.config.apps.application import Application
+from hamgr.config.keys import new_key
+from tests.unit.config.applications import CLUSTER, MINIMAL
+
+pytestmark = pytest.mark.quick
+
+INSTALL = "install notes.toml --address 10.0.0.100/24 --hostname crm.example.com --yes"
+
+
+class Cluster:
+    """Keeps the revisions that the real steps apply."""
+
+    def __init__(self, text: str) -> None:
+        self.revisions = [text]
+
+    def applied(self):
+        return self.revisions[-1], validated(self.revisions[-1]), len(self.revisions)
+
+    def compare(self, text: str, revision: int) -> Mock:
+        assert revision == len(self.revisions)
+        is_same = validated(text) == self.applied()[1]
+        return Mock(text=text, result="same" if is_same else "differs", is_stored=is_same)
+
+    def commit(self, diff: Mock, _: object) -> None:
+        self.revisions.append(diff.text)
+
+    @property
+    def app(self) -> Application:
+        return validated(self.revisions[-1]).application("crm")
+
+    @property
+    def secrets(self) -> AppSecrets:
+        return unseal(self.app.state.secrets, secrets_key(self.applied()[1]), "crm")
+
+
+def run(command: str, status: int = 0, typed: str = "") -> Result:
+    result = CliRunner().invoke(main, ["app", *command.split()], input=typed)
+    assert result.exit_code == status, result.output
+    return result
+
+
+@pytest.fixture
+def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
+    monkeypatch.chdir(tmp_path)
+    new_key(tmp_path / "key")
+    Path("notes.toml").write_text("settings = { workers = 2 }\n" + MINIMAL)
+    Path("receivers").write_text("json://user:hush@host/\n")
+    cluster = Cluster(CLUSTER.replace("/etc/hamgr/cluster.key", str(tmp_path / "key")))
+    monkeypatch.setattr(AppChanges, "applied", cluster.applied)
+    monkeypatch.setattr(AppChanges, "_compare", cluster.compare)
+    monkeypatch.setattr(AppChanges, "_commit", cluster.commit)
+    monkeypatch.setattr(AppChanges, "fit", lambda _, draft: draft)
+    monkeypatch.setattr(AppChanges, "announced", lambda *_: nullcontext())
+    for step in ("check", "initialize", "_await", "_poll"):
+        monkeypatch.setattr(AppChanges, step, Mock(return_value=""))
+    monkeypatch.setattr(install, "AppRepository", Mock())
+    monkeypatch.setattr(app, "exclusive", nullcontext)
+    return cluster
+
+
+@pytest.fixture
+def cluster(empty: Cluster) -> Cluster:
+    run(INSTALL)
+    return empty
+
+
+def test_repeated_commands_change_nothing(empty):
+    command = f"{INSTALL} --alerts receivers --backup /mnt/b --set response_timeout=900s"
+    run(command)
+    before = empty.applied()
+    for again in (command, "install --yes --name crm"):
+        output = run(again).output
+        assert "password " in output
+        assert "warning" not in output
+    assert "password " not in run("configure crm").output
+    assert empty.applied() == before
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "install notes.toml --address 10.0.0.101/24 --hostname staging.example.com",
+        "install --backup /mnt/b",
+        "install --alerts receivers",
+        "install --set settings.workers=8",
+        "adopt --address 10.0.0.101/24",
+    ],
+)
+def test_other_options_for_an_installed_application_are_refused(cluster, monkeypatch, command):
+    monkeypatch.setattr(app, "starting_point", Mock(return_value=(Mock(), {})))
+    monkeypatch.setattr(app.AppAdoption, "undo_cutover", Mock())
+    before = cluster.applied()
+    message = run(f"{command} --yes", 1).stderr
+    assert "hamgr app configure" in message
+    assert "--name" in message
+    assert cluster.applied() == before
+
+
+def test_second_application_leaves_the_first_alone(cluster):
+    before = cluster.app.table
+    run("install notes.toml --name shop --address 10.0.0.101/24 --yes")
+    run("configure --set settings.workers=8 --yes", 1)
+    run("configure shop --set settings.workers=8 --yes")
+    assert cluster.app.table == before
+
+
+def test_unfinished_installation_continues_with_corrected_options(empty, monkeypatch):
+    monkeypatch.setattr(AppChanges, "initialize", Mock(side_effect=[AppError("failed"), None]))
+    run(INSTALL, 1)
+    run("configure --yes", 1)
+    run("install --set settings.workers=8 --yes")
+    assert empty.app.is_installed
+    assert empty.app.table.settings == {"workers": 8}
+
+
+def test_installation_that_ended_in_its_last_step_turns_the_alerts_on(empty, monkeypatch):
+    monkeypatch.setattr(AppChanges, "_await", Mock(side_effect=[None, AppError("failed"), None]))
+    run(f"{INSTALL} --alerts receivers", 1)
+    assert not empty.applied()[1].alerts.urls_file
+    run(f"{INSTALL} --alerts receivers")
+    assert empty.applied()[1].alerts.urls_file
+
+
+def test_only_configure_applies_an_edited_profile(cluster):
+    before = cluster.applied()
+    Path("notes.toml").write_text("settings = { workers = 3 }\n" + MINIMAL)
+    assert "warning" in run(INSTALL).output
+    assert "notes.toml" in run("configure", 1).output
+    assert cluster.applied() == before
+    run("configure --yes")
+    assert cluster.app.settings["workers"] == 3
+
+
+def test_difference_is_shown_and_applied_only_after_consent(cluster, monkeypatch):
+    before = cluster.applied()
+    command = "configure --hostname new.example.com --alerts receivers"
+    run(command, 1)
+    monkeypatch.setattr(screen, "is_interactive", lambda: True)
+    output = run(command, 1, "n\n").output
+    for part in ("crm.example.com", "new.example.com", "ca.pem", "alerts"):
+        assert part in output
+    assert "hush" not in output
+    assert cluster.applied() == before
+    run(command, 0, "y\n")
+    assert cluster.app.hostname == "new.example.com"
+    assert cluster.applied()[1].alerts.urls_file
+
+
+def test_added_backups_restart_the_database(cluster, monkeypatch):
+    restart = Mock()
+    monkeypatch.setattr(AppChanges, "_restart_database", restart)
+    output = run("configure --backup /mnt/b --yes").output
+    assert cluster.app.backup.repository == "/mnt/b"
+    assert cluster.secrets.value("backup") not in output
+    restart.assert_called_once()
+
+
+def test_renewal_changes_only_the_certificate(cluster):
+    before = cluster.secrets
+    Path("notes.toml").write_text("settings = { workers = 3 }\n" + MINIMAL)
+    run("configure --renew-certificate --backup /mnt/b --yes", EX_USAGE)
+    run("configure --renew-certificate --yes")
+    assert cluster.secrets.certificate != before.certificate
+    assert cluster.secrets.authority == before.authority
+    assert cluster.app.settings["workers"] == 2
+
+
+@pytest.mark.parametrize("option", ["", "--renew-certificate"])
+def test_new_certificate_does_not_need_the_former_key_file(cluster, option):
+    authority = certificates.authority(certificates.new_key())
+    issued = certificates.issue(authority, "crm", ["crm.example.com"], timedelta(days=9))
+    Path("chain.pem").write_text(issued.certificate)
+    Path("key.pem").write_text(issued.key)
+    Path("both.pem").write_text(issued.combined)
+    run(f"configure {option} --certificate chain.pem --certificate-key key.pem --yes")
+    Path("key.pem").unlink()
+    run(f"configure {option} --certificate both.pem --yes")
+    assert issued.certificate in cluster.secrets.certificate
