@@ -96,7 +96,8 @@ class WebLab:
 
     def alert_sender(self) -> str:
         """Return the node that all nodes name as the sender of alerts, or ""."""
-        senders = {self._web_state(node).get("record", {}).get("sender", "") for node in NODES}
+        receivers = (self._web_state(node).get("receivers", [{}])[0] for node in NODES)
+        senders = {each.get("record", {}).get("sender", "") for each in receivers}
         return str(senders.pop()) if len(senders) == 1 else ""
 
     def anomalies(self, node: str) -> list[str]:

@@ -27,7 +27,7 @@ EDIT = with_header(SECOND).replace("\nb\n", "\nc\n")
     [
         ("x\n", FIRST, True),
         ("x\n", SECOND, False),
-        ("x\n", ConfigRecord(revision=9, document="from version 0.2"), False),
+        ("x\n", ConfigRecord(revision=9, document="without a serial"), False),
         (EDIT, SECOND, True),
         (f"# above\n{EDIT}", SECOND, True),
         (EDIT, THIRD, True),

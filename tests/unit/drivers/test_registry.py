@@ -53,7 +53,9 @@ ps) echo shop-old; [ ! -e "$0.running" ] || cat "$0.running" ;;
 esac
 """
 REPLICATED = """
-class Replicated(PodmanDriver):
+from hamgr.drivers.protocols import Database
+
+class Replicated(PodmanDriver, Database):
     supports_promotion = True
 
     def notify(self, effect):

@@ -327,7 +327,7 @@ def test_problems_beyond_the_limit_share_one_alert_that_escalates() -> None:
         ]
         cluster.run(25)
         assert cluster.sent["firing", "too_many_alerts"] == times
-    assert len(cluster.states["n1"].record.firing) <= FIRING_MAX
+    assert len(cluster.states["n1"].receivers[0].record.firing) <= FIRING_MAX
 
 
 def test_receiver_that_replaces_another_gets_the_firing_alerts() -> None:
@@ -358,7 +358,7 @@ def notices_while(cluster: Cluster, *problems: Problem, seconds: int = 40) -> li
 def test_one_cause_has_one_alert_with_the_highest_severity(problems, alert) -> None:
     cluster = Cluster()
     assert notices_while(cluster, *problems) == [("firing", alert.key)]
-    assert bool(cluster.states["n1"].record.critical) == (alert is OUTAGE)
+    assert bool(cluster.states["n1"].receivers[0].record.critical) == (alert is OUTAGE)
     cluster.crash("n1")
     assert notices_while(cluster, *problems) == [("firing", "node_offline/n1")]
     assert not notices_while(cluster, replace(problems[1], cause=""), seconds=5)
@@ -370,7 +370,7 @@ def test_consequence_that_is_worse_than_its_cause_alerts_each_time() -> None:
     notices_while(cluster, CAUSE)
     for _ in range(2):
         assert notices_while(cluster, OUTAGE, CHECK, CAUSE) == [("firing", OUTAGE.key)]
-        assert cluster.states["n1"].record.critical == (OUTAGE.key,)
+        assert cluster.states["n1"].receivers[0].record.critical == (OUTAGE.key,)
         assert notices_while(cluster, CAUSE) == [("resolved", OUTAGE.key)]
 
 
@@ -386,7 +386,7 @@ def test_problem_that_outlives_the_alert_gets_its_own_before_the_recovery(surviv
     notices_while(cluster, OUTAGE, CHECK, CAUSE, WARNING)
     sent = notices_while(cluster, replace(survivor, cause=""))
     assert sent == [("firing", survivor.key), ("resolved", OUTAGE.key)]
-    assert bool(cluster.states["n1"].record.critical) == (survivor is CHECK)
+    assert bool(cluster.states["n1"].receivers[0].record.critical) == (survivor is CHECK)
 
 
 def test_alert_names_a_cause_that_is_noticed_after_its_consequence() -> None:
