@@ -461,7 +461,7 @@ class Deadman:
             self.report(
                 "acted",
                 ",".join(self._groups[slot].name for slot in slots[:100])
-                + ",..." * (len(slots) > 100),
+                + (",..." if len(slots) > 100 else ""),
                 reason,
                 _describe_delay(deadline, done),
                 remaining or "removal verified",

@@ -73,6 +73,8 @@ class Rebuilder:
             ) from error
         if not paths:
             return ""
-        names = ", ".join(map(repr, paths[:NAMED_MAX])) + ", ..." * (len(paths) > NAMED_MAX)
+        names = ", ".join(map(repr, paths[:NAMED_MAX]))
+        if len(paths) > NAMED_MAX:
+            names += ", ..."
         logger.warning("an operator removed rejected records from ZooKeeper: %s", names)
         return f"removed the rejected records {names}"

@@ -144,7 +144,8 @@ def _list_backups(group: str, *, as_json: bool, run_dir: Path) -> None:
     rows = [
         (
             each.label,
-            ("full" if each.is_full else "changes") + ", damaged pages" * each.has_page_errors,
+            ("full" if each.is_full else "changes")
+            + (", damaged pages" if each.has_page_errors else ""),
             format_time(each.finished_at),
             format_size(each.database_bytes),
             format_size(each.stored_bytes) if each.stored_bytes else "-",

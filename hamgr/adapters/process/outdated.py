@@ -228,7 +228,9 @@ def _start_files(files: Iterable[Path], seen: set[Path]) -> Iterator[tuple[Path,
             text = _read(file)
             yield file, Change.REPLACED if "-----BEGIN " in text else Change.SETTINGS
             references = _REFERENCE.findall(text) if file.suffix in (".cnf", ".conf") else ()
-            patterns = (pem or path + "/*.cnf" * bool(is_dir) for is_dir, path, pem in references)
+            patterns = (
+                pem or (f"{path}/*.cnf" if is_dir else path) for is_dir, path, pem in references
+            )
             yield from _start_files(_expand(patterns), seen)
 
 

@@ -109,9 +109,10 @@ class LoopHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo ha
         ]
         poller = select.poll()
         for sock in (*readable, *writable):
-            poller.register(
-                sock, select.POLLIN * (sock in readable) | select.POLLOUT * (sock in writable)
-            )
+            mask = select.POLLIN if sock in readable else 0
+            if sock in writable:
+                mask |= select.POLLOUT
+            poller.register(sock, mask)
         wait_ms = 0 if decrypted else None if timeout_s is None else max(timeout_s, 0) * 1000
         events = dict(poller.poll(wait_ms))
         # An error or a hang-up also counts as ready, so that the next call on the socket fails.

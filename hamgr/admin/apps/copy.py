@@ -194,11 +194,12 @@ class AppCopy:
         copy, _ = backups.complete(database, agent.status(restore.RUN_DIR).node, task)
         own = (f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes")
         self._start_part("database", copy.start_command, *_READ_ONLY, *own)
-        self._await(
-            lambda: "it is starting" * bool(output(*copy.ready_command, user=copy.user).returncode),
-            ["database"],
-            DATABASE_START_S,
-        )
+
+        def database_obstacle() -> str:
+            probe = output(*copy.ready_command, user=copy.user)
+            return "it is starting" if probe.returncode else ""
+
+        self._await(database_obstacle, ["database"], DATABASE_START_S)
         password = self._values[DATABASE_PASSWORD]
         LocalServer(app, self._settings).of_copy(directory, port).set_owner(password)
         with self.network():
@@ -329,7 +330,7 @@ class AppCopy:
     def _closed_port(self, name: str) -> Callable[[], str]:
         def error() -> str:
             with socket.socket() as probe:
-                return "its port is closed" * bool(probe.connect_ex(("127.0.0.1", port)))
+                return "its port is closed" if probe.connect_ex(("127.0.0.1", port)) else ""
 
         port = self.app.ports[name]
         return error

@@ -34,7 +34,8 @@ def require_trusted(command: str) -> None:
     problems = [unsafe_arguments(["/bin/sh", "-c", command])]
     for path in named_paths(command):
         problems.append(unsafe_path(path))
-        problems += [f"any user can create {path}; use another directory"] * anyone_can_create(path)
+        if anyone_can_create(path):
+            problems.append(f"any user can create {path}; use another directory")
     if problem := next(filter(None, problems), ""):
         raise AppError(f"another user could have `{command}` run code as root: {problem}")
 

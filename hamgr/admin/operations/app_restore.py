@@ -124,7 +124,7 @@ class RestoreApp(Procedure, frozen=True):
             # Without a primary there is no node for the job, and no user who would have to wait.
             if run.remember("job", lambda: self._holder(run)):
                 action = "compare" if self.database_only else "stage"
-                parts = "the database" + " and the files" * (not self.database_only)
+                parts = "the database" if self.database_only else "the database and the files"
                 run.step(
                     f"restoring {parts} beside the present data",
                     lambda: self._job(run, action, partial(database.keep_staging, run)),
@@ -219,7 +219,9 @@ class RestoreApp(Procedure, frozen=True):
         """Run `admin.apps.restore`, and return its notes for the operator."""
         label = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at))
         target = "latest" if self.target is None else repr(self.target)
-        arguments = [action, label, target, *["accept-version"] * self.accepts_version]
+        arguments = [action, label, target]
+        if self.accepts_version:
+            arguments.append("accept-version")
         arguments += ["enclosed"] if run.checkpoint.results.get(_UNFINISHED) else []
         arguments += [f"snapshot={self.snapshot}"] if self.snapshot else []
         group, _ = self.database(run.inputs())

@@ -244,7 +244,8 @@ def _risk(inputs: StatusInputs, group: GroupRow, node: NodeName) -> str:
 def _restart(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]) -> None:
     node, name, inputs = target.node, target.name, run.inputs()
     is_whole_node, summary = needs_agent_restart(inputs, target), summary_of(inputs, name)
-    subjects = [AGENT_SUBJECT] * (is_whole_node or name == WEB) + [
+    subjects = [AGENT_SUBJECT] if is_whole_node or name == WEB else []
+    subjects += [
         f"{group}/{each.name}" for group in groups for each in managed_group(inputs, group).services
     ]
     # The restart of a working replica includes its own rehearsal.

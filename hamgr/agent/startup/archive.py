@@ -62,7 +62,8 @@ class ArchiveExchange:
             error = "the transfer was interrupted" if request.offset else ""
             return ArchiveReply(is_pending=True, error=error)
         reply = self._read(request.offset)
-        self._wanted_until = time.monotonic() + ABANDONED_S * bool(reply.data or reply.is_pending)
+        keep_s = ABANDONED_S if reply.data or reply.is_pending else 0
+        self._wanted_until = time.monotonic() + keep_s
         return reply
 
     def _read(self, offset: int) -> ArchiveReply:

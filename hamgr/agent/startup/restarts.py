@@ -167,7 +167,8 @@ class PendingRestarts:
                 watched[f"{name}/{service.name}"] = Watched(
                     cgroups=tuple(f"{glob.escape(str(path))}/**" for path in {*paths}),
                     start_files=tuple(
-                        glob.escape(each) + "*" * each.endswith("/") for each in offer.start_files
+                        glob.escape(each) + ("*" if each.endswith("/") else "")
+                        for each in offer.start_files
                     ),
                     version_file=service.version_file,
                     is_database=offer.is_database,

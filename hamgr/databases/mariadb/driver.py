@@ -194,9 +194,10 @@ def _validate_cluster(service: Service, issues: Issues) -> None:
         issues.error((*path, "driver"), text)
     for name, value in settings.provider_options.items():
         here = (*path, "provider_options", name)
+        unit = "[MG]" if name.endswith("size") else ""
         if name not in options.PROVIDER_OPTIONS:
             issues.error(here, f"cannot be set; use one of {', '.join(options.PROVIDER_OPTIONS)}")
-        elif not re.fullmatch(r"[1-9][0-9]{0,4}" + "[MG]" * name.endswith("size"), str(value)):
+        elif not re.fullmatch(r"[1-9][0-9]{0,4}" + unit, str(value)):
             issues.error(
                 here, 'is not valid; write a size like "512M" or "2G", or a limit like 128'
             )

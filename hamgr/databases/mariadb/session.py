@@ -112,7 +112,7 @@ class MariadbSession:
             autocommit=True,
             ssl_disabled=True,
             client_flag=CLIENT.FOUND_ROWS,
-            init_command=_SETUP + ", wsrep_on = OFF" * self._is_local,
+            init_command=f"{_SETUP}, wsrep_on = OFF" if self._is_local else _SETUP,
             connect_timeout=int(QUERY_S),
             read_timeout=self._timeout_s,
             write_timeout=self._timeout_s,

@@ -486,7 +486,9 @@ class Archiver:
 
     def _describe(self, fault: str) -> Iterator[str]:
         if fault or self.waiting_bytes > self._budget / 2:
-            limit = f", and is dropped at {self._budget / MB:.0f} MB" * (self._budget < math.inf)
+            limit = ""
+            if self._budget < math.inf:
+                limit = f", and is dropped at {self._budget / MB:.0f} MB"
             yield (
                 f"unarchived WAL accumulates{limit}, because archiving {fault or 'is too slow'}; "
                 f"check {self._subject} (see {self._configuration.log})"

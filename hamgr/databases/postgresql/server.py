@@ -439,7 +439,7 @@ class PostgresServer:
             # A primary with invalid files keeps its role, because it could not start again.
             problem=seen.problem
             or self._periodic.reload_error
-            or ("WAL replay is paused" * (wait_event == "RecoveryPause")),
+            or ("WAL replay is paused" if wait_event == "RecoveryPause" else ""),
         )
 
     async def _observe_primary(self, seen: PromotionObservation) -> PromotionObservation:

@@ -363,7 +363,8 @@ class _AccessLog:
                 statuses = ["502"] * (len(endpoints) - len(statuses)) + statuses
                 for endpoint, status, duration in zip(endpoints, statuses, times, strict=True):
                     self.totals[endpoint].requests += count
-                    self.totals[endpoint].errors += count * status.startswith("5")
+                    if status.startswith("5"):
+                        self.totals[endpoint].errors += count
                     if duration != "-":
                         counts[endpoint] += count
                         seconds[endpoint] += count * float(duration)

@@ -109,10 +109,9 @@ def _group(service: Service, group: BackendGroup, issues: Issues) -> None:
 
 def _role(service: Service, group: BackendGroup, issues: Issues) -> None:
     backends, path = service.settings.backends, (*service.path, "backends")
-    roles = [
-        BackendRole.INSTANCES if group.clone else BackendRole.PRIMARY,
-        *[BackendRole.REPLICAS] * group.promotable,
-    ]
+    roles = [BackendRole.INSTANCES if group.clone else BackendRole.PRIMARY]
+    if group.promotable:
+        roles.append(BackendRole.REPLICAS)
     if backends.role not in ("", *roles):
         remedy = " or ".join(f'"{role}"' for role in roles)
         issues.error((*path, "role"), f"is not a role of group {group.name}; write {remedy}")

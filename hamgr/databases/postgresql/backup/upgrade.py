@@ -85,8 +85,10 @@ class Conversion:
         try:
             reserve = await run_blocking(lambda: copy_reserve(layout.data))
             await keeping_free(reserve, [layout.data], work())
+            took_s = time.monotonic() - began
             # Commits also wait for the first replica, which copies the data once more (rule R14).
-            took_s = time.monotonic() - began + copy_s * (len(files.service.policy.members) > 1)
+            if len(files.service.policy.members) > 1:
+                took_s += copy_s
             if files.settings.backup is not None:
                 await self._check_pgbackrest()
             return took_s

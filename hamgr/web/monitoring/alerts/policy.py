@@ -313,12 +313,13 @@ class AlertPolicy:
         is_critical = severity == "critical"
         included = (k for k in related if is_critical or current[k].severity != "critical")
         text = shared_text if related else text
+        critical_keys = (*record.critical, key) if is_critical else record.critical
         return self._due(
             self._notice(
                 observation, state="firing", key=key, severity=severity, text=text, link=link
             ),
             firing=tuple(dict.fromkeys((*record.firing, key))),
-            critical=tuple(dict.fromkeys((*record.critical, *[key] * is_critical))),
+            critical=tuple(dict.fromkeys(critical_keys)),
             included=record.included | {k: key for k in included if k != key},
         )
 
