@@ -175,7 +175,8 @@ def directory_of(path: Path) -> Iterator[int]:
             while names:
                 name = names.pop(0)
                 child = stack.enter_context(_opened(name, os.O_PATH | os.O_NOFOLLOW, parent))
-                if not stat.S_ISLNK((status := os.fstat(child)).st_mode):
+                status = os.fstat(child)
+                if not stat.S_ISLNK(status.st_mode):
                     parent = child
                     continue
                 if status.st_uid and not os.geteuid():

@@ -69,7 +69,8 @@ def complete(
             if state.error:
                 raise DatabaseError(state.error)
             if state.progress != shown:
-                progress(shown := state.progress)
+                shown = state.progress
+                progress(shown)
             time.sleep(_POLL_S)
             state = send(database, node, Task(kind=TaskKind.POLL, id=task.id))
     except KeyboardInterrupt:

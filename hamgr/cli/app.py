@@ -277,7 +277,8 @@ def _answers(
         keys.setdefault("backup.encryption_key_file", backup_file(name, "encryption_key_file"))
     if screen.is_interactive() and asks and not (known and known.backup):
         for key, text in ask_s3_keys(keys).items():
-            write_file(path := Path(backup_file(name, key)), text.encode())
+            path = Path(backup_file(name, key))
+            write_file(path, text.encode())
             keys[f"backup.{key}"] = str(path)
     if receivers and config.alerts.urls_file not in ("", ALERTS_FILE):
         raise AppError(f"the receivers are in {config.alerts.urls_file}; omit --alerts")

@@ -62,7 +62,8 @@ def backup(name: str, lists: bool, accept_deletion: bool, as_json: bool, run_dir
             screen.echo(line)
 
     with app_changes(run_dir) as cluster:
-        found = installed(config := cluster.applied()[1], name)
+        config = cluster.applied()[1]
+        found = installed(config, name)
         database = _database_with_backups(run_dir, config, found)
         for group, job, arguments in (
             (found.group("backup"), FILES_JOB, (CREATE, *accepted)),
@@ -80,7 +81,8 @@ def backup(name: str, lists: bool, accept_deletion: bool, as_json: bool, run_dir
 def _list_periods(name: str, run_dir: Path, *, as_json: bool) -> None:
     """List the periods to which both the database and the directories can be restored."""
     with app_changes(run_dir) as cluster:
-        found = installed(config := cluster.applied()[1], name)
+        config = cluster.applied()[1]
+        found = installed(config, name)
         database = _database_with_backups(run_dir, config, found)
         task = backups.new_task(TaskKind.LIST)
         rows = backups.complete(database, backups.acting_member(database), task)[0].periods

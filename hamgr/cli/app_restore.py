@@ -72,7 +72,8 @@ def restore(
     if copy and (options["database_only"] or options["no_wait"]):
         raise click.UsageError("--copy excludes --database-only and --no-wait")
     with app_changes(options["run_dir"]) as cluster, reported_errors():
-        app = installed(config := cluster.applied()[1], name)
+        config = cluster.applied()[1]
+        app = installed(config, name)
         keys = ("to", "accept_version", "database_only", "old_site_down", "backup")
         procedure = RestoreApp(app.name, *map(options.pop, keys))
         if copy:

@@ -95,7 +95,8 @@ def _await_leader(run_dir: Path, within_s: float, quiet: bool) -> None:
         if time.monotonic() >= deadline:
             raise OperationError(cause)
         if cause != shown and not quiet:
-            screen.echo(f"  waiting: {(shown := cause)}")
+            shown = cause
+            screen.echo(f"  waiting: {shown}")
         time.sleep(tracking.POLL_S)
 
 

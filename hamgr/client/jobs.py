@@ -77,7 +77,8 @@ def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: P
     shown, last_contact = "", time.monotonic()
     while not current.is_finished:
         if (text := current.text or f"{current.state} on {current.node}") != shown:
-            progress(shown := text)
+            shown = text
+            progress(shown)
         time.sleep(POLL_S)
         try:
             current, last_contact = query(run_dir, group, name, current), time.monotonic()

@@ -400,7 +400,8 @@ def _add(
     tree: Table, kind: str, generated: dict[str, Table], app: Application, issues: Issues
 ) -> None:
     """Merge generated tables with the file's, and direct their errors to the responsible lines."""
-    if not isinstance(tables := tree.setdefault(kind, {}), dict):
+    tables = tree.setdefault(kind, {})
+    if not isinstance(tables, dict):
         return
     origin: KeyPath = ("app", app.name)
     overrides = Overrides(issues=issues, origin=origin, late_directive=_DROP_FORGED_ADDRESS)

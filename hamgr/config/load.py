@@ -87,11 +87,11 @@ def _plain(value: object, defaults: bool) -> Any:
 
 
 def _table(value: Struct, defaults: bool) -> dict[str, Any]:
-    table = {
-        info.encode_name: _plain(item, defaults)
-        for info in structs.fields(value)
-        if _is_set(item := getattr(value, info.name)) and (defaults or item != _default(info))
-    }
+    table = {}
+    for info in structs.fields(value):
+        item = getattr(value, info.name)
+        if _is_set(item) and (defaults or item != _default(info)):
+            table[info.encode_name] = _plain(item, defaults)
     inlined: dict[str, Any] = table.pop(getattr(value, "INLINE", ""), {})
     return table | inlined
 
@@ -330,7 +330,8 @@ app.crm.profile = """
 def profile_errors(path: Path) -> tuple[ConfigIssue, ...] | None:
     """Return the errors of a profile in a sample cluster, or None if the file is no profile."""
     with suppress(OSError, UnicodeDecodeError):
-        if _PROFILE_TABLE.search(text := path.read_text()) and "[cluster]" not in text:
+        text = path.read_text()
+        if _PROFILE_TABLE.search(text) and "[cluster]" not in text:
             name = msgspec.json.encode(str(path.absolute())).decode()
             text, missing = with_current_profiles(_SAMPLE_CLUSTER + name)
             errors = [ConfigIssue(line=None, key="", text=error) for error in missing.values()]

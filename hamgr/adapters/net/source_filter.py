@@ -26,7 +26,8 @@ def accept_only(sock: socket.socket, sources: Iterable[str]) -> None:
     Raises OSError if the kernel refuses the filter. The socket then has none.
     """
     size = 4 if sock.family == socket.AF_INET else 16
-    addresses = [packed for text in sources if len(packed := ip_address(text).packed) == size]
+    packed = (ip_address(text).packed for text in sources)
+    addresses = [each for each in packed if len(each) == size]
     program = b"".join(_match(address, _SOURCE_AT[sock.family]) for address in addresses)
     try:
         bpf.attach(sock, program + bpf.DROP)

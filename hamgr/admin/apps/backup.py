@@ -276,7 +276,8 @@ class AppBackupRun:
         if not os.access(mount, os.W_OK):
             raise AppError(f"root could not restore {mount}; export it with no_root_squash")
         for name in self._app.saved_directories:
-            if os.path.islink(path := f"{mount}/{name}"):
+            path = f"{mount}/{name}"
+            if os.path.islink(path):
                 raise AppError(f"{path} is a symbolic link; replace it with a directory")
             with suppress(FileNotFoundError), os.scandir(path) as entries:
                 used.update([name] if next(entries, None) else [])

@@ -350,7 +350,8 @@ class AppCopy:
                     f"the copy's {part} {'has exited' if ended else f'does not work: {cause}'}; "
                     f"see `journalctl -u {self._part(part)}`"
                 )
-            time.sleep(pause_s := min(1.0, pause_s * 1.3))
+            pause_s = min(1.0, pause_s * 1.3)
+            time.sleep(pause_s)
 
     def _part(self, name: str) -> str:
         return self._unit.replace(".service", f".{name}.service")

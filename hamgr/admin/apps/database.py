@@ -284,7 +284,8 @@ def run_step(
             errors="replace",
         ) as process:
             for line in filter(None, map(str.strip, process.stdout or ())):
-                progress(last := masked(line, tuple(secrets.values())))
+                last = masked(line, tuple(secrets.values()))
+                progress(last)
     if process.returncode:
         program = os.path.basename("".join(argv[2:3]))
         raise AppError(f"{program} exited with status {process.returncode}: {last}")

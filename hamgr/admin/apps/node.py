@@ -224,8 +224,10 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     reports = {}
     for name, app in config.applications.items():
         try:
-            secrets = unseal(app.state.secrets, key := secrets_key(config), name)
-            if _file_hash(Path(KEY_FILE)) != _hash(text := f"{key.hex()}\n".encode()):
+            key = secrets_key(config)
+            secrets = unseal(app.state.secrets, key, name)
+            text = f"{key.hex()}\n".encode()
+            if _file_hash(Path(KEY_FILE)) != _hash(text):
                 make_directory(Path(ROOT), 0o755)
                 write_file(Path(KEY_FILE), text)
             if node in app.nodes:
@@ -344,7 +346,8 @@ def _create_user(app: Application) -> None:
 
 
 def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
-    make_directory(path := Path(name), 0o750)
+    path = Path(name)
+    make_directory(path, 0o750)
     if path.stat().st_uid == 0 and not any(path.iterdir()):
         os.chown(path, owner.pw_uid, owner.pw_gid)
         sync_directory(path)

@@ -169,7 +169,8 @@ def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     rows = query and database_server(app).query(query, values.get(DATABASE_PASSWORD, ""))
     for name, pattern in app.profile.adopt.secrets.items():
         search = re.compile(pattern, re.MULTILINE).findall
-        if len(found := {*(search(text) or search(rows))}) == 1:
+        found = {*(search(text) or search(rows))}
+        if len(found) == 1:
             values.setdefault(f"secret.{name}", found.pop())
     return values
 

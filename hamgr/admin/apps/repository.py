@@ -144,7 +144,8 @@ def prepare_directory(app: Application) -> None:
         raise AppError(f"another user controls the repository: {problem}")
     if app.database_backup:
         user = pwd.getpwnam("postgres" if app.product == POSTGRESQL else "mysql")
-        make_directory(directory := Path(str(app.database_backup["repository"])), 0o750)
+        directory = Path(str(app.database_backup["repository"]))
+        make_directory(directory, 0o750)
         # The user can have had another ID at a lost site.
         change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
         if directory.stat().st_uid != user.pw_uid and subprocess.call(change):
@@ -340,7 +341,8 @@ class AppRepository:
             return present < new <= point.target
 
         # In a directory with files, restic could write through a link from another snapshot.
-        (fresh := target / ".hamgr-snapshot").mkdir()
+        fresh = target / ".hamgr-snapshot"
+        fresh.mkdir()
         options = [f"--include={each}" for each in patterns if len(patterns) <= _INCLUDES_MAX]
         command = ("restore", "--no-lock", "--quiet", f"--target={fresh}", *options, snapshot.id)
         self.restic.run(*command, timeout_s=None)

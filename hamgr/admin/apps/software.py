@@ -65,7 +65,8 @@ def run_as_root(command: str) -> None:
             umask=0o022,
         )
         output.seek(0)
-        sys.stderr.write(text := output.read())
+        text = output.read()
+        sys.stderr.write(text)
     if status:
         # dpkg and apt print the cause before their last line.
         last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
@@ -87,7 +88,8 @@ class SoftwareSwitch:
         self.state.is_ready = False
         self.state.save(app)
         while True:
-            inputs = StatusInputs.from_agent(status := agent.status(RUN_DIR))
+            status = agent.status(RUN_DIR)
+            inputs = StatusInputs.from_agent(status)
             running = [group for group in app.process_groups if inputs.nodes_running(group)]
             if status.snapshot and status.apps[app.name].is_outdated and not running:
                 return
@@ -114,7 +116,8 @@ class SoftwareSwitch:
         name = self._app.name
         if subprocess.call(["systemctl", "restart", UNIT]):
             raise AppError(f"{UNIT} has failed")
-        inputs = StatusInputs.from_agent(status := agent.status(RUN_DIR, peers=True))
+        status = agent.status(RUN_DIR, peers=True)
+        inputs = StatusInputs.from_agent(status)
         if (own := status.apps[name]).problems[own.has_failed :]:
             raise AppError(own.problems[own.has_failed])
         versions = {

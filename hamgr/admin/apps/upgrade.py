@@ -54,7 +54,8 @@ def rehearse(old: AppCopy, request: UpgradeApp) -> None:
     copies.remove(app, old.kind)
     with ExitStack() as held:
         with new.created(unit):
-            time.sleep(max(0.0, (target := math.ceil(time.time())) - time.time()))
+            target = math.ceil(time.time())
+            time.sleep(max(0.0, target - time.time()))
             new.restore_files(target, accepts_version=True)
             new.restore_database(target)
             columns, began = _columns(new), time.monotonic()

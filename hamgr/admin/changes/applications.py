@@ -27,7 +27,8 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
         if not inner:
             target[outer] = value
             continue
-        if not isinstance(present := target.get(outer), dict):
+        present = target.get(outer)
+        if not isinstance(present, dict):
             target[outer] = tomlkit.inline_table()
             if present:
                 target[outer]["product"] = present  # Only `database` has a short form.

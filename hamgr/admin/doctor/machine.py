@@ -57,7 +57,8 @@ def wall_clock(agent: AgentStatus) -> Iterator[Finding]:
     """Check that the nodes' wall clocks agree, so that their logs can be compared."""
     for node, peer in (StatusInputs.from_agent(agent).peers or {}).items():
         there, here = map(datetime.fromisoformat, (peer.wall_clock, agent.wall_clock))
-        if abs(ahead := (there - here).total_seconds()) > OFFSET_NOTE_S:
+        ahead = (there - here).total_seconds()
+        if abs(ahead) > OFFSET_NOTE_S:
             yield note(
                 node,
                 f"its wall clock is {abs(ahead):.0f} s "

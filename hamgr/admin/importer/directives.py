@@ -57,7 +57,8 @@ class Directive:
         """Return `text`, or else the first argument, as a number. Raises InputError."""
         text = self.value if text is None else text
         try:
-            if math.isfinite(number := float(text)) and abs(number) < 2**32:
+            number = float(text)
+            if math.isfinite(number) and abs(number) < 2**32:
                 return number
         except ValueError:
             pass

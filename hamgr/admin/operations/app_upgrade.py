@@ -180,7 +180,8 @@ class UpgradeApp(Procedure, frozen=True):
             run.remember("snapshot", lambda: back_up().details.get("snapshot", ""))
             await_revision(run, digest)
             change.await_software([*app.nodes])
-            if len(versions := _versions(run.inputs(), self.app)) > 1:
+            versions = _versions(run.inputs(), self.app)
+            if len(versions) > 1:
                 raise OperationError(f"the nodes have got the versions {' and '.join(versions)}")
 
         def start() -> None:

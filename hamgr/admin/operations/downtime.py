@@ -102,7 +102,8 @@ class Downtime:
     def _groups(self, *suffixes: str) -> list[GroupName]:
         """Return those that exist. An unfinished installation has no servers."""
         cluster = cluster_of(self.run.inputs())
-        names = [name for each in suffixes if cluster.group(name := f"{self.app}-{each}")]
+        candidates = (f"{self.app}-{each}" for each in suffixes)
+        names = [name for name in candidates if cluster.group(name)]
         return names if cluster.group(self._servers) else []
 
 

@@ -131,7 +131,8 @@ class RestoreDatabase(Procedure, frozen=True):
 
         def wait() -> str:
             self._wait(run, obstacle)
-            if len(self._members(inputs := run.inputs())) == 1 or self._has_copy(inputs):
+            inputs = run.inputs()
+            if len(self._members(inputs)) == 1 or self._has_copy(inputs):
                 return ""
             return (
                 "; warning: no replica runs, so there is no failover, and commits are on one disk"

@@ -196,11 +196,13 @@ def _majority_members(nodes: Sequence[NodeEntry], limit: int) -> list[NodeEntry]
 def _nodes(tree: Mapping[str, Any]) -> list[NodeEntry]:
     """Return the nodes of an unvalidated file. Validation later reports those that are skipped."""
     tables = _subtable(tree, "node")
-    return [
-        NodeEntry(name, tuple(map(str, addresses)), bool(tables[name].get("witness")))
-        for name in tables
-        if isinstance(addresses := _subtable(tables, name).get("addresses"), list) and addresses
-    ]
+    entries = []
+    for name in tables:
+        addresses = _subtable(tables, name).get("addresses")
+        if isinstance(addresses, list) and addresses:
+            is_witness = bool(tables[name].get("witness"))
+            entries.append(NodeEntry(name, tuple(map(str, addresses)), is_witness))
+    return entries
 
 
 def _subtable(tree: Mapping[str, Any], name: str) -> Mapping[str, Any]:

@@ -140,12 +140,12 @@ class PendingRestarts:
 
     async def _watched(self, config: Config) -> dict[str, Watched]:
         units, first = self._slice, self._first_config
-        changed = [
-            f"{table}.{key}"
-            for table in config.__struct_fields__
-            if isinstance(new := getattr(config, table), Struct) and new != getattr(first, table)
-            for key in changed_keys(getattr(first, table), new, AT_AGENT_START)
-        ]
+        changed: list[str] = []
+        for table in config.__struct_fields__:
+            old = getattr(first, table)
+            new = getattr(config, table)
+            if isinstance(new, Struct) and new != old:
+                changed += [f"{table}.{key}" for key in changed_keys(old, new, AT_AGENT_START)]
         watched = {
             AGENT: Watched(
                 cgroups=(f"{units}/{AGENT}", f"{units}/*/hamgr-deadman@*"),

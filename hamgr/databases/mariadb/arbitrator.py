@@ -128,7 +128,8 @@ def _certificates(config: Configure, stack: ExitStack) -> list[int]:
         identity = Identity(Path(directory))
         identity.renew(config, authority_secrets(config))
         for file in (identity.ca_file, identity.pem_file):
-            descriptors.append(descriptor := os.memfd_create(file.name))
+            descriptor = os.memfd_create(file.name)
+            descriptors.append(descriptor)
             stack.callback(os.close, descriptor)
             os.write(descriptor, file.read_bytes())
     return descriptors

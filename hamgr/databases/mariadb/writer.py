@@ -66,7 +66,8 @@ class WriterRole:
         while time.monotonic() - began < SWITCHOVER_S:
             with self._lock:
                 try:
-                    if self._try_to_take(seen := state.read(self._local)):
+                    seen = state.read(self._local)
+                    if self._try_to_take(seen):
                         return
                     if not (silent := self._evictable(seen)):
                         asked_at = time.monotonic()

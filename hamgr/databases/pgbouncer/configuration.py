@@ -76,11 +76,13 @@ def tls_values(settings: PgbouncerSettings, store: Callable[[bytes], Path]) -> d
     # PgBouncer reports a successful reload even if it cannot use these files.
     try:
         if name := settings.server_ca_file:
-            context.load_verify_locations(copy := store(Path(name).read_bytes()))
+            copy = store(Path(name).read_bytes())
+            context.load_verify_locations(copy)
             values |= {"server_tls_sslmode": "verify-ca", "server_tls_ca_file": copy}
         if name := settings.cert_file:
             parts = (Path(each).read_bytes() for each in (name, settings.key_file) if each)
-            context.load_cert_chain(copy := store(b"\n".join(parts)), password="")
+            copy = store(b"\n".join(parts))
+            context.load_cert_chain(copy, password="")
             values |= {"client_tls_cert_file": copy, "client_tls_key_file": copy}
             values["client_tls_sslmode"] = "require"
     except ssl.SSLError as error:

@@ -91,7 +91,8 @@ def _start_errors(service: Service, layout: Layout, config: Path) -> Iterator[Di
         message = f"the server refuses {layout.data}, because other users have access to it"
         remedy = f"run `chown {user} {layout.data}` and `chmod 700 {layout.data}`"
         yield Diagnosis(service.key, "data_directory", message, remedy)
-    if not os.access(rules := layout.config / "pg_hba.conf", os.R_OK):
+    rules = layout.config / "pg_hba.conf"
+    if not os.access(rules, os.R_OK):
         yield Diagnosis(service.key, "config_directory", f"cannot read {rules}", "restore it")
     if layout.log and not os.access(
         layout.log if layout.log.exists() else layout.log.parent, os.W_OK

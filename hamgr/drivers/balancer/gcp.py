@@ -103,7 +103,8 @@ class Gcp(Cloud[GcpSettings]):
         for key, operation in pending.items():
             del self._operations[key]  # An operation that cannot be read is forgotten.
             get = self._collection("zoneOperations").get
-            if not _is_done(current := self._call(get, zone=zone, operation=operation["name"])):
+            current = self._call(get, zone=zone, operation=operation["name"])
+            if not _is_done(current):
                 self._operations[key] = (zone, current)
 
     def _list(self, zone: str) -> dict[Endpoint, Resource]:

@@ -236,9 +236,12 @@ class Nginx(ProxyProvider[NginxSettings]):
             raise ProviderError(f"nginx is not running, according to {self.pid_file}")
         os.kill(master, signal.SIGHUP)
         self._reloaded_at = time.monotonic()
-        if not wait_until(
-            lambda: bool(new := self._workers()) and old.isdisjoint(new), RELOAD_TIMEOUT_S
-        ):
+
+        def has_only_new_workers() -> bool:
+            new = self._workers()
+            return bool(new) and old.isdisjoint(new)
+
+        if not wait_until(has_only_new_workers, RELOAD_TIMEOUT_S):
             raise ProviderError("nginx did not load the configuration; see its error log")
 
     def _workers(self) -> set[int]:

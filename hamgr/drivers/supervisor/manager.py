@@ -310,7 +310,8 @@ class DriverManager:
     def _summary(self, service: ServiceKey) -> Summary | None:
         name = self._driver_of.get(service, "")
         with _log_exception(name, "report its databases"):
-            if isinstance(driver := self._drivers.get(name), Database):
+            driver = self._drivers.get(name)
+            if isinstance(driver, Database):
                 return driver.summary(service)
         return None
 

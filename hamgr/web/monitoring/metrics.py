@@ -200,7 +200,8 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
                 names,
             )
             for key, family in details.items():
-                if isinstance(value := service.details.get(key), int | float):
+                value = service.details.get(key)
+                if isinstance(value, int | float):
                     yield Value(family, value, names)
             for key in times.keys() & service.details.keys():
                 with suppress(ValueError):  # Another driver may use the name.

@@ -93,7 +93,8 @@ def local_role(agent: AgentStatus, status: ClusterStatus, group: GroupName, now:
     details = [_details(agent, group, item) for item in replicas]
     if others := [item for item in replicas if not _is_replica(item, _details(agent, group, item))]:
         return role("none", f"service {others[0].name} is not running as a replica")
-    lags = [lag for each in details if isinstance(lag := each.values.get("lag_bytes"), int)]
+    reported_lags = (each.values.get("lag_bytes") for each in details)
+    lags = [lag for lag in reported_lags if isinstance(lag, int)]
     # Without a lease, this node may be the only one that sees no primary.
     problems = (each.problem for each in details if not (each.serves_reads and has_lease))
     problem = next(filter(None, problems), "")

@@ -170,5 +170,6 @@ def _backends(status: ClusterStatus) -> Iterator[tuple[tuple[GroupName, str], Ba
 def _details(status: ClusterStatus, key: str, metric: Metric) -> Iterator[tuple[Series, float]]:
     for group in status.groups:
         for service in group.services:
-            if isinstance(value := service.details.get(key), int | float):
+            value = service.details.get(key)
+            if isinstance(value, int | float):
                 yield Series(metric, group.name, f"{service.name}@{service.node}"), value

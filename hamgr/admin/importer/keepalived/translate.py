@@ -150,7 +150,8 @@ def _matched(groups: list[NodeGroup]) -> list[list[NodeGroup]]:
         keys = [*group.vips] or [group.name]
         copies = next((by_key[key] for key in keys if key in by_key), [])
         if not copies or any(copy.node == group.node for copy in copies):
-            matched.append(copies := [])
+            copies = []
+            matched.append(copies)
         copies.append(group)
         by_key = dict.fromkeys(keys, copies) | by_key
     return matched

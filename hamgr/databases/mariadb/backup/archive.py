@@ -236,7 +236,8 @@ def free_space(settings: MariadbSettings) -> None:
             lock = settings.run_directory / f"{purpose}-lock"
             with suppress(BlockingIOError), scratch_directory(path, lock, wait=False):
                 pass
-    if len(logs := binlog.files(data)) < 2:
+    logs = binlog.files(data)
+    if len(logs) < 2:
         return
     with closing(MariadbSession(settings)) as session:
         until = math.inf

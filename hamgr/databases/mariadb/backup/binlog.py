@@ -135,7 +135,10 @@ def _scan(path: Path, *_version: int) -> tuple[list[tuple[str, int]], bool]:
 def _events(file: BinaryIO, offset: int) -> Iterator[tuple[int, int, int, int]]:
     """Yield the offset and the header of each event. The file is then at the event's body."""
     file.seek(offset)
-    while len(header := file.read(_HEADER.size)) == _HEADER.size:
+    while True:
+        header = file.read(_HEADER.size)
+        if len(header) != _HEADER.size:
+            return
         time, kind, size = _HEADER.unpack(header)
         if size < _HEADER.size:  # A power failure has torn the end of the file.
             return
