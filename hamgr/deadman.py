@@ -68,10 +68,15 @@ ARMED = 8
 """Page index of the first per-group flag. The agent writes 1 to arm the group in that slot."""
 SLOTS = PAGE // 8 - ARMED
 
-HELLO, LOAD, POKE, CONFIRM, QUIT = b"H", b"L", b"P", b"C", b"Q"
-"""Message types from the agent. LOAD is followed by LOAD_HEAD, names and netlink messages. CONFIRM
-is followed by a serial number in decimal.
-"""
+
+# Message types from the agent. LOAD is followed by LOAD_HEAD, names and netlink messages. CONFIRM
+# is followed by a serial number in decimal.
+HELLO = b"H"
+LOAD = b"L"
+POKE = b"P"
+CONFIRM = b"C"
+QUIT = b"Q"
+
 LOAD_HEAD = struct.Struct("=cHQH")
 """Message type, slot, nanoseconds from the deadline until processes are killed, and the length of
 the names. The names are the group and its control groups, separated by null bytes.

@@ -253,7 +253,8 @@ class DirectoryStore:
         """Save durably that a group enters or leaves maintenance. Raises StoreError."""
         groups, vips = dict(self._maintenance.groups), dict(self._maintenance.vips)
         if on:
-            groups[group], vips[group] = epoch, self._vips.get(group, ())
+            groups[group] = epoch
+            vips[group] = self._vips.get(group, ())
         else:
             groups.pop(group, None)
             vips.pop(group, None)

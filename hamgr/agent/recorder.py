@@ -88,7 +88,8 @@ class Recorder:
         path = self._paths()[self._segment]
         if path.exists():
             for body, end in _blocks(path.read_bytes()):
-                self._size, self._next_block = end, _block_number(body) + 1
+                self._next_block = _block_number(body) + 1
+                self._size = end
             with path.open("r+b") as file:
                 file.truncate(self._size)
 

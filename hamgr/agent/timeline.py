@@ -115,7 +115,8 @@ class TimelineRecorder:
             self._online.confirm(now, gap_max)
 
     def _evaluate(self) -> None:
-        now, self._changed_at, engine = self._changed_at, None, self._engine()
+        engine = self._engine()
+        now, self._changed_at = self._changed_at, None
         if engine is None or now is None:
             return
         heartbeats = {each.sender: each for each in current_heartbeats(engine, now)}

@@ -113,7 +113,8 @@ def _confirm(
 def _start_copy(
     request: RestoreApp, port: int, hostname: str, run_dir: Path, as_json: bool
 ) -> None:
-    (config, app, secrets), node = read_application(request.app), agent.status(run_dir).node
+    config, app, secrets = read_application(request.app)
+    node = agent.status(run_dir).node
     if node not in app.nodes:
         raise AppError(f"this node does not run {app.name}; use one of {', '.join(app.nodes)}")
     if refusal := copies.obstacle(app):

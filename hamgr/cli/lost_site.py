@@ -68,7 +68,8 @@ def _read(keys: dict[str, Any]) -> LostSite:
         asked["encryption_key_file"] = click.prompt("Passphrase (hidden)", hide_input=True).strip()
     for key in BACKUP_FILE_KEYS:
         if key in asked:
-            access[key], texts[f"/{key}"] = f"/{key}", asked[key]  # No such file is written.
+            access[key] = f"/{key}"
+            texts[f"/{key}"] = asked[key]  # No such file is written.
         elif key in access:
             path = access[key] = os.path.abspath(str(access[key]))
             texts[path] = Path(path).read_text(errors="replace")

@@ -84,10 +84,8 @@ def _show_full_screen(updates: Iterable[ClusterStatus | Exception], verbose: boo
     with screen.full_screen() as draw:
         for update in updates:
             if isinstance(update, ClusterStatus):
-                updated_at, text = (
-                    time.strftime("%H:%M:%S"),
-                    render.styled(update, screen.width(), verbose=verbose),
-                )
+                updated_at = time.strftime("%H:%M:%S")
+                text = render.styled(update, screen.width(), verbose=verbose)
                 draw(f"hamgr status at {updated_at}; press Ctrl-C to exit", text)
             elif text is not None:
                 draw(f"STALE SINCE {updated_at}, querying ZooKeeper: {update}", text)

@@ -719,8 +719,10 @@ def _stop_within_too_short(
     )
 
 
-INTERVAL_MAX, FAILURE_TIMEOUT_MAX = 10 * SECOND, 600 * SECOND
-"""Upper limits. They also keep the derived lease_ttl within the longest duration, one day."""
+# Upper limits. They also keep the derived lease_ttl within the longest duration, one day.
+INTERVAL_MAX = 10 * SECOND
+FAILURE_TIMEOUT_MAX = 600 * SECOND
+
 INTERVAL_PER_GROUP = MILLISECOND // 2
 """With this share of the interval, 1,000 groups fail over reliably (`many_groups` benchmark)."""
 

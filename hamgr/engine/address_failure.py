@@ -25,7 +25,8 @@ class AddressFailure:
         """Record a failed attempt and the kernel's error."""
         if now >= self._until:
             self._doublings = min(self._doublings + 1, MAX_DOUBLINGS)
-        self.error, self._until = error, now + (FIRST_PAUSE << self._doublings)
+        self.error = error
+        self._until = now + (FIRST_PAUSE << self._doublings)
 
     def clear(self) -> None:
         """Forget all failures, because an attempt succeeded or the circumstances have changed."""

@@ -420,7 +420,8 @@ class Engine:
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Run leader election and group placement after a change, or else once per interval."""
         if self._changed or now >= self._plan_by or now >= self.leadership.wake():
-            self._changed, self._plan_by = False, now + self.view.timing.interval
+            self._changed = False
+            self._plan_by = now + self.view.timing.interval
             effects += self.leadership.act(self.heartbeats.own, self.lease_manager, now)
 
     def _send_heartbeats(self, now: Instant, effects: list[fx.Effect]) -> None:

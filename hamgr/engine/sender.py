@@ -105,7 +105,8 @@ class HeartbeatTimer:
         elapsed = now - self._last
         is_due = elapsed >= interval // 2
         if is_due:
-            self.next, self._offset = now, interval // 16
+            self.next = now
+            self._offset = interval // 16
         elif elapsed >= interval // 8:
             self.next = min(self.next, now + interval // 2)
         else:

@@ -93,7 +93,8 @@ class Session:
                 return Freshness.STALE
             if packet.stamp.time <= newest.time:
                 return Freshness.REPEATED
-        self._newest, self._accepted_at = packet.stamp, self._stamp(now).time
+        self._newest = packet.stamp
+        self._accepted_at = self._stamp(now).time
         if packet.is_challenge:
             self._challenged_at = self._accepted_at
         return Freshness.FRESH

@@ -6,8 +6,10 @@ from msgspec import Struct
 
 from hamgr.model.types import NodeName
 
-AGENT, WEB, ZOOKEEPER = "hamgr.service", "hamgr-web.service", "hamgr-zookeeper.service"
+AGENT = "hamgr.service"
 """The agent stands for its workers and its deadman too."""
+WEB = "hamgr-web.service"
+ZOOKEEPER = "hamgr-zookeeper.service"
 OPERATION = "cluster restart"
 TARGET_STEP = "target {}"
 """The steps of the operation that choose what to restart, numbered from 0."""

@@ -12,8 +12,11 @@ from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, ConstraintSpec, 
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import UNPLACED, Ban, GroupState, PlacementInput
 
-BANNED, LAST_RESORT, ELIGIBLE = 0, 1, 2
-"""Eligibility levels of a node for a group, from worst to best."""
+# Eligibility levels of a node for a group, from worst to best.
+BANNED = 0
+LAST_RESORT = 1
+ELIGIBLE = 2
+
 
 ScoreParts = list[tuple[str, int]]
 """The terms of a score as (label, value)."""

@@ -121,7 +121,8 @@ class _Scheduler:
             reason = "a clone runs on every eligible node" if nodes else ""
         else:
             selected = selection.select()
-            nodes, reason = (selected,) if selected else (), selection.reason
+            nodes = (selected,) if selected else ()
+            reason = selection.reason
             self.wake = min(self.wake, selection.wake)
         if is_explained:
             candidates = [

@@ -8,8 +8,10 @@ from contextvars import ContextVar
 from litestar.exceptions import ServiceUnavailableException
 
 WAITING_MAX = 8
-RESERVE, RESERVE_PER_CLIENT = 32, 2
+RESERVE = 32
 """The further places for clients with few requests, which another client's flood cannot take."""
+RESERVE_PER_CLIENT = 2
+"""A client with fewer requests than this can use the reserve."""
 client_address = ContextVar("client_address", default="")
 """The IP address from which the current request has come."""
 

@@ -66,8 +66,11 @@ class AttributeGossip:
     def __init__(self, node: NodeName, attributes: SharedAttributes) -> None:
         self._node, self._attributes = node, attributes
         self._peers = defaultdict[NodeName, _Peer](_Peer)
-        self._incarnation, self._now, self._expired = 0, 0, True
-        """The local node's state, taken from its last outgoing heartbeat."""
+
+        # The local node's state, taken from its last outgoing heartbeat.
+        self._incarnation = 0
+        self._now = 0
+        self._expired = True
 
     def add(self, to: NodeName, heartbeat: Heartbeat) -> Heartbeat:
         """Return the heartbeat with the boot ID, the logical time, and the updates that fit."""
@@ -81,7 +84,8 @@ class AttributeGossip:
         for sent in [sent for sent in peer.sent_updates if self._now - sent > ECHO_AGE_MAX]:
             del peer.sent_updates[sent]
         if peer.computed_for != (computed_for := (self._attributes.changes, peer.without_zk)):
-            peer.computed_for, peer.missing = computed_for, dict(self._candidates(peer.without_zk))
+            peer.missing = dict(self._candidates(peer.without_zk))
+            peer.computed_for = computed_for
         if heartbeat.echo is None or not peer.missing:
             return heartbeat
         peer.missing = {

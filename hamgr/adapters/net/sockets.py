@@ -29,15 +29,25 @@ _TCPDIAG_GETSOCK, _SOCK_DESTROY = 18, 21
 _NLM_F_REQUEST, _NLM_F_ACK, _NLM_F_DUMP = 0x1, 0x4, 0x300
 _STATES = 0xFFF & ~(1 << 6 | 1 << 7 | 1 << 10)
 """Bit mask of all TCP states except TIME_WAIT, CLOSE and LISTEN."""
-_BYTECODE, _OP_JUMP, _OP_SOURCE = 1, 1, 7
-"""INET_DIAG_REQ_BYTECODE, INET_DIAG_BC_JMP, INET_DIAG_BC_S_COND (linux/inet_diag.h)."""
-_FIND, _DESTROY = struct.Struct("=4x48xII"), struct.Struct("=BBBxI")
-"""Layouts of struct inet_diag_req and of the start of struct inet_diag_req_v2."""
+_BYTECODE = 1
+"""INET_DIAG_REQ_BYTECODE (linux/inet_diag.h)."""
+_OP_JUMP = 1
+"""INET_DIAG_BC_JMP."""
+_OP_SOURCE = 7
+"""INET_DIAG_BC_S_COND."""
+_FIND = struct.Struct("=4x48xII")
+"""The layout of struct inet_diag_req."""
+_DESTROY = struct.Struct("=BBBxI")
+"""The layout of the start of struct inet_diag_req_v2."""
 _OP = struct.Struct("=BBH")
-_FAMILY_AT, _ID = 16, slice(20, 68)
-"""Positions of the address family and of struct inet_diag_sockid in a reply."""
-_SOURCE, _INTERFACE = slice(4, 20), slice(36, 40)
-"""Positions of the local address and of the bound interface in struct inet_diag_sockid."""
+_FAMILY_AT = 16
+"""The position of the address family in a reply."""
+_ID = slice(20, 68)
+"""The position of struct inet_diag_sockid in a reply."""
+_SOURCE = slice(4, 20)
+"""The position of the local address in struct inet_diag_sockid."""
+_INTERFACE = slice(36, 40)
+"""The position of the bound interface in struct inet_diag_sockid."""
 _ADDRESSES_PER_PROGRAM = 1024
 """A filter program needs up to 32 bytes per address, and its length is a 16-bit number."""
 

@@ -58,7 +58,8 @@ class ProgressMeter:
             self._bytes, self._stalled_s, counted_s = traffic, 0.0, 0.0
         elif is_queued:
             counted_s = min(max(cpu_s - self._cpu_s, 0.0), elapsed_s)
-        self._cpu_s, self._bytes = cpu_s, min(self._bytes, traffic)  # A process may have ended.
+        self._cpu_s = cpu_s
+        self._bytes = min(self._bytes, traffic)  # A process may have ended.
         self._stalled_s += counted_s
         self.steps += counted_s < elapsed_s / 2
         return self._stalled_s

@@ -141,7 +141,8 @@ class KernelWatchdog:
             if now - self._tried >= RETRY:
                 self._open(settings)
         elif now - self._fed >= self._feeder.facts.timeout_s * SECOND // FEEDS:
-            self._fed, until = now, self.until
+            self._fed = now
+            until = self.until
             self._feeder.submit(lambda: self._feeder.feed(until))
 
     def cleanup_done(self) -> None:

@@ -56,8 +56,10 @@ from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.ports import AppReport
 
-CREATE, ALLOW_EMPTY = "create", "allow-empty"
-"""The job's arguments, which only an operator's command gives."""
+# The job's arguments, which only an operator's command gives.
+CREATE = "create"
+ALLOW_EMPTY = "allow-empty"
+
 HOUR_S = 3600
 REDUNDANT_MAX = 500
 """A removal locks the repository, so the job collects about a day's snapshots for it."""

@@ -69,7 +69,8 @@ class NodeFiles:
             self._saved = self._file.read_bytes()
             self.manifest = json.decode(self._saved, type=Manifest)
         except (FileNotFoundError, DecodeError):
-            self._saved, self.manifest = b"", Manifest()
+            self._saved = b""
+            self.manifest = Manifest()
         self.changed: list[str] = []
         """The files that `write` has created or replaced."""
 
@@ -291,7 +292,8 @@ def _set_up_member(
     try:
         version = _version(app) if is_complete else ""
     except AppError as error:
-        version, problems = "", [*problems, f"its version is unknown: {error}"]
+        version = ""
+        problems = [*problems, f"its version is unknown: {error}"]
     user_id = user.pw_uid if app.profile.directory else None
     content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
     return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))

@@ -22,8 +22,11 @@ from hamgr.status.services import RUNNING_STATES
 
 FAILURE_S = 10.0
 """For how long, in total, failures must be seen. Time in a start, stop or move does not count."""
-QUIET_MIN_S, QUIET_MAX_S = 5.0, 120.0
-"""The bounds of the time without a problem that confirms a revision."""
+
+# The bounds of the time without a problem that confirms a revision.
+QUIET_MIN_S = 5.0
+QUIET_MAX_S = 120.0
+
 QUIET_AFTER_FAILURE_S = 12.0
 """Longer than the pause between two attempts to start a service."""
 RELOAD_S = 2.0

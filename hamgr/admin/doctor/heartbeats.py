@@ -8,11 +8,14 @@ from hamgr.model.types import NodeName
 from hamgr.status import peers
 
 RINGS = "rings_last_minute"
-LOSS_NOTE, LOSS_WARNING, LOSS_FAULT = 0.001, 0.01, 0.05
-"""Thresholds for the fraction of lost heartbeats. A node is suspected after three consecutive
-losses on all rings. With one ring and a 100 ms interval, that happens by chance about once a day at
-1% loss, and every 15 minutes at 5%.
-"""
+
+# Thresholds for the fraction of lost heartbeats. A node is suspected after three consecutive losses
+# on all rings. With one ring and a 100 ms interval, that happens by chance about once a day at 1%
+# loss, and every 15 minutes at 5%.
+LOSS_NOTE = 0.001
+LOSS_WARNING = 0.01
+LOSS_FAULT = 0.05
+
 SAMPLE_MIN = 50
 """The minimum number of heartbeats for a meaningful loss rate."""
 

@@ -47,8 +47,12 @@ _UNFINISHED = (
     "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
     "`hamgr app start --force`"
 )
-_RELEASE, _MIGRATING, _CHECKED = "release", "migration begun", "checked"
-"""Have results from when the software may have changed, the data, and users may have written."""
+_RELEASE = "release"
+"""Once this step has a result, the software may have changed."""
+_MIGRATING = "migration begun"
+"""Once this step has a result, the data may have changed."""
+_CHECKED = "checked"
+"""Once this step has a result, users may have written with the new version."""
 
 
 class UpgradeApp(Procedure, frozen=True):

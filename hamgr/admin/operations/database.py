@@ -75,7 +75,8 @@ class RestartDatabase(Procedure, frozen=True):
         return ""
 
     def _is_pending(self, inputs: StatusInputs, member: MemberSummary) -> bool:
-        (group, service), agent = self._find(inputs), inputs.agents.get(member.node)
+        group, service = self._find(inputs)
+        agent = inputs.agents.get(member.node)
         own = agent.service_details.get(group, {}).get(service) if agent else None
         if agent and agent.restarts and f"{group}/{service}" in agent.restarts.outdated:
             return True

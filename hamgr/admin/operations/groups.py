@@ -317,7 +317,8 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
     status = build_status(inputs)
     active = {row.name: row.active or () for row in status.groups}
     for name in names:
-        spec, causes = managed_group(inputs, name), list[str]()
+        spec = managed_group(inputs, name)
+        causes = list[str]()
         causes += [f"{each} is not running" for each in spec.start_after if not active.get(each)]
         causes += [
             f"{node} is in standby" for node in active[name] if node in standby_nodes(inputs)

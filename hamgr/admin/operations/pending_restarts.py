@@ -123,7 +123,8 @@ class RestartPending(Procedure, frozen=True):
 
         def obstacle(inputs: StatusInputs) -> str:
             nonlocal chosen
-            chosen, targets = "", self.targets(inputs)
+            targets = self.targets(inputs)
+            chosen = ""
             if self._postponement(inputs):
                 return ""
             if (waiting := _installation(inputs) or _missing_reports(inputs)) or not targets:

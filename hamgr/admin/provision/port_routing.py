@@ -12,8 +12,11 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
-_ADMIT, _PROHIBIT, _END = 90, 91, 92
-"""The priorities. An admitted address skips to `_END`, so that all other rules still apply."""
+# The priorities. An admitted address skips to `_END`, so that all other rules still apply.
+_ADMIT = 90
+_PROHIBIT = 91
+_END = 92
+
 _SETTINGS = Path("/proc/sys/net")
 
 

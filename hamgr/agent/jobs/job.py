@@ -68,7 +68,8 @@ class LocalJob:
             self.stop(RunState.INTERRUPTED, f"the group stopped on {self._node}", now)
             self._epoch, self._able_since = epoch, now.wall
             if epoch not in (0, self._held_epoch):
-                self._held_epoch, self._held_since = epoch, float("inf")
+                self._held_epoch = epoch
+                self._held_since = float("inf")
         elif epoch:
             # The group may have started after the first `now`, but not after the second.
             self._held_since = min(self._held_since, now.monotonic)

@@ -28,8 +28,11 @@ from hamgr.options.permissions import unsafe_arguments
 SPEC, PERMIT, REPORT = "spec", "permit", "report"
 STOP_S = 5.0
 """The time from SIGTERM, or from the end of the permit if that is earlier, until SIGKILL."""
-MESSAGE_BYTES_MAX, VALUE_BYTES_MAX = 200, 400
-"""A run must fit into one datagram."""
+
+# With these limits, a run fits into one datagram.
+MESSAGE_BYTES_MAX = 200
+VALUE_BYTES_MAX = 400
+
 LINE_BYTES_MAX = 1 << 16
 _POLL_S = 0.05
 _EXIT_S = 1.0

@@ -37,7 +37,8 @@ class AbandonedChange:
         if not is_leader or (self._task is not None and not self._task.done()):
             return
         if record.trial is not None and now - self._since >= TRIAL_DELAY_S:
-            self._since, self._task = now, spawn(self._conclude(record.revision))
+            self._task = spawn(self._conclude(record.revision))
+            self._since = now
         elif record.proposal is not None and now - self._since >= PROPOSAL_LIFETIME_S:
             await self._write(replace(record, proposal=None, serial=record.serial + 1))
 

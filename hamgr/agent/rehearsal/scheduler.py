@@ -32,8 +32,11 @@ INTERVAL_S, INTERVAL_AFTER_FAILURE_S = 300.0, 60.0
 PAUSE_S = 15.0
 """The shortest time before a rehearsal for a changed file, which may be changing all the time."""
 TIMEOUT_S = 300.0
-FAILURES_MIN, TIMEOUTS_MIN = 2, 5
-"""How many rehearsals in a row must fail. A package upgrade removes files for a moment."""
+
+# How many rehearsals in a row must fail. A package upgrade removes files for a moment.
+FAILURES_MIN = 2
+TIMEOUTS_MIN = 5
+
 NICENESS = 10
 RESERVE_BYTES = 2 << 20
 FREE_BYTES_MIN = 16 << 20
@@ -52,7 +55,8 @@ class RehearsalResults:
 
     def add(self, outcomes: Mapping[str, RehearsalOutcome]) -> None:
         """Take a rehearsal's outcomes. A timeout neither ends nor replaces a reported error."""
-        before, self.reported, self.is_settled = self.reported, {}, True
+        before, self.reported = self.reported, {}
+        self.is_settled = True
         self._failures = {
             subject: self._failures.get(subject, 0) + 1
             for subject, outcome in outcomes.items()

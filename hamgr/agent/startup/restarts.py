@@ -96,7 +96,8 @@ class PendingRestarts:
         is_locked, now = packages[1], time.monotonic()
         if is_locked or self._packages not in (None, packages):
             self._quiet_at = now + QUIET_S
-        self._packages, state = packages, (packages, id(config))
+        self._packages = packages
+        state = (packages, id(config))
         reported = (self._report.outdated, self._report.escaped)
         has_ended = not all(_exists(each.pid) for kind in reported for each in kind.values())
         if has_ended or state != self._examined or now >= self._examine_at:

@@ -389,7 +389,9 @@ class Adapters:
     def commit(self, config: NodeConfig) -> None:
         """Make a prepared configuration the current one."""
         assert isinstance(config, LoadedConfig)
-        self.config, self._merged, self._text = config.config, config.merged, config.record.document
+        self.config = config.config
+        self._merged = config.merged
+        self._text = config.record.document
         self.prober.plan = config.probes
         self.apps.commit(self.config.applications.values())
         self.software.commit(self.config.applications.values())

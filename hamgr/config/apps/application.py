@@ -46,23 +46,35 @@ ROOT = "/etc/hamgr/apps"
 KEY_FILE = f"{ROOT}/secrets.key"
 """A node's copy of `StoredTables.key` in clear text. It outlasts a rotation of the cluster key."""
 UNIT = "hamgr-apps.service"
-NEXT_REVISION, REPORT = Path("/run/hamgr-apps.toml"), Path("/run/hamgr-apps.json")
-"""UNIT's input while the agent prepares for a revision, and its output. /run is in memory."""
+NEXT_REVISION = Path("/run/hamgr-apps.toml")
+"""UNIT's input while the agent prepares for a revision. /run is in memory."""
+REPORT = Path("/run/hamgr-apps.json")
+"""UNIT's output."""
 RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
 RESTORE_JOB, UPGRADE_JOB = "restore", "upgrade"
-DATABASE, POOLER, FILES, SETUP = "db", "pooler", "files", "setup"
-"""The names of the generated services, and of the job that initializes the data."""
+
+# The names of the generated services, and of the job that initializes the data.
+DATABASE = "db"
+POOLER = "pooler"
+FILES = "files"
+SETUP = "setup"
+
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
 URGENT = "urgent"
 """With this argument, that job saves only the directories, at normal priority: users wait."""
 DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
-POOLER_OFFSET, GALERA_OFFSET, FILES_OFFSET, PROCESS_OFFSET = 1, 2, 5, 6
-"""Positions within an application's ports. Galera needs three."""
+
+# Positions within an application's ports. Galera needs three.
+POOLER_OFFSET = 1
+GALERA_OFFSET = 2
+FILES_OFFSET = 5
+PROCESS_OFFSET = 6
+
 QUEUE_OFFSET = PORTS - 1
 ADOPTED_SUFFIX = ".before-hamgr"
 SHIPPED_SUFFIX = ".shipped"

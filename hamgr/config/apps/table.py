@@ -17,11 +17,19 @@ from hamgr.options.constraints import (
 from hamgr.options.values import Scalar, TimeSpan
 
 POSTGRESQL, MARIADB = "postgresql", "mariadb"
-INITIALIZING, RUNNING, REMOVED = "initializing", "running", "removed"
-"""The stages of an installation. In the first, the data is set up and users cannot connect."""
-RESTARTING, COPYING, TESTING = "restarting", "copying", "testing"
-"""The stages in which the installation that is being adopted still serves the users. In the first,
-its database has no replicas yet."""
+
+# The stages of an installation. In the first, the data is set up and users cannot connect.
+INITIALIZING = "initializing"
+RUNNING = "running"
+REMOVED = "removed"
+
+
+# The stages in which the installation that is being adopted still serves the users. In the first,
+# its database has no replicas yet.
+RESTARTING = "restarting"
+COPYING = "copying"
+TESTING = "testing"
+
 ADOPTING = (RESTARTING, COPYING, TESTING)
 PORTS = 20
 """The number of ports that belong to one application."""

@@ -23,7 +23,8 @@ WORKER_WAIT_S = 60.0
 
 async def run(work: Callable[[Progress], Awaitable[str]]) -> int:
     """Run a job, and return its exit status. The last line of the output is the result."""
-    shown, task = "", asyncio.current_task()
+    shown = ""
+    task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     os.nice(10)

@@ -88,7 +88,8 @@ class ArchiveMonitor(ABC):
             self._reset()
         if self._task is None and wanted is not None:
             self._reset()
-            self._settings, self._task = wanted, asyncio.create_task(self._run())
+            self._settings = wanted
+            self._task = asyncio.create_task(self._run())
 
     def details(self) -> dict[str, str]:
         """Return the values for `hamgr status`. Another thread calls this."""

@@ -79,9 +79,11 @@ READ_ONLY_DATA = "--transaction_read_only=ON"
 """The argument by which a server outside the cluster is recognized. It also applies to root. With
 `innodb_read_only`, version 10.11 crashes when it reads a recently changed row."""
 RECOVER = "--wsrep_recover"
-_EXTENDED_FACTOR, _INSTALL_FACTOR = 3.5, 4
-"""Multiples of `suspect_timeout`. A member whose worker has left it with the extended timeout must
-notice a failure before the others stop waiting for its agreement."""
+
+# Multiples of `suspect_timeout`. A member whose worker has left it with the extended timeout must
+# notice a failure before the others stop waiting for its agreement.
+_EXTENDED_FACTOR = 3.5
+_INSTALL_FACTOR = 4
 
 
 def common(settings: MariadbSettings) -> list[str]:

@@ -106,10 +106,8 @@ class MariadbServer(SelfElectingServer):
         self._identity = Identity(self.settings.run_directory / "tls")
         self._cache_marker = self.settings.run_directory / "cache-intact"
         """Exists if the last member has worked, and the machine has not been restarted since."""
-        self._observer, self._maintainer = (
-            MariadbSession(self.settings),
-            MariadbSession(self.settings),
-        )
+        self._observer = MariadbSession(self.settings)
+        self._maintainer = MariadbSession(self.settings)
         self._committer = MariadbSession(self.settings, None, is_local=False)
         self._seen = BootstrapObservation()
         self._position = self._durable = GaleraPosition()

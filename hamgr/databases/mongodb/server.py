@@ -67,8 +67,11 @@ _NO_BACKGROUND_WRITES = (
 )
 """A standalone server would delete expired documents and create `config.system.sessions` without
 logging that, and its data would then differ from that of the other members."""
-_EMPTY, _STANDALONE, _MEMBER = "empty", "standalone", "member"
-"""What the data directory contained when it was examined."""
+
+# What the data directory contained when it was examined.
+_EMPTY = "empty"
+_STANDALONE = "standalone"
+_MEMBER = "member"
 
 
 class AuthenticationError(ServerError):

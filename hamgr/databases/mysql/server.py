@@ -102,9 +102,10 @@ SELECT COUNT(*) FROM performance_schema.processlist
 WHERE info LIKE 'START GROUP_REPLICATION%' OR info LIKE 'CLONE INSTANCE%'
 """
 _STACK = "SELECT @@group_replication_communication_stack"
-_MYSQL, _XCOM = "MYSQL", "XCOM"
-"""With the first stack, members log in on the server's port. XCom's own port admits any client
-that has a member's address, even without a certificate."""
+_MYSQL = "MYSQL"
+"""With this stack, members log in on the server's port."""
+_XCOM = "XCOM"
+"""This stack's own port admits any client with a member's address, even without a certificate."""
 _MAY_STREAM = f"""
 SELECT COUNT(*) FROM mysql.global_grants
 WHERE user = '{DATABASE_USER}' AND host = '%' AND priv = 'GROUP_REPLICATION_STREAM'

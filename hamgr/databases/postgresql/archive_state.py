@@ -16,8 +16,10 @@ from hamgr.databases.postgresql.layout import Layout
 from hamgr.files import write_file
 from hamgr.model.retention import is_future
 
-GAP, CLOSED_GAP = "gap", "closed"
-"""The number of the latest gap, and of the latest one that a base backup has followed."""
+GAP = "gap"
+"""The number of the latest gap."""
+CLOSED_GAP = "closed"
+"""The number of the latest gap that a base backup has followed."""
 BACKUP_TIMELINE = "backup"
 """A timeline with a base backup, which needs no files of earlier timelines."""
 TABLESPACE = "tablespace"

@@ -284,7 +284,8 @@ class ServerFiles:
 
     async def preview(self, directory: Path) -> None:
         """Change to `directory`, and write only the main file. Raises ServerError, OSError."""
-        self.directory, self.file = directory, directory / self.file.name
+        self.directory = directory
+        self.file = directory / self.file.name
         self.has_linked_wal = False
         await self.check_parameters()
         _update(self.file, self._main_file())

@@ -19,8 +19,10 @@ DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
 DEBIAN_DATA = Path("/var/lib/postgresql")
 DISCOVERED_KEYS = ("version", "bin_directory", "data_directory", "config_directory")
-ANALYZE_FILE, PREDECESSOR_FILE = "hamgr.analyze", "hamgr.predecessor"
-"""Files in the data directory: it lacks statistics; it may follow this entry of the stanza."""
+ANALYZE_FILE = "hamgr.analyze"
+"""Exists in a data directory that lacks statistics."""
+PREDECESSOR_FILE = "hamgr.predecessor"
+"""A file in the data directory. It names the entry of the stanza that the data may follow."""
 _INCLUDE_DEPTH_MAX = 10
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
@@ -132,7 +134,9 @@ class Layout:
         values = (target.version, *map(str, (target.bin, target.data, target.config)))
         _write_record(self.name, dict(zip(DISCOVERED_KEYS, values, strict=True)))
         former = self.config / "postgresql.conf"
-        self.bin, self.data, self.config = target.bin, target.data, target.config
+        self.bin = target.bin
+        self.data = target.data
+        self.config = target.config
         # Debian would run the former version's clients, and purge the data with its package.
         if former.parent != self.config and former.exists():
             former.rename(former.with_suffix(".conf.replaced"))

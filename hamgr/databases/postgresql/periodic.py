@@ -98,7 +98,9 @@ class PeriodicWork:
         self._refresh = None
         self.archiver.forget_server()
         self.serves_copies = False
-        self.slot_warning, self.login_refusal, self.refusals = "", "", Refusals()
+        self.slot_warning = ""
+        self.login_refusal = ""
+        self.refusals = Refusals()
         self.logical_slots = ""
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""

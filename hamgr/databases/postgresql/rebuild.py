@@ -27,8 +27,10 @@ from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 log = logging.getLogger(__name__)
 
 STAGED, UNCONVERTED = "hamgr-new", "hamgr-old"
-_LINKS, _ANCHOR = "hamgr-links", "hamgr-anchor"
-"""The saved links, and a hard link to PG_VERSION. Its link count tells a deletion from a move."""
+_LINKS = "hamgr-links"
+"""The saved links."""
+_ANCHOR = "hamgr-anchor"
+"""A hard link to PG_VERSION. Its link count tells a deletion from a move."""
 
 
 async def create(layout: Layout, user: str) -> None:

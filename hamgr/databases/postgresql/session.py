@@ -59,7 +59,8 @@ class PostgresqlSession:
         except psycopg.Error as error:
             raise ServerError(_one_line(error)) from None
         self.close()
-        self._connection, self._transformer = connection, Transformer(connection)
+        self._transformer = Transformer(connection)
+        self._connection = connection
         return connection
 
     async def query(

@@ -34,7 +34,8 @@ async def transfer(program: Path, *arguments: object, on_progress: Callable[[str
         before, idle = None, 0
         while not (await asyncio.wait([task], timeout=POLL_S))[0]:
             activity = _activity(pids[0]) if pids else None
-            before, idle = activity, idle + 1 if activity and activity == before else 0
+            idle = idle + 1 if activity and activity == before else 0
+            before = activity
             if idle >= limit:
                 raise ServerError(
                     f"{program.name} made no progress for {limit * POLL_S:g} s; check the primary "

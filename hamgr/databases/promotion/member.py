@@ -528,7 +528,8 @@ class Member:
 
     def completed(self, error: str | None, now: Instant) -> None:
         """Handle the end of the action in progress. `error` is None if it succeeded."""
-        action, self.action, local = self.action, None, self.local
+        local = self.local
+        action, self.action = self.action, None
         if error is not None:
             self._action_failed(action, error, now)
             return
@@ -545,7 +546,8 @@ class Member:
                 local.source, local.detached = None, True
             case Promote() if self.is_completing_promotion:
                 self._apply(StageEvent.PROMOTED)
-                self._promotion, self._manager = None, SyncSetManager(action.sync_replicas)
+                self._manager = SyncSetManager(action.sync_replicas)
+                self._promotion = None
                 self._forced_until, self._restore = 0, None
                 self.follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
@@ -594,7 +596,8 @@ class Member:
             elif suspension.is_confirmed(now) and not self.disk_error:
                 self._apply(StageEvent.RESUMED)
                 # With a new manager, the interruption does not count towards `replica_timeout`.
-                self._suspension, self._manager = None, SyncSetManager(manager.sync_replicas)
+                self._manager = SyncSetManager(manager.sync_replicas)
+                self._suspension = None
         self._is_held &= not self.admits_clients
 
     def _next_action(self, now: Instant) -> Action | None:

@@ -79,7 +79,8 @@ class BackupTasks(ABC):
                 :-REMEMBERED_MAX
             ]:
                 del self._states[old], self._is_held[old], self._asked_at[old]
-            self._states[task.id], self._is_held[task.id] = TaskState(), task.is_held
+            self._states[task.id] = TaskState()
+            self._is_held[task.id] = task.is_held
             self._running[task.id] = running = asyncio.create_task(self._run(task))
             running.add_done_callback(lambda _: self._running.pop(task.id))
         if task.id in self._states:

@@ -41,8 +41,11 @@ from hamgr.model.types import HANDOVER_ACTIONS, SECOND, NodeName, ObservedState,
 
 log = logging.getLogger(__name__)
 
-POLL_MIN_S, POLL_MAX_S = 0.004, REPORT_INTERVAL / SECOND
-"""Bounds of the time between observations, which is a tenth of the time since the last change."""
+
+# Bounds of the time between observations, which is a tenth of the time since the last change.
+POLL_MIN_S = 0.004
+POLL_MAX_S = REPORT_INTERVAL / SECOND
+
 REPEAT_MIN_S = 0.03
 """The time after which a changed report is first repeated, in case it was lost."""
 

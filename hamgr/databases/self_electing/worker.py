@@ -445,7 +445,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         task.add_done_callback(lambda _: self._wake_waiters())
         await self._until(lambda: task.done() or self._action is None or None)
         has_result = task.done() and not task.cancelled()
-        self._action, error = None, task.result() if has_result else "interrupted"
+        error = task.result() if has_result else "interrupted"
+        self._action = None
         took = f"{self._config.name}: {step.action} took {time.monotonic() - began:.3f} s"
         log.info("%s", f"{took} and failed: {error}" if error else took)
         await self._observe(server, error)

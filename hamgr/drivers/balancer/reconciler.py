@@ -312,7 +312,8 @@ class BalancerReconciler:
         if is_primary and self._used & closed:
             # Only the former primary can have had connections before this change.
             provider.close_old_connections()
-        self._closed, self._used = closed, (self._used | _active_endpoints(pool)) - closed
+        self._used = (self._used | _active_endpoints(pool)) - closed
+        self._closed = closed
         return with_closed(closed), traffic
 
     def _describe(self, pool: Pool, traffic: Mapping[str, BackendTraffic]) -> None:

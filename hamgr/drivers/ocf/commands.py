@@ -27,8 +27,14 @@ from hamgr.drivers.ocf.quoting import quoted
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import MILLISECOND, SECOND, Duration, NodeName
 
-OK, UNSUPPORTED, USAGE, NO_SUCH = 0, 3, 64, 105
-"""CRM_EX_OK, _UNIMPLEMENT_FEATURE, _USAGE, _NOSUCH."""
+OK = 0
+"""CRM_EX_OK."""
+UNSUPPORTED = 3
+"""CRM_EX_UNIMPLEMENT_FEATURE."""
+USAGE = 64
+"""CRM_EX_USAGE."""
+NO_SUCH = 105
+"""CRM_EX_NOSUCH."""
 VERSION = "2.1.5"
 """The Pacemaker version to report. ocf_local_nodename uses crm_node only above version 1.1.8, and
 otherwise `uname -n`, which may differ from the node name.

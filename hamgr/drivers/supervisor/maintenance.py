@@ -144,7 +144,8 @@ class MaintenanceMonitors:
         service, monitor = self._services[event.group, event.service]
         now = time.monotonic()
         fall = max(monitor.fall, monitor.fall_on_timeout if now >= seen.due else 0)
-        seen.run, seen.due = 0, now + monitor.interval / SECOND
+        seen.run = 0
+        seen.due = now + monitor.interval / SECOND
         seen.failures = 0 if event.ok else seen.failures + 1
         if event.ok:
             is_primary = service.promotable and effect.active

@@ -132,7 +132,8 @@ class DriverManager:
         )
         instances = CloneInstances(node, attributes, self._current_topology)
         self.checks = CheckManager(config.cluster, node, post, self._runner, instances)
-        self.checks.primary_of, self.checks.is_group_up = self._primary_of, self._is_group_up
+        self.checks.primary_of = self._primary_of
+        self.checks.is_group_up = self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)
         self._outages = DatabaseOutages(self._current_topology, self._summary)
         self.checks.is_excused = self._outages.excuses
@@ -421,7 +422,8 @@ class DriverManager:
 
     def _configure_drivers(self, config: DriversConfig) -> dict[str, OSError]:
         """Create and configure the drivers. Return the errors of those in use, by name."""
-        self._config, self._runner.slowness = config, config.slowness
+        self._config = config
+        self._runner.slowness = config.slowness
         self._services = {service.key: service for service in config.services}
         self._driver_of = {service.key: service.driver for service in config.services}
         self._outages.configure(config)

@@ -31,10 +31,10 @@ PROPERTIES = "org.freedesktop.DBus.Properties"
 DAEMON, DAEMON_PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
 RETRY = RetryPolicy(SECOND // 20, SECOND)
 """Bounds of the reconnection delay, which doubles after each failed attempt."""
-CONNECT_TIMEOUT_S, SETUP_TIMEOUT_S = 5.0, 30.0
-"""Timeouts for connecting and for `on_connect`. The second is long because systemd does not reply
-during a reload, which takes seconds on a large machine.
-"""
+CONNECT_TIMEOUT_S = 5.0
+SETUP_TIMEOUT_S = 30.0
+"""The timeout for `on_connect`. It is long because systemd does not reply during a reload, which
+takes seconds on a large machine."""
 _UNREACHABLE_ERRORS = frozenset(
     f"org.freedesktop.DBus.Error.{name}"
     for name in (

@@ -48,8 +48,12 @@ _SYSTEMD_EXIT_STATUSES = {
     226: "cannot set up namespaces",
 }
 """Exit statuses set by systemd itself (systemd.exec(5), "Process Exit Codes")."""
-CLD_EXITED, CLD_KILLED, CLD_DUMPED = 1, 2, 3
-"""ExecMainCode (sigaction(2))."""
+
+# The values of ExecMainCode (sigaction(2)).
+CLD_EXITED = 1
+CLD_KILLED = 2
+CLD_DUMPED = 3
+
 
 _BY_PROCESS = {"exit-code": (CLD_EXITED,), "signal": (CLD_KILLED,), "core-dump": (CLD_DUMPED,)}
 """Unit results caused by a process, with the ExecMainCode that shows it was the main process."""

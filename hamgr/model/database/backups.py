@@ -16,8 +16,11 @@ BACKUP_CHECK = "backup_check"
 BACKUP_NEEDED = "backup_needed"
 """Present if a new backup would end that error."""
 UNARCHIVED_BYTES = "unarchived_bytes"
-BACKUP_JOB, DRILL_JOB = "{}-backup", "{}-restore-drill"
-"""The names of a service's jobs."""
+
+# The names of a service's jobs.
+BACKUP_JOB = "{}-backup"
+DRILL_JOB = "{}-restore-drill"
+
 REPEATED = "repeated"
 """An argument of these jobs: the operator made the request to an earlier primary."""
 DISCARD_FUTURE = "discard-future"

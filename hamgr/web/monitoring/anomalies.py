@@ -86,7 +86,8 @@ class _Series:
         # This is the lower median. In a new series, the missing buckets count as low.
         level = sorted(self._window, reverse=True)[WINDOW_BUCKETS // 2]
         if level > self._limit:
-            self._normal_buckets, self.anomaly = 0, self._describe(level)
+            self._normal_buckets = 0
+            self.anomaly = self._describe(level)
         if self._buckets % _BUCKETS_PER_MINUTE == 0:
             self._minutes.append(level)
             self._update_baseline()

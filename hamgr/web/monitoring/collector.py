@@ -192,7 +192,8 @@ class Collector:
         """Update the event log, and return the outages that have just ended."""
         if status.cluster_id and self.checkpoint.cluster_id not in ("", status.cluster_id):
             # Epochs and revisions begin again in a new cluster.
-            self.checkpoint, self._events = MonitoringCheckpoint(), EventLog()
+            self.checkpoint = MonitoringCheckpoint()
+            self._events = EventLog()
         if not is_in_contact(inputs.agent, status):
             self._events.interrupt()
             return ()

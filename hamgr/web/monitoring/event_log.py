@@ -77,7 +77,8 @@ class EventLog:
         """
         if not 0 <= now - self._updated_at <= _GAP_S:
             self.interrupt()
-        previous, self._open, self._updated_at = self._open, {}, now
+        previous, self._open = self._open, {}
+        self._updated_at = now
         # A node that returns has failed its own probes, which only its peers can contradict.
         is_complete = all(node.name in agents for node in status.nodes if node.alive)
         for kind, subject, text, age_s in self._states(status):

@@ -45,7 +45,9 @@ class Archive(NamedTuple):
         with tarfile.open(fileobj=output, mode="w:gz") as tar:
             for name, text in sorted(files.items()):
                 data, info = text.encode(), tarfile.TarInfo(f"hamgr-diagnostics/{name}")
-                info.size, info.mtime, info.mode = len(data), int(time.time()), 0o600
+                info.size = len(data)
+                info.mtime = int(time.time())
+                info.mode = 0o600
                 tar.addfile(info, io.BytesIO(data))
         return output.getvalue()
 

@@ -162,7 +162,8 @@ def _health_check(block: Directive, server: Directive) -> dict[str, Any]:
     keys: dict[str, Any] = {}
     urls = [child for check in found[:1] for child in check.children if child.keyword == "url"]
     for url in urls[:1]:
-        url.handled, keys["path"] = True, url.take_value("path", "/")
+        keys["path"] = url.take_value("path", "/")
+        url.handled = True
         for line in url.take_all("status_code"):
             line.note(Kind.CHANGED, "any status from 200 to 399 passes")
     for key, keyword in (("interval", "delay_loop"), ("timeout", "connect_timeout")):

@@ -180,7 +180,8 @@ def _alternatives(pattern: str) -> Iterator[str]:
     while pending:
         current = pending.pop()
         if match := _ALTERNATIVES.search(current):
-            before, after = current[: match.start()], current[match.end() :]
+            before = current[: match.start()]
+            after = current[match.end() :]
             pending += (before + choice + after for choice in reversed(match[1].split(",")))
         else:
             yield current

@@ -187,7 +187,8 @@ def _add_group(draft: ConfigDraft, copies: list[NodeGroup]) -> None:
         table.services.append(service)
         table.set("stop_within", "0s", "like Keepalived, do not wait for a failed node's scripts")
     for copy in copies[1:]:
-        ours, theirs = _shared_settings(first), _shared_settings(copy)
+        ours = _shared_settings(first)
+        theirs = _shared_settings(copy)
         for name in (name for name in ours if ours[name] != theirs[name]):
             kind = Kind.CHANGED if name in ("VIPs", "preemption settings") else Kind.DROPPED
             text = f"its {name} differ on {copy.node}; those of {first.node} apply to all nodes"

@@ -68,7 +68,8 @@ class Locations:
 
     def merge(self, first: Resource, then: Resource) -> bool:
         """Apply the constraints of `then` to `first` too. Return False if they contradict."""
-        (nodes, prefer), (allowed, more) = self.settings(first), self.settings(then)
+        nodes, prefer = self.settings(first)
+        allowed, more = self.settings(then)
         rules, more_rules = self.attribute_rules(first), self.attribute_rules(then)
         merged: dict[str, int | str] = {}
         for node in nodes:

@@ -95,7 +95,8 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Import
 def _add_nodes(configuration: Element, corosync: Corosync, draft: ConfigDraft) -> None:
     given = {entry.name: entry for entry in draft.options.nodes}
     for element in configuration.take_below("nodes", "node"):
-        name, kind = element.get("uname"), element.get("type")
+        name = element.get("uname")
+        kind = element.get("type")
         if kind == "remote":
             element.discard(Kind.DROPPED, "hamgr has no remote nodes; add it with --node")
             continue

@@ -31,8 +31,10 @@ from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.options.times import format_time
 
-DATA, LOGS = "data", "logs"
-"""The directories in the snapshot of a backup."""
+# The directories in the snapshot of a backup.
+DATA = "data"
+LOGS = "logs"
+
 _EXPORTS = "exports"
 """The only directory whose files a statement can name."""
 _REDO_BYTES = 128 << 20

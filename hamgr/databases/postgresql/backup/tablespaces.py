@@ -22,7 +22,9 @@ class TablespaceWatch:
         # A recovery to `began` stops at this commit, and so before any later creation.
         await session.query("SELECT pg_current_xact_id()::text")
         changed_at, oids = seen = await run_blocking(self._read)
-        before, self._seen, newest = self._seen or seen, seen, max(oids, default=1)
+        before = self._seen or seen
+        self._seen = seen
+        newest = max(oids, default=1)
         # The directory's time also reveals a tablespace that has been dropped again.
         has_changed = changed_at != before[0] and not oids < before[1]
         if is_new := has_changed or newest > state[TABLESPACE] > 0:

@@ -24,13 +24,19 @@ from hamgr.options.backup import BackupSettings
 FILE_BYTES_MAX = 1100 << 20
 """The largest WAL file that PostgreSQL supports, with a margin for its compressed form."""
 _INFO_FILES = ("archive.info", "archive.info.copy")
-_TO_FILE, _FROM_FILE = ("sh", "-c", 'exec "$@" >"$0"'), ("sh", "-c", 'exec "$@" <"$0"')
-"""These are followed by a file and a command."""
+
+# These are followed by a file and a command.
+_TO_FILE = ("sh", "-c", 'exec "$@" >"$0"')
+_FROM_FILE = ("sh", "-c", 'exec "$@" <"$0"')
+
 # Exit statuses (src/build/error/error.yaml in pgBackRest).
 OTHER_DATABASE, OTHER_CONTENT, WRONG_HOST = 44, 45, 72
 _UNDECRYPTABLE = 95
-_NO_STANZA, _UNREADABLE = (1, 3), 99
-"""Status codes of `pgbackrest info`."""
+
+# Status codes of `pgbackrest info`.
+_NO_STANZA = (1, 3)
+_UNREADABLE = 99
+
 DECOMPRESSORS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lz4": "lz4 -dc", ".bz2": "bzip2 -dc"}
 _CONTROL = re.compile(r"[\x00-\x1f]")
 """With a wrong passphrase, pgBackRest quotes random bytes, and does not escape them in JSON."""

@@ -11,8 +11,12 @@ from hamgr.options.issues import Issues, KeyPath
 
 PROGRAM = "pgbackrest"
 ARCHIVE_PARAMETERS = ("archive_mode", "archive_command", "archive_library")
-CONFIG_FILE, PERMIT_FILE, LOCK_FILE = "pgbackrest.conf", "archive-permit", "archive-lock"
-"""Files in the directory of the generated configuration."""
+
+# Files in the directory of the generated configuration.
+CONFIG_FILE = "pgbackrest.conf"
+PERMIT_FILE = "archive-permit"
+LOCK_FILE = "archive-lock"
+
 TLS_PORT = 8432
 KEEP_ALL = 9999999
 """The highest value of `repo1-retention-full`. Only the backup job gives a lower one."""
