@@ -51,7 +51,8 @@ def send(database: DatabaseClient, node: NodeName, task: Task) -> TaskState:
         raise
     try:
         state = json.decode(answer, type=TaskState)
-    except DecodeError:  # The agent has refused the task.
+    except DecodeError:
+        # An answer that is not JSON is the reason for which the agent has refused the task.
         raise DatabaseError(answer) from None
     if state.origin is None:
         raise DatabaseError(state.error)

@@ -72,8 +72,8 @@ class Admission:
         if not self.has_address or member_path(view.node) not in view.records.versions:
             return False
         member = self._other_boot()
-        # A copy of a running machine that overwrote the live record at once would displace the
-        # original: its higher incarnation ends the original's (rule 21.4).
+        # Wait before overwriting a live record: if this machine is a clone of a running one,
+        # registering its higher incarnation would evict the original (rule 21.4).
         return member is None or (
             member.record.claim == self._claim and now >= self._unanswered_at(member)
         )

@@ -140,7 +140,8 @@ class AppAdoption(AppChanges):
     def _restart_old_database(self, draft: AppDraft, server: LocalServer) -> AppDraft:
         self.progress("restarting the database under hamgr; users wait for it")
         if draft.app.product == POSTGRESQL and not draft.app.is_adopting:
-            server.sql("CHECKPOINT;")  # Otherwise users would wait for it during the restart.
+            # Write a checkpoint now, so that users do not wait for a long one during the restart.
+            server.sql("CHECKPOINT;")
         with announced(draft.name, self.timeout_s, (draft.app.group("db"),)):
             draft = self._apply(draft, draft.at_stage(RESTARTING), test=False)
             self._await(draft.app, ("db",))
@@ -177,7 +178,8 @@ class AppAdoption(AppChanges):
         applied = client.read_from_agent()
         if not applied.parsed.config or applied.parsed.config.application(name).is_installed:
             return 0
-        # This fails if a write with an unknown result has succeeded, and else prevents that.
+        # Rewrite the record to settle an earlier write whose result is unknown. If that write has
+        # succeeded, this one fails. Otherwise, that write can no longer succeed.
         return client.amend(applied.record, proposal=None).revision
 
 

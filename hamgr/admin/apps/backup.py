@@ -117,7 +117,9 @@ class AppBackupRun:
             self._repository.create()
         try:
             self._repository.require_owner(self._app, self._secrets)
-        except MissingRepository as error:  # An empty mount point must not become the repository.
+        except MissingRepository as error:
+            # Do not create the repository unasked: the path may be an empty mount point, and the
+            # backups would then go to this node's own disk.
             raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
         if URGENT in arguments:
             lines = [*self._save_files(arguments)]
@@ -128,11 +130,13 @@ class AppBackupRun:
             self._save_configuration(saved)
             restores = self._restores()
             lines = [*self._save_files(arguments)]
-            # A scan during which a restore has replaced the files describes neither state.
+            # Save the file count only if no restore has replaced the files during the scan. Such a
+            # scan describes neither the former files nor the restored ones.
             if self._app.saved_directories and restores == self._restores():
                 self._save_count(restores, is_accepted=ACCEPT_DELETION in arguments)
         except ResticError:
-            with suppress(ResticError):  # The repository may be full.
+            # The repository may be full, so try to make room for the next run.
+            with suppress(ResticError):
                 self.remove_obsolete(
                     time.time(), is_urgent=True, is_accepted=ACCEPT_DELETION in arguments
                 )
@@ -219,10 +223,11 @@ class AppBackupRun:
         if not lines:
             began = time.time()
             lines = [self._scan(used, since="", timeout_s=None)]
-            # A second one begins the next period.
+            # This snapshot continues no recoverable period. If time allows, take a second one at
+            # once, which begins the next period.
             if URGENT not in arguments and time.time() - began < self._interval_s / 2:
                 del self._repository.snapshots
-                # Its line would say that no file is new.
+                # Report the first snapshot's result: the second's would say that no file is new.
                 lines = [*self._continue_period(used)[:-1], *lines]
         yield from lines
 
@@ -234,7 +239,8 @@ class AppBackupRun:
         last, began = self._last(), time.time()
         if last is None or not 0 <= began - last.began < self._interval_s:
             return []
-        # No backup has the files that were uploaded just before a restore replaced them.
+        # End the period if a restore has replaced the files since the last snapshot: the files that
+        # were uploaded just before that restore are in no backup.
         replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
         if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
             return []
@@ -319,7 +325,8 @@ class AppBackupRun:
         for name in (FILES, CONFIGURATION, COUNTS):
             part = repository.part(name)
             count = retention.expired_count([each.began for each in part], start, now)
-            if name != COUNTS:  # A restore to the retention's start needs two earlier snapshots.
+            # Keep one more: a restore to the start of the retention needs two earlier snapshots.
+            if name != COUNTS:
                 count = max(0, count - 1)
             expired += part[:count]
         return expired
@@ -335,8 +342,8 @@ class AppBackupRun:
         days = self._settings.retention_days
         expired = self._expired(now, days) if is_accepted or not self._shrinkage() else []
         is_due = is_urgent or bool(self._expired(now, days + 1))
-        # The ends of a period stay. So does one snapshot in each hour, which limits the files from
-        # later times that a restore adds.
+        # Thin out the redundant snapshots, but keep the first and last of each period. Also keep
+        # one in each hour, which limits how many files from after its target a restore adds.
         redundant = [
             each
             for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
@@ -358,12 +365,15 @@ def _refuse_incomplete(mount: str, line: str) -> None:
         return
     if re.search(r'"Err":2\b|no such file', line):
         return
-    try:  # restic 0.14 omits the cause of some errors.
+    # Examine the file to learn the cause, which restic 0.14 omits from some errors.
+    try:
         os.lstat(os.path.join(mount, item))
     except OSError as error:
         if error.errno == errno.ENOENT and os.path.ismount(mount):
             return
-    sys.stderr.write(line)  # The message reaches the status, and a name can be a user's data.
+    # Name the file only in the log: the error appears in the status, and a file name can be a
+    # user's data.
+    sys.stderr.write(line)
     raise AppError("a file cannot be read; `hamgr app logs` names it")
 
 
@@ -375,7 +385,8 @@ def saved_configuration(
     paths |= {config.alerts.urls_file} - {""}
     texts, version = {}, ""
     for path in paths:
-        with suppress(OSError, UnicodeError):  # Only the nodes of a group need its secrets.
+        # Skip a secret that this node cannot read: only the nodes of its group need to have it.
+        with suppress(OSError, UnicodeError):
             texts[path] = Path(path).read_text()
     with suppress(OSError, DecodeError, KeyError):
         version = json.decode(REPORT.read_bytes(), type=dict[str, AppReport])[app.name].version

@@ -44,9 +44,11 @@ def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets
     names = [*dict.fromkeys(filter(None, (host, app.vip)))]
     if not certificates.is_constrained_to(authority, host):
         key, authority = certificates.authority(certificates.new_key(), only_for=names)
-    # A new VIP is no reason to make all users trust another CA.
+    # Omit a new VIP that the CA may not sign for. Including it would take a new CA, which all users
+    # would have to trust again.
     names = [name for name in names if certificates.is_constrained_to(authority, name)]
-    # OpenSSL would test a common name such as 10.0.0.100 against the permitted host names.
+    # Use the application's name as the common name: OpenSSL would test one such as 10.0.0.100
+    # against the CA's permitted host names, and reject the certificate.
     issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, LIFETIME)
     return replace(secrets, certificate=issued.combined, authority_key=key, authority=authority)
 

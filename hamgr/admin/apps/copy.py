@@ -59,7 +59,8 @@ _READ_ONLY = (
     *("TemporaryFileSystem=/dev/shm:mode=1777", "KillSignal=SIGKILL"),
 )
 _NO_UNIX_SOCKETS = (
-    # A read-only mount does not prevent connections to a database's or a mail server's socket.
+    # Forbid Unix sockets: a read-only mount would still let the copy connect to the socket of
+    # production's database or mail server.
     "RestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK",
     "SystemCallArchitectures=native",
 )
@@ -186,7 +187,7 @@ class AppCopy:
             DatabaseClient.find(restore.RUN_DIR, app.group("db")),
             app.port(POOLER_OFFSET),
         )
-        # The primary archives its last commits.
+        # Listing the backups makes the primary archive its last commits, which the copy may need.
         latest = backups.new_task(TaskKind.LIST, target=target)
         backups.complete(database, backups.acting_member(database), latest)
         place = {"directory": str(directory), "port": port, "serves_app": True}
@@ -240,7 +241,8 @@ class AppCopy:
     def _write_files(self) -> None:
         """Generate the application's files with the copy's URL."""
         app, root = self.app, self.directory / "root"
-        self.directory.mkdir(0o700)  # In a sticky parent, an existing one can be another user's.
+        # Fail if the directory exists: in a sticky parent, another user may have created it.
+        self.directory.mkdir(0o700)
         self.directory.chmod(0o711)
         root.mkdir(0o700)
         wanted = {
@@ -252,7 +254,8 @@ class AppCopy:
         paths = (app.directory, *(p for p in wanted if not p.startswith(f"{app.directory}/")))
         self._mounts = [f"BindReadOnlyPaths={root}{path}:{path}" for path in paths]
         home = self._make_directory("home", app.user)
-        # `before` would take long to fill an empty home. Sockets and vanished files are left out.
+        # Copy production's home, because the `before` commands would take long to fill an empty
+        # one. Ignore the errors for sockets and for files that vanish meanwhile.
         with as_user(pwd.getpwnam(app.user)), suppress(shutil.Error):
             shutil.copytree(app.home, home, symlinks=True, dirs_exist_ok=True)
         self._mounts.append(f"BindPaths={home}:{app.home}")
@@ -291,7 +294,9 @@ class AppCopy:
     def _start_proxy(self) -> None:
         file, options = self.directory / "haproxy.cfg", list[str]()
         write_file(file, "\n".join((*self._proxy_lines(), "")).encode(), durable=False)
-        if self.listener:  # systemd opens this socket outside the namespace.
+        # Let systemd open the listening socket: it does so outside the copy's network namespace,
+        # where users can reach it.
+        if self.listener:
             listen = f"ListenStream={bracketed(self.listener[0])}:{self.listener[1]}"
             options = [f"--socket-property={each}" for each in (listen, f"BindsTo={self._unit}")]
         argv, unit = ("/usr/sbin/haproxy", "-db", "-f", str(file)), self._part("proxy")
@@ -309,20 +314,23 @@ class AppCopy:
         tls = f"ssl crt {self.directory}/root{app.certificate_file} ssl-min-ver TLSv1.2"
         yield f"bind 127.0.0.1:{app.table.https_port} {tls}"
         yield from [f"bind fd@3 {tls}"] if self.listener else ()
-        # Cookies ignore ports, so under production's name the copy would replace production's.
+        # Redirect to the copy's own host name. Cookies ignore ports, so under production's name the
+        # copy's cookies would replace production's.
         host = app.url.removeprefix("https://")
         yield f"http-request redirect prefix {app.url} unless {{ req.fhdr(host) -i {host} }}"
         yield r"http-response replace-header Set-Cookie '(?i)(.*);\s*domain=[^;]*(.*)' '\1\2'"
         yield "http-request set-header X-Forwarded-Proto https"
         yield f"http-request set-header X-Forwarded-Host {host}"
-        # The database can contain production's URL.
+        # Rewrite redirects to production's URL, which the copied database can contain, so that a
+        # user of the copy does not end up in production.
         production = rf"^https?://{re.escape(self._production.hostname)}(:\d+)?([/?].*)?$"
         yield rf"http-response replace-header Location '{production}' '{app.url}\2'"
         policy = "form-action 'self'; connect-src 'self' data: blob:"
         yield f'http-response add-header Content-Security-Policy "{policy}"'
         yield from map(app.render, proxy.directives)
         routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
-        for path, name in sorted(routes, reverse=True):  # A longer path comes first.
+        # HAProxy uses the first rule that matches, so a path must precede its prefixes.
+        for path, name in sorted(routes, reverse=True):
             yield f"use-server {name} if {{ path {path} }} || {{ path_beg {path}/ }}"
         for name in app.profile.server:
             yield f"server {name} 127.0.0.1:{app.ports[name]} weight {int(name == MAIN_SERVER)}"

@@ -157,17 +157,20 @@ class LocalServer:
         user, quoted = self._app.database_user, password.replace("'", "''")
         if self._is_postgresql:
             verb = "ALTER" if self.has_role(user) else "CREATE"
-            method = "SET password_encryption = 'scram-sha-256';"  # An adopted server may use MD5.
+            # Ask for SCRAM explicitly, because an adopted server may default to MD5.
+            method = "SET password_encryption = 'scram-sha-256';"
             self.sql(f"{method} {verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
             return
-        # The packet filter admits only the nodes, whose addresses can change.
+        # Allow any host, because the nodes' addresses can change. The packet filter still admits
+        # only the nodes.
         account = f"'{user}'@'%'"
         login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
         script = (
             f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
             f"GRANT ALL ON {self._tables} TO {account};"
         )
-        _repeat(lambda: self.sql(script))  # Galera refuses these while a backup holds its lock.
+        # Retry, because Galera refuses these statements while a backup holds its lock.
+        _repeat(lambda: self.sql(script))
 
     def create_database(self) -> None:
         """Create the database anew, as unfinished."""
@@ -187,7 +190,8 @@ class LocalServer:
         for extension in needs.extensions:
             create = f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;'
             self.sql(f"RESET search_path; {create}", name)
-        # An owner could have prepared objects that an extension's script runs as the superuser.
+        # Hand the database over only after creating the extensions: its owner could otherwise
+        # prepare objects that an extension's script runs as the superuser.
         self.sql(f'ALTER DATABASE "{name}" OWNER TO "{self._app.database_user}";')
 
 
@@ -200,7 +204,8 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
         server.create_database()
     await_pooler(app, secrets[DATABASE_PASSWORD])
     if app.profile.directory and not app.image():
-        run_step(app, "true", "", secrets)  # The launcher creates the directories.
+        # Run an empty command, only so that the launcher creates the directories.
+        run_step(app, "true", "", secrets)
     if is_finished:
         show("kept the existing database")
         return
@@ -216,7 +221,8 @@ def query_as_owner(app: Application, password: str, statement: str) -> str:
     """Return the rows of a statement that runs as the application's does. Raises AppError."""
     client = ["mariadb", "--no-defaults", "-sNr", f"--user={app.database_user}", app.database_name]
     client = ["psql", "-XAt", "--set=ON_ERROR_STOP=1"] if app.product == POSTGRESQL else client
-    # The application could have taken the port, and a false server can ask a client for files.
+    # Run the client as the application's user, not as root: the application could have taken the
+    # database's port, and a false server can ask a client for its files.
     owner = pwd.getpwnam(app.user)
     result = subprocess.run(
         client,

@@ -46,7 +46,9 @@ def drill(copy: AppCopy) -> str:
         names = regular_files(copy.files)
         sample = random.sample(names, min(SAMPLE, len(names)))
         equal = sum(_compare(copy.files / name, Path(app.files, name), target) for name in sample)
-        if sample:  # A real restore writes to the shared directory, which is slower per file.
+        # Add the estimated time for writing all files to the shared directory, as a real restore
+        # does. That is slower per file than writing this copy.
+        if sample:
             files_s += _writing_s(copy, sample) * len(names) / len(sample)
     is_started = not copies.obstacle(app)
     start_s = _duration(copy.start) if is_started else 0

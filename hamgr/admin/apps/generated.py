@@ -59,7 +59,8 @@ def generated_files(
     values = {name: secrets.value(name) for name in app.secret_names}
     files = copied_files(secrets)
     for name in values.keys() - {ADMIN_PASSWORD}:
-        # An adopted secret can begin with a space, for which a job would refuse its file.
+        # Strip the value: an adopted secret can begin with a space, and a job would refuse a file
+        # that does.
         files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
     files[app.certificate_file] = GeneratedFile(secrets.certificate, 0o600, needs_restart=False)
     if secrets.authority:
@@ -72,7 +73,8 @@ def generated_files(
     for path, template in app.templates.items():
         files[_host_path(app, path)] = GeneratedFile(app.render(template, "", values), 0o640)
     if app.templates:
-        # A PHP application reads these at each request, and without them may offer its installer.
+        # Watch the settings files, so that a deleted one is written again. A PHP application reads
+        # them at each request, and without them may offer its installer.
         watches = (f"PathChanged={_host_path(app, path)}" for path in app.templates)
         files[f"{UNITS}/hamgr-apps.path.d/{app.name}.conf"] = GeneratedFile(
             _joined((_NOTICE, "[Path]", *watches)), 0o644, needs_restart=False
@@ -162,18 +164,20 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     yield f"user=$(id -u {app.user}) group=$(id -g {app.user})"
     as_user = '/usr/bin/setpriv --reuid "$user" --regid "$group" --init-groups --'
     if app.profile.directory:
-        # Without the mount, uploads would go to this node's own disk.
+        # Refuse to start without the mount: uploads would go to this node's own disk.
         error = f"{app.files} is not mounted on this node; see hamgr status"
         yield f"mountpoint -q {app.files} || {{ echo '{error}' >&2; exit 1; }}"
         paths = " ".join(f"{app.files}/{name}" for name in app.profile.directory)
         yield f"{as_user} mkdir -p {paths}"
     if not (image := app.image(process)):
         yield f"cd {app.home}"
-        # With a variable such as LD_LIBRARY_PATH, setpriv could run the user's code as root.
+        # Read the environment only after dropping privileges: with a variable such as
+        # LD_LIBRARY_PATH, setpriv could run the user's code as root.
         script = shlex.quote('set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-')
         yield f'exec {as_user} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
-    yield "cd /"  # Podman's monitor creates files there as root.
+    # Leave the caller's directory: Podman's monitor creates files as root where it is started.
+    yield "cd /"
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
     # Podman follows links as root, so the application must be unable to replace a source with one.
     if app.image():
@@ -192,7 +196,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         "--cgroups=disabled --rm --interactive --pull=never --network=host --log-driver=none",
         # A killed container leaves its record behind, which the next start replaces.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',
-        # Podman runs as root, so it must not get variables such as LD_PRELOAD itself.
+        # Give the variables only to the container. Podman runs as root, so it must not get one such
+        # as LD_PRELOAD itself.
         f"--env-file {_container_file(app)}",
         *(f"--volume {each}" for each in volumes),
     ]
@@ -207,12 +212,14 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         yield f"Description=Application {app.name}: {name}"
     if app.profile.directory:
         yield f"RequiresMountsFor={app.files}"
-    # Without its settings, many an application would offer its installer to all users.
+    # Refuse to start without the settings files: many applications would then offer their installer
+    # to all users.
     yield from (f"AssertPathExists={_host_path(app, path)}" for path in app.templates)
     yield from ("[Service]", f"RuntimeDirectory={RUN_ROOT.name}/{app.units[name]}")
     yield f"TimeoutStopSec={_SERVER_STOP_S if is_server else STOP_WITHIN // SECOND // 2}"
     if process.unit:
-        # With a variable such as HOME or PYTHONPATH, root would run the application's code.
+        # Pass the environment only if all commands are unprivileged: with a variable such as HOME
+        # or PYTHONPATH, root would run the application's code.
         omitted = f"# The environment is omitted, because not all commands run as {app.user}."
         yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
         return
@@ -264,13 +271,15 @@ def _shared_directory_rules(app: Application) -> Iterator[str]:
     # Apache compares the path before it resolves links, so each link needs its own rule.
     for path in (app.files, *links(app)) if app.profile.directory else ():
         yield _UPLOAD_RULES.format(path=path)
-    # The application's own rules do not match a renamed directory, which can have its passwords.
+    # Deny access to the directories that hamgr has renamed. They can contain passwords, and the
+    # application's own rules no longer match their names.
     for path in links(app):
         for suffix in (ADOPTED_SUFFIX, SHIPPED_SUFFIX):
             yield _CLOSED_DIRECTORY.format(path=path + suffix)
     if SESSIONS in app.profile.directory:
         yield f"php_value session.save_path {app.files}/{SESSIONS}"
-        yield "php_value session.gc_probability 1"  # Debian's timer cleans only the default path.
+        # Let PHP remove old sessions, because Debian's timer cleans only the default path.
+        yield "php_value session.gc_probability 1"
 
 
 def _joined(lines: Iterable[str]) -> str:

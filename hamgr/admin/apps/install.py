@@ -189,7 +189,8 @@ class AppChanges:
         adds_backup = bool(app.database_backup and former and not former.backup)
         is_same = former and former.is_installed and former.backup == app.backup
         is_new = bool(app.backup) and not (is_same and secrets.copies == before.copies)
-        if is_new and app.backup and shutil.which(restic.PROGRAM):  # Else `check` names it.
+        # Skip this test if restic is missing; `check` reports that later.
+        if is_new and app.backup and shutil.which(restic.PROGRAM):
             with suppress(restic.MissingRepository):
                 AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
         return AppDraft(name, text, validated(text), secrets, revision, adds_backup, is_new)
@@ -203,14 +204,16 @@ class AppChanges:
         machines = {node: each.machine for node, each in agents.items() if each.machine}
         if unknown := ", ".join(node for node in app.nodes if node not in machines):
             if app.is_installed:
-                return draft  # The absent node may be the smallest.
+                # Keep the present size: the absent node may be the smallest.
+                return draft
             raise AppError(f"the size of {unknown} is not known; repeat this command")
         size = sizing.fitted(draft.config, app.name, machines)
         stored = draft.config.stored
         states = stored.app | {app.name: structs.replace(app.state, size=size)}
         text = with_stored(draft.text, structs.replace(stored, app=states))
         draft = replace(draft, text=text, config=validated(text))
-        # At this stage, the groups of the database and the pooler exist.
+        # Describe a new application as at the stage COPYING, because the description needs the
+        # groups of the database and the pooler.
         started = draft.config if app.is_installed else validated(draft.at_stage(COPYING))
         values = sizing.description(started, app.name)
         self.progress(f"for {size.cores} cores and {size.memory_mib / 1024:.1f} GiB: {values}")
@@ -251,7 +254,9 @@ class AppChanges:
         """
         text, _, revision = self.applied()
         diff = self._compare(with_release(text, name, str(revision + 1), release), revision)
-        if release.install and release.settings:  # They may name what the command installs.
+        # Rehearse without the new settings: they may name files that exist only after the release's
+        # install command has run.
+        if release.install and release.settings:
             return self.check_release(name, structs.replace(release, settings={}))
         return rehearse(self._client(), diff).adoption
 
@@ -302,7 +307,8 @@ class AppChanges:
         """Start or update the servers, wait until users are served, and return what is amiss."""
         app = draft.app
         if app.backup and draft.has_new_repository:
-            # Only now is the passphrase in a revision, so that a repeated command has the same one.
+            # Create the repository only now that a revision stores its passphrase. Otherwise a
+            # repeated command would generate another passphrase, and could not open it.
             AppRepository(app.backup, draft.secrets.copies, app).create()
         self.progress("updating the nodes" if app.is_installed else "starting the servers")
         opened = self._apply(draft, draft.at_stage(RUNNING), rollback=app.is_installed)
@@ -318,7 +324,7 @@ class AppChanges:
 
         amiss = self._poll(problems, min(self.timeout_s, SETTLE_S), quiet=True).splitlines()
         if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
-            # Any earlier, the first start of the servers would be reported as an outage.
+            # Enable alerts last, or the first start of the servers would be reported as an outage.
             text = with_keys(opened.text, ("alerts",), {"urls_file": ALERTS_FILE})
             self._apply(opened, with_stored(text, opened.config.stored), test=False)
         return amiss
@@ -383,7 +389,8 @@ class AppChanges:
         groups, client = [*map(app.group, suffixes)], self._client()
         for row in build_status(client.inputs()).groups:
             if row.name in groups and any(each.last_error for each in row.services):
-                # The operator has removed the cause of an earlier attempt's failure.
+                # Clear the failure of an earlier attempt, so that the group starts again: the
+                # operator repeats the command after removing the cause.
                 request = Request(
                     id=new_request_id(),
                     kind=RequestKind.CLEAR,
@@ -467,7 +474,8 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
     for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
         with suppress(OSError, UnicodeError):
             known[path] = Path(path).read_text()
-    copies = secrets.copies if app.state.site else {}  # Those of a lost site exist nowhere else.
+    # After a site recovery, keep all stored files: those of the lost site exist nowhere else.
+    copies = secrets.copies if app.state.site else {}
     copies = copies | {ALERTS_FILE: alerts or known.get(ALERTS_FILE, "")}
     return {path: text for path, text in (copies | backup_copies(app, known)).items() if text}
 

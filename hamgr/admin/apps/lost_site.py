@@ -101,12 +101,13 @@ class LostSite:
             own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
         tables: dict[tuple[str, ...], dict[str, Any]] = {("app", name): own}
         tables |= {(key,): tree[key] for key in _PORTABLE_TABLES if key in tree}
-        # `AppChanges.open` names the file of the receivers once the nodes have it.
+        # Omit `urls_file` for now. `AppChanges.open` adds it once the nodes have that file.
         alerts = {k: v for k, v in tables.pop(("alerts",), {}).items() if k != "urls_file"}
         if "alerts" in tree and "command" not in alerts:
             tables["alerts",] = alerts
         generated = generated_names(structs.replace(self.config, app={name: app.table}))
-        # A group that waits for fencing would need the devices.
+        # Drop `fencing`: the new site lacks the old one's fence devices, for which the group would
+        # wait. Drop the placement too if the nodes differ.
         dropped = {"fencing", *(() if hosts == [*app.nodes] else ("nodes", "prefer"))}
         for kind, names in generated.items():
             for each in sorted(names & tree.get(kind, {}).keys()):
@@ -179,7 +180,8 @@ class AppRecovery(AppChanges):
         paths = ((k, lost.access[k]) for k in BACKUP_FILE_KEYS if k in lost.access)
         given = {backup_file(name, k): lost.texts[path] for k, path in paths}
         secrets = lost.saved.secrets
-        # The operator may have put new credentials at the old paths.
+        # Prefer the files at this site to the saved copies: the operator may have put new
+        # credentials at the old paths.
         unused = lost.config.app[name].backup.values()
         copies = {path: text for path, text in secrets.copies.items() if path not in unused}
         copies |= lost.saved.files
@@ -192,7 +194,8 @@ class AppRecovery(AppChanges):
         secrets = structs.replace(secrets, copies=copies | backup_copies(app, copies))
         try:
             secrets = with_certificate(app, secrets, renew=False)
-        except AppError as error:  # It has expired, or the host name has changed.
+        except AppError as error:
+            # The saved certificate has expired, or the host name has changed.
             self.progress(f"hamgr issues a certificate, because the old one is unusable ({error})")
             app = replace(app, table=structs.replace(app.table, certificate=""))
             secrets = with_certificate(app, secrets, renew=True)

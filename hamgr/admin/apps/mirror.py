@@ -46,7 +46,8 @@ class Mirror:
         Unless `is_final` is set, a file that disappears meanwhile is left to the next pass.
         """
         paths = (self._source.resolve(), self._target.resolve())
-        if Path(os.path.commonpath(paths)) in paths:  # The pass would delete the originals.
+        # Refuse directories that contain each other: updating the copy would delete originals.
+        if Path(os.path.commonpath(paths)) in paths:
             raise AppError(f"{self._source} overlaps its copy {self._target}; move it elsewhere")
         if not self._copied:
             with as_user(self._owner):
@@ -59,7 +60,8 @@ class Mirror:
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
             raise AppError(f"{self._source} is empty now; mount it, or else empty {self._target}")
         with as_user(self._owner):
-            for name in sorted(self._copied, reverse=True):  # A directory follows its contents.
+            # Go in reverse order, so that a directory is emptied before it is removed.
+            for name in sorted(self._copied, reverse=True):
                 if name not in found or _entry(found[name]) != self._copied[name]:
                     is_directory = self._copied.pop(name).kind == stat.S_IFDIR
                     with suppress(FileNotFoundError):
@@ -86,19 +88,23 @@ class Mirror:
             with open(os.open(source, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
                 if not os.path.samestat(status, os.fstat(reader.fileno())):
                     raise FileNotFoundError(f"{source} has been replaced during the copy")
-                # A power cut could otherwise empty the original, and the next pass then its copy.
+                # Flush the original. A power cut could otherwise leave it empty, and the next pass
+                # would then empty its copy too.
                 os.fsync(reader.fileno())
                 with as_user(self._owner), open(target, "wb") as writer:
                     os.fchmod(writer.fileno(), status.st_mode & 0o777 | 0o600)
                     shutil.copyfileobj(reader, writer, 1 << 20)
-        with as_user(self._owner):  # An interrupted copy lacks this time, and is thus repeated.
+        # Set the modification time last. An interrupted copy then has a different time from its
+        # original, so the next pass repeats it.
+        with as_user(self._owner):
             os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
 
     def _link_text(self, link: Path) -> str:
         path = os.path.realpath(link)
         if Path(path).is_relative_to(self._source.resolve()):
             return os.path.relpath(path, link.parent.resolve())
-        if path.startswith(("/usr/", "/etc/")):  # Each node has these from its packages.
+        # Keep a link to a system file as it is: each node has that file from its packages.
+        if path.startswith(("/usr/", "/etc/")):
             return path
         raise AppError(f"{link} leads to {path}, which only this node has; move the files here")
 

@@ -80,7 +80,9 @@ class NodeFiles:
             path, content = self._root / name[1:], file.text.encode()
             found = _file_hash(path)
             if found not in ("", _hash(content), self.manifest.hashes.get(name)):
-                if Path(name).parent != WEB_DIRECTORY:  # The receivers of alerts may be edited.
+                # Leave an edited file alone, and report it. The receivers of alerts are the
+                # exception: the operator may edit them.
+                if Path(name).parent != WEB_DIRECTORY:
                     yield _edited(name, file)
                 continue
             if found != _hash(content):
@@ -167,7 +169,8 @@ def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-    # An overlay file system cannot rename a directory of its image, but can rename the files in it.
+    # Move the entries one by one: an overlay file system cannot rename a directory of its image,
+    # but can rename the files in it.
     with ExitStack() as stack:
         source = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
         stack.callback(os.close, source)
@@ -207,7 +210,8 @@ def _delete(path: Path) -> None:
 
 
 def _set_access(path: Path, group: int, mode: int) -> None:
-    # The file may be in a directory in which the application could replace it with a link.
+    # Follow no link: the application may be able to replace the file with one, and root would then
+    # change the access to the link's target.
     with directory_of(path) as parent:
         descriptor = os.open(path.name, os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
     try:
@@ -241,7 +245,8 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
-        # A reboot leaves the directory behind. While the copy runs, its unit's name is taken.
+        # Remove the copies that a reboot has left behind. The command uses the name of the copy's
+        # unit, so systemd refuses it for a copy that still runs.
         output("systemd-run", "--collect", f"--unit={copy.name}.service", "rm", "-rf", str(copy))
     return reports
 
@@ -266,7 +271,9 @@ def _set_up_member(
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
-    if not software_file(app).exists():  # The operator has installed this node's software.
+    # On a node without a record, the operator has installed the software, so record all stored
+    # releases as present.
+    if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
     if app.product == MARIADB:
         _create_mariadb_directories(config, app)
@@ -303,7 +310,8 @@ def _create_mariadb_directories(config: Config, app: Application) -> None:
     settings = config.group[app.group("db")].service[0].settings
     if owner := _user(settings.user):
         _create_directory(settings.data_directory, owner)
-        if place := app.database_backup.get("drill_directory"):  # A backup is first put there.
+        # Create this directory too, because a backup is written there before it is uploaded.
+        if place := app.database_backup.get("drill_directory"):
             _create_directory(str(place), owner)
 
 
@@ -311,14 +319,17 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
     """Disable each unit once. Unless the node `is_free`, an old installation needs its own."""
     database = prerequisites.MARIADB_UNIT
     if app.old_server and app.product == MARIADB and database not in disabled:
-        output("systemctl", "disable", database)  # This fails for a masked unit.
-        _run("systemctl", "mask", database)  # The server keeps running.
+        # Ignore the result: `disable` fails if an earlier run has masked the unit.
+        output("systemctl", "disable", database)
+        # Masking prevents the next start, and leaves the old server running.
+        _run("systemctl", "mask", database)
         disabled.append(database)
     for unit in app.replaced_units if is_free else ():
         if unit not in disabled and output("systemctl", "cat", unit).returncode == 0:
             _run("systemctl", "disable", "--now", unit)
             disabled.append(unit)
-        if unit in app.units.values():  # It has the new settings now.
+        # hamgr runs this unit itself. It has the new settings now, so allow it to start again.
+        if unit in app.units.values():
             generated.replaced_unit_file(unit).unlink(missing_ok=True)
 
 
@@ -362,7 +373,8 @@ def image_files(app: Application) -> dict[str, GeneratedFile]:
         if image := app.image(name):
             path = Path(app.image_file(name))
             text = output("podman", "image", "inspect", "--format={{.Id}}", image).stdout
-            if not text and path.exists():  # A failure of Podman is not a new version.
+            # Keep the last image ID if Podman fails, or the failure would look like a new version.
+            if not text and path.exists():
                 text = path.read_text()
             found[str(path)] = GeneratedFile(text, 0o644, needs_restart=False)
     return found
@@ -404,7 +416,8 @@ def main(state_dir: Path) -> None:
     try:
         refuse_old_state(state_dir)
         followed = None
-        # hamgr-apps.path ignores a change that happens while the unit runs.
+        # Repeat until the configuration stays the same: hamgr-apps.path does not start this unit
+        # again for a change that happens while it runs.
         while (saved := load_configuration(state_dir)) != followed:
             followed = saved
             config, is_only = current_configuration(state_dir)

@@ -127,7 +127,8 @@ def _single(names: Sequence[str], what: str, option: str) -> str:
 def _units(app: Application, named: Sequence[str]) -> tuple[str, ...]:
     units = [*app.adoption.units, *(_systemctl("show", "-PId", "--", u).strip() for u in named)]
     if named:
-        _systemctl("cat", *units)  # This fails for a misspelled name.
+        # Verify the names: `systemctl cat` fails for a unit that does not exist.
+        _systemctl("cat", *units)
     if patterns := [*app.profile.adopt.units, *app.replaced_units]:
         listed = _systemctl("list-units", "--state=active", "--plain", "--no-legend", *patterns)
         units += (line.split()[0] for line in listed.splitlines())
@@ -144,7 +145,9 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         path = next(filter(os.path.isdir, map(app.render, paths)), "")
         if each.path and os.path.ismount(each.path):
             raise AppError(f"{each.path} must become a link; mount it elsewhere, and link it")
-        if path:  # With a link of its own, the application could get a copy of /etc/hamgr.
+        # Resolve the path only through trusted links. With a link of its own, the application could
+        # have root copy /etc/hamgr into its files.
+        if path:
             with directory_of(Path(path, "*")):
                 path = os.path.realpath(path)
         # A directory that an earlier run has found must be copied, even if it is absent for now.
@@ -227,7 +230,8 @@ def resume(app: Application, server: LocalServer) -> None:
             file.unlink()
             sync_directory(file.parent)
         _systemctl("daemon-reload")
-    with suppress(AppError):  # A stopped unit may not be loaded.
+    # Ignore an error: `reset-failed` fails for a stopped unit that systemd has unloaded.
+    with suppress(AppError):
         _systemctl("reset-failed", *app.adoption.units)
     _systemctl("start", "--no-block", *app.adoption.units)
 

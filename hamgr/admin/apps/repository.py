@@ -109,7 +109,8 @@ class _Node(Struct):
         return (
             (self.type, self.size, self.mode & 0o777) == (*found, status.st_mode & 0o777)
             and self.mtime is not None
-            and abs(self.mtime.timestamp() - status.st_mtime) < 1e-5  # It has only microseconds.
+            # Allow for rounding: `self.mtime` has only microseconds.
+            and abs(self.mtime.timestamp() - status.st_mtime) < 1e-5
         )
 
 
@@ -139,14 +140,15 @@ def prepare_directory(app: Application) -> None:
     if app.backup is None or not (path := app.backup.repository).startswith("/"):
         return
     require_mounted(path)
-    # Its owner could have root write elsewhere, by replacing a directory with a link.
+    # Refuse a path that another user controls: by replacing a directory with a link, that user
+    # could have root write elsewhere.
     if problem := unsafe_path(path):
         raise AppError(f"another user controls the repository: {problem}")
     if app.database_backup:
         user = pwd.getpwnam("postgres" if app.product == POSTGRESQL else "mysql")
         directory = Path(str(app.database_backup["repository"]))
         make_directory(directory, 0o750)
-        # The user can have had another ID at a lost site.
+        # Correct the owner: the database's user can have had another ID at a lost site.
         change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
         if directory.stat().st_uid != user.pw_uid and subprocess.call(change):
             raise AppError(f"root cannot change {directory}; export it with no_root_squash")
@@ -309,7 +311,7 @@ class AppRepository:
         """
         assert self.app is not None
         owner = pwd.getpwnam(self.app.user)
-        # Each call of restic spends half a second on deriving its key.
+        # Run restic's commands in parallel: each spends half a second on deriving its key.
         with _private_directory(target) as own, ThreadPoolExecutor() as pool:
             if point.base is not None:
                 others = [*filter(None, (point.older, point.newer))]
@@ -320,7 +322,8 @@ class AppRepository:
                         self._add(point, snapshot, own, patterns)
             for name in self.app.saved_directories:
                 (own / name).mkdir(exist_ok=True)
-            # The user's ID can differ at another site. The top is last, as it admits that user.
+            # Correct the owners, because the user's ID can differ at another site. Change the top
+            # directory last, so that the user cannot interfere while root works in it.
             for parent, directories, files in os.walk(own, onerror=_raise):
                 for path in (Path(parent, name) for name in (*directories, *files)):
                     if path.lstat()[stat.ST_UID : stat.ST_GID + 1] != (owner.pw_uid, owner.pw_gid):
@@ -340,7 +343,8 @@ class AppRepository:
                 return new <= point.target < present
             return present < new <= point.target
 
-        # In a directory with files, restic could write through a link from another snapshot.
+        # Restore into an empty directory: among existing files, restic could write through a link
+        # that another snapshot has put there.
         fresh = target / ".hamgr-snapshot"
         fresh.mkdir()
         options = [f"--include={each}" for each in patterns if len(patterns) <= _INCLUDES_MAX]
@@ -354,7 +358,8 @@ class AppRepository:
         lines = self.restic.run("diff", "--no-lock", "--json", base.id, other.id, timeout_s=None)
         changes = (decoded(line, _Change) for line in lines.split("\n") if line)
         paths = (each.path for each in changes if each.modifier not in ("", "-"))
-        # A name can contain wildcards, and bytes that JSON cannot represent.
+        # Replace unusual characters with the wildcard "?": a name can contain other wildcards, and
+        # bytes that JSON cannot represent.
         return [re.sub(r"(?a)[^\w/.-]", "?", path) for path in paths if not path.endswith("/")]
 
 

@@ -42,7 +42,7 @@ def choose_point(
     if not accepts_version:
         _require_version(app, repository.version(target))
     if target is not None and not point.is_enclosed:
-        # The files that were uploaded just before the target are in no backup yet.
+        # Take a backup first: the files that were uploaded just before the target are in none yet.
         with suppress(AgentDown, AgentRefused):
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
@@ -79,7 +79,8 @@ def restore_files(repository: AppRepository, point: RestorePoint, directory: Pat
     repository.restore(point, directory)
     app = repository.app
     assert app is not None
-    # A directory without backups starts anew, and may need the .htaccess file of its software.
+    # Put the shipped files into each directory that has no backups: it starts empty, and may need
+    # the .htaccess file of its software.
     for name in app.profile.directory.keys() - app.saved_directories:
         shipped.fill(app, directory, name)
 
@@ -111,7 +112,8 @@ class StagedFiles:
             self.discard()
             with as_user(self._user):
                 self._directory.mkdir(0o700, exist_ok=True)
-                self._new.mkdir()  # While it is empty, `replace` keeps all directories.
+                # Stage an empty directory, with which `replace` keeps all present directories.
+                self._new.mkdir()
                 write_file(self._note, b"")
             return
         accepts_version = "accept-version" in options
@@ -129,7 +131,8 @@ class StagedFiles:
         show("restoring the files")
         restore_files(repository, point, self._new)
         with as_user(self._user):
-            # A session of the replaced data could belong to another user of the restored one.
+            # Replace the directories without backups, such as the sessions, with empty ones: an old
+            # session could identify a different user in the restored database.
             for name in app.profile.directory:
                 (self._new / name).mkdir(exist_ok=True)
             sync_tree(self._new)
@@ -157,7 +160,7 @@ class StagedFiles:
                     new.rename(present)
             for directory in (self._old, self._new, self._root):
                 sync_directory(directory)
-            # A second line of the note would be taken for a value of the job.
+            # Join the note into one line: a second line would be read as a value of the job.
             note = " ".join(self._note.read_text(errors="replace").split())
             notes = (note, f"the replaced files are in {self._old}")
         return "; ".join(filter(None, notes))
@@ -167,7 +170,7 @@ class StagedFiles:
         for directory in self._root.glob(f"{RESTORE_PREFIX}*"):
             with as_user(self._user):
                 (directory / "note").unlink(missing_ok=True)
-            # Until it is complete, `new` belongs to root.
+            # Remove `new` as root, who owns it until it is complete.
             with directory_of(directory / "new") as parent:
                 shutil.rmtree("new", ignore_errors=True, dir_fd=parent)
             with as_user(self._user), suppress(OSError):

@@ -37,7 +37,8 @@ def fill(app: Application, parent: Path, name: str) -> None:
     if source is None:
         return
     owner = pwd.getpwnam(app.user)
-    # Only complete files get their final name, because a repetition would keep a partial one.
+    # Copy under a temporary name first: a repeated run keeps the files that exist, and so would
+    # keep a partial one.
     scratch = parent / ".hamgr-shipped"
     with as_user(owner):
         shutil.rmtree(scratch, ignore_errors=True)

@@ -45,7 +45,8 @@ def run_as_root(command: str) -> None:
     if not command:
         return
     require_trusted(command)
-    # A pipe would stay open if the command started a daemon.
+    # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
+    # reading it would never end.
     with open(os.memfd_create("output"), "w+", errors="replace") as output:
         status = subprocess.call(
             ["timeout", "--verbose", "--kill-after=60", str(COMMAND_S), "/bin/sh", "-ec", command],
@@ -68,7 +69,7 @@ def run_as_root(command: str) -> None:
         text = output.read()
         sys.stderr.write(text)
     if status:
-        # dpkg and apt print the cause before their last line.
+        # Quote several lines, because dpkg and apt print the cause before their last line.
         last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
         raise AppError(f"`{command[:80]}` exited with status {status}: {last}".removesuffix(": "))
     if subprocess.call(["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]):

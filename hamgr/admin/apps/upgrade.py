@@ -92,7 +92,8 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     """Run the profile's steps, after the restore point of the latest release."""
     if agent.status(RUN_DIR).apps[app.name].is_outdated:
         raise AppError("this node does not have the new version")
-    # The point is a whole second, and this node's clock gives the commits their times.
+    # Wait until the restore point, a whole second, has passed on this node, whose clock dates the
+    # commits. A restore to that point then contains nothing of the migration.
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
     for step in app.profile.commands.migrate:
@@ -116,12 +117,14 @@ def _serve_once(app: Application) -> None:
             time.sleep(0.3)
     finally:
         process.terminate()
-        with suppress(subprocess.TimeoutExpired):  # The job's end kills it.
+        # Do not wait longer: the end of the job kills a process that remains.
+        with suppress(subprocess.TimeoutExpired):
             process.wait(10)
 
 
 def _show_output(line: str) -> None:
-    show(f"> {line}")  # The application must not be able to print a value.
+    # Prefix the line, so that the application's output is never read as a value of the job.
+    show(f"> {line}")
 
 
 def main(name: str, action: str) -> None:

@@ -86,7 +86,8 @@ class RestoreApp(Procedure, frozen=True):
         downtime.begin(command, PLANNED_S)
         result = self.replace(run)
         downtime.end()
-        # Until the next backup, a restore would mix the files of both histories.
+        # Back up the files at once. Until then, another restore would mix the files from before and
+        # after this one.
         with suppress(AgentDown, AgentRefused):
             jobs.start(run.run_dir, f"{self.app}-backup", FILES_JOB, ("allow-empty",))
         return result
@@ -121,7 +122,8 @@ class RestoreApp(Procedure, frozen=True):
         """Run the steps that restore the data beside the present one, which stays in use."""
 
         def stage(database: RestoreDatabase) -> None:
-            # Without a primary there is no node for the job, and no user who would have to wait.
+            # Stage the files in advance to shorten the downtime. Skip that without a primary: no
+            # node could run the job, and users are not being served anyway.
             if run.remember("job", lambda: self._holder(run)):
                 action = "compare" if self.database_only else "stage"
                 parts = "the database" if self.database_only else "the database and the files"
@@ -144,7 +146,8 @@ class RestoreApp(Procedure, frozen=True):
             action = "log-in" if self.database_only else "replace"
             text = "setting the password" if self.database_only else "replacing the files"
             notes = run.step(text, lambda: self._job(run, action))
-            # The job has committed, so the former data can no longer be promoted (rule R14).
+            # Check again that the restored data is in use. This answer is final: the job has
+            # committed, so the former data can no longer be promoted (rule R14).
             run.remember("confirmed", lambda: database.require_replaced(run))
 
         self._attempt(run, install)
@@ -163,7 +166,8 @@ class RestoreApp(Procedure, frozen=True):
             if run.result(_REPLACING) is not None and origin != members[0].origin:
                 return ""
             if self._holder(run):
-                with suppress(OperationError):  # The next restore removes them too.
+                # Ignore a failure to remove the staged files: the next restore removes them too.
+                with suppress(OperationError):
                     self._job(run, "discard")
             return "unchanged"
 

@@ -109,7 +109,8 @@ class UpgradeApp(Procedure, frozen=True):
         if self.only_rehearses:
             return text
         if self.migrates:
-            # A check that even the former version fails must not cost a downtime.
+            # Check the present version first. If it fails too, the upgrade would be undone, and
+            # users would have had a downtime for nothing.
             run.remember("healthy", lambda: change.await_servers(serving))
             times = self._migrate(change, serving, 2 * float(predicted) + MARGIN_S)
         else:
@@ -132,9 +133,11 @@ class UpgradeApp(Procedure, frozen=True):
         nodes = change.serving_nodes()
         with run.part("going back"):
             if self.migrates:
-                # The page ends with the operation, so the servers must stop before anything fails.
+                # Stop the servers before any step that can fail: the maintenance page ends with the
+                # operation, and users would then reach a half-upgraded application.
                 downtime.begin(self.name, run.checkpoint.planned_until - time.time())
-                # A run that an earlier worker has started would change the restored data.
+                # End a migration that an earlier worker has started, or it would go on to change
+                # the restored data.
                 run.remember(
                     "migration ended", lambda: _end_job(run, change.app.group("db"), UPGRADE_JOB)
                 )
@@ -178,7 +181,9 @@ class UpgradeApp(Procedure, frozen=True):
 
         def switch() -> None:
             digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
-            _end_job(run, app.group("backup"), FILES_JOB)  # A scheduled run has a low priority.
+            # End a scheduled backup in favour of an urgent one: its low priority would prolong the
+            # downtime.
+            _end_job(run, app.group("backup"), FILES_JOB)
             time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
             back_up = partial(run_job, run, app.group("backup"), FILES_JOB, URGENT)
             run.remember("snapshot", lambda: back_up().details.get("snapshot", ""))
@@ -253,7 +258,9 @@ class DowngradeApp(Procedure, frozen=True):
             self._restore.await_target(run)
             self._restore.prepare(run)
         downtime.begin(self.name, PLANNED_S)
-        if not run.checkpoint.failure:  # Otherwise the servers have not been open since the check.
+        # Skip this check when undoing a failed upgrade: that has made it already, and the servers
+        # have not been open since.
+        if not run.checkpoint.failure:
             run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
         if self.restore_point:
             notes = self._restore.replace(run)

@@ -66,7 +66,8 @@ class RestoreDatabase(Procedure, frozen=True):
         run.remember("unchanged", lambda: self._require_unchanged(run))
         alone = self.install(run, f"restoring on {self.node}, beside the present data")
         absent = self.await_members(run)
-        self.require_replaced(run)  # The first check may have asked an outdated primary.
+        # Check again, because the first check may have asked an outdated primary.
+        self.require_replaced(run)
         point = "the last archived commit" if self.target is None else format_time(self.target)
         name = f"{self.group}/{self.service}"
         return f"{name} is at {point}; `hamgr doctor` lists the replaced data{absent}{alone}"

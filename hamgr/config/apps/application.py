@@ -189,7 +189,11 @@ class Application:
 
     @property
     def parts(self) -> dict[str, tuple[str, ...]]:
-        """The groups and services ("GROUP/SERVICE") of each part that the application has."""
+        """The groups and services ("GROUP/SERVICE") of each part.
+
+        The parts are address, proxy, servers, scheduler, files and database. One that the
+        application does not have is omitted.
+        """
         profile, data = self.profile, self.group("data")
         services = [self.group("services")] if profile.service else []
         parts = {

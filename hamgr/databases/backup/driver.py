@@ -38,7 +38,8 @@ class BackupDriver(ReplicatedDriver[SettingsT]):
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
-        # Unlike a missing entry of `secrets`, a missing one of these must not prevent a promotion.
+        # Keep the backups' secrets apart from `secrets`: a missing entry there prevents a
+        # promotion, which a missing secret of the backups must not.
         self._backup_secrets = ServiceSecrets()
         self._loaded: dict[ServiceKey, Service] = {}
         """The services as they were when their secrets were last read."""
@@ -58,8 +59,9 @@ class BackupDriver(ReplicatedDriver[SettingsT]):
 
     def _configuration(self, service: Service, *, may_pause: bool) -> Configure:
         if self._backup_secrets.error(_with_backup_secrets(service)):
-            # A new `backup` table is configured before `start` reads its secrets. If the worker got
-            # it meanwhile, it would report that they cannot be read.
+            # Keep using the last settings whose secrets were loaded. A new `backup` table is
+            # configured before `start` reads its secrets, and the worker would report them as
+            # unreadable.
             service = self._loaded.get(service.key, service)
         secrets = self._backup_secrets.values(_with_backup_secrets(service))
         configure = super()._configuration(service, may_pause=may_pause)
@@ -160,7 +162,8 @@ class ExtraRuns:
             self._attempts = 0
             if drill.schedule and not drill.runs:
                 context.start_job(group, drill.name)
-        # A drill from before the recoverable period has read none of that period's backups.
+        # Report no proven restore if the last drill began before the recoverable period: it has
+        # read none of that period's backups.
         success, start = drill.last_success, details.get(backups.RECOVERABLE_FROM)
         if (
             not (success and start)

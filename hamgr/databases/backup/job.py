@@ -45,14 +45,16 @@ async def run(work: Callable[[Progress], Awaitable[str]]) -> int:
 
 def require_request(arguments: Sequence[str]) -> None:
     """Raise ServerError unless an operator has asked this primary for the backup."""
-    # An empty mount point must not silently become the repository.
+    # Only an operator may create a repository: the path may be an empty mount point, and the
+    # backups would then silently go to this node's own disk.
     if os.environ.get("HAMGR_TRIGGER") != "request" or REPEATED in arguments:
         raise ServerError("the repository is empty; mount it, or run `hamgr database backup`")
 
 
 async def finish_backup(directory: Path, label: str, note: str = "") -> str:
     """Wait until the monitor has seen a new backup, and return the job's result."""
-    await asyncio.sleep(1 - time.time() % 1)  # The backup's period begins at a whole second.
+    # Wait for the next whole second, at which the backup's recoverable period begins.
+    await asyncio.sleep(1 - time.time() % 1)
     finished = directory / FINISHED_FILE
     write_file(finished, note.encode(), durable=False)
     await wait(lambda: not finished.exists())

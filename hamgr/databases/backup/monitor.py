@@ -112,12 +112,15 @@ class ArchiveMonitor(ABC):
     async def _run(self) -> None:
         finished, settings = self._finished, self._settings
         assert settings is not None
-        while self._task is asyncio.current_task():  # A library may ignore the cancellation.
+        # End when this task has been replaced, even if a library has ignored its cancellation.
+        while self._task is asyncio.current_task():
             pause_s, began = settings.archive_interval / SECOND, time.monotonic()
             has_finished, before = finished.exists(), self._error
             try:
                 await self._verify(finished.read_text() if has_finished else "")
-            except Exception as error:  # Nothing in a repository may end the worker of a primary.
+            except Exception as error:
+                # Report any error, and try again: a damaged repository must not end the worker of a
+                # primary.
                 self._error, self._needs_backup = str(error) or repr(error), False
                 pause_s = min(pause_s, RETRY_S)
             if self._error and self._error != before:
@@ -156,14 +159,17 @@ class AccessCheck:
             )
 
     async def _run(self, interval_s: float) -> None:
-        await asyncio.sleep(min(interval_s, RETRY_S))  # The server may be about to be promoted.
+        # Delay the first check, because this replica may be about to be promoted.
+        await asyncio.sleep(min(interval_s, RETRY_S))
         while True:
             warning = ""
             try:
                 await self._check()
-            except Exception as error:  # Nothing in a repository may end the checks.
+            except Exception as error:
+                # Turn any error into a warning: a damaged repository must not end the checks.
                 warning = f"this replica could not archive after a failover: {error}"
-            if self._task is not asyncio.current_task():  # A library may ignore the cancellation.
+            # End when this task has been replaced, even if a library has ignored its cancellation.
+            if self._task is not asyncio.current_task():
                 return
             self.warning = warning
             await asyncio.sleep(min(interval_s, RETRY_S) if warning else interval_s)

@@ -12,8 +12,10 @@ from hamgr.databases.runtime import schema_change
 from hamgr.files import write_file
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED
 
-# The setting of a role overrides that of a database, which overrides the server's. One read-only
-# database among others is usually intended, and so is a default from which a role is exempt.
+# The query reports whether a primary is read-only by default, whether its connections are used up,
+# whether a session waits for a table lock, the server's own read-only default, and the time. A
+# role's setting overrides a database's, which overrides the server's. The first value is false if
+# only some databases are read-only, or if an override allows writes: both are usually intended.
 _QUERY = """
 WITH overrides AS (
     SELECT setrole, setdatabase, split_part(item, '=', 2) ~* '^(on|[ty1])' AS is_on

@@ -128,7 +128,9 @@ class BackupTasks(ABC):
                     state = TaskState(result=await work(task, progress) or TaskResult())
             else:
                 state = TaskState(result=await self._execute(task, progress))
-        except Exception as error:  # Nothing in a repository may end the worker of a primary.
+        except Exception as error:
+            # Make any error the task's result: a damaged repository must not end the worker of a
+            # primary.
             if not isinstance(error, ServerError | OSError):
                 log.exception("the task %s has failed", task.kind)
             state = TaskState(error=str(error) or repr(error))
@@ -187,7 +189,9 @@ class PromotionTasks(BackupTasks):
             while member.is_restoring or isinstance(member.action, Convert | Install):
                 try:
                     await asyncio.sleep(_POLL_S)
-                except asyncio.CancelledError:  # The caller must learn which data is in use.
+                except asyncio.CancelledError:
+                    # Try to abandon the upgrade, but still report its outcome: the caller must
+                    # learn which data is in use.
                     member.abandon_upgrade()
         if not member.is_primary or self._origin == task.origin:
             raise ServerError(member.failure or member.upgrade_error or "it was interrupted")

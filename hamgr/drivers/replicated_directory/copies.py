@@ -126,7 +126,8 @@ def is_dispensable(node: NodeName, hosts: Collection[NodeName], reports: Reports
     if not (own := report.copy) or not own.has_joined:
         return True
     others = {host: reports.get(host, CopyReport()).copy for host in hosts if host != node}
-    # The first round with a new copy shows that the backlog was read after it had been recorded.
+    # Trust an empty backlog only after a round with each other copy. That round shows that the
+    # backlog was read after the copy had been recorded, and so includes what the copy lacks.
     return not report.has_backlog and all(
         other and own.recorded.get(host) == other.id and _pair(own, other) in report.rounds
         for host, other in others.items()

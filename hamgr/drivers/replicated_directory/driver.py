@@ -160,7 +160,9 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             if not os.access(CLIENT, os.X_OK) or not os.access("/usr/bin/chattr", os.X_OK):
                 remedy = "run `apt-get install glusterfs-client e2fsprogs`"
                 yield Diagnosis(service.key, "driver", "GlusterFS or chattr is missing", remedy)
-            with suppress(PermissionError):  # The repair has more privileges, and checks again.
+            # Skip a path that this process may not read: the repair has more privileges, and checks
+            # again.
+            with suppress(PermissionError):
                 if error := repair.mount_point_error(service.settings.path):
                     message, _, remedy = error.partition("; ")
                     yield Diagnosis(service.key, "path", message, remedy)
@@ -204,7 +206,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             await self._run("/bin/systemctl", "stop", "--no-block", *spare, timeout_s=_STEP_S)
         self._volfiles.close()
         for task in self._background:
-            task.cancel()  # Its next request would start another worker.
+            # Cancel the task before closing the worker, or its next request would start another.
+            task.cancel()
         await self._worker.close()
         await super().close()
 
@@ -248,7 +251,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         """Repair, check and report once. Return the seconds until the next step."""
         service, topology = directory.service, self.context.topology()
         if directory.is_configured and topology.instances(service.group) is None:
-            return _STEP_S  # The agent is cleaning up, and knows nothing of the other nodes.
+            # Do nothing while the agent is cleaning up: it knows nothing of the other nodes.
+            return _STEP_S
         await self._volfiles.open()
         volume, reports = self._volume(service), self._reports(service)
         request = RepairRequest(
@@ -265,13 +269,15 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             await self._repair(directory, request, reports)
         if (outcome := directory.outcome) is None:
             return _STEP_S
-        # A score, unlike a failed start, ends by itself when the cause has been corrected.
+        # Keep the group off this node with a score. Unlike a failed start, that ends by itself when
+        # the cause has been corrected.
         is_refused = bool(outcome.refusal) and not self._marker(service).exists()
         if directory.is_configured and (is_refused or directory.is_refused):
             self.report_score(service.key, -INFINITY if is_refused else 0, outcome.refusal)
         directory.is_refused = is_refused
         directory.connected = await self._connections(volume)
-        # After a failed repair, the next mount could get an outdated volume file.
+        # Report no connections until the current repair has succeeded: the next mount could still
+        # get an outdated volume file.
         hosts = (
             (*directory.connected,) if directory.request == request and not directory.error else ()
         )
@@ -314,7 +320,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     async def _mark(self, request: RepairRequest) -> None:
         """Set the marks. A failure is only logged, because it must not keep a copy stopped."""
         file = request.volume.run_file("marks.json")
-        # This reads the time of every file, so its duration has no bound.
+        # Set no timeout: the command reads the time of every file, however many there are.
         if not (result := await self._run_repair(request, file, timeout_s=math.inf)).ok:
             log.warning("cannot list the changes of %s: %s", request.volume.path, result.reason)
 
@@ -349,7 +355,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         result = await self._run_repair(
             replace(request, reports=reports),
             file,
-            # The fixed name excludes a second repair, also after a restart of the agent.
+            # Use a fixed unit name, so that systemd refuses a second repair while one runs, even
+            # after a restart of the agent.
             *(f"--unit={volume.unit('repair')}", f"--property=RuntimeMaxSec={_REPAIR_S}"),
             timeout_s=_REPAIR_S,
         )
@@ -403,7 +410,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 own, now = directory.outcome.copy, int(time.time())
                 rounds = copies.next_rounds(own, directory.rounds, reports, now)
                 is_due = rounds != directory.rounds and time.monotonic() >= round_at
-                # The stored times tell the others what to mark, also after another power cut.
+                # Store no new round while the brick is stopped. The stored times tell the others
+                # which changes to mark for this copy, and must still do so after another power cut.
                 is_due &= directory.outcome.is_running
                 state = await self._check_disk(volume, rounds if is_due else None)
                 directory.has_backlog = state.has_backlog
@@ -411,7 +419,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     directory.rounds, round_at = rounds, time.monotonic() + ROUND_S
             else:
                 directory.has_backlog = False
-            self._update_warning(directory)  # A step can wait for a stalled mount.
+            # Update the warning here too, because the main loop can be waiting for a stalled mount.
+            self._update_warning(directory)
             await asyncio.sleep(until_next_period(CHECK_S / 2))
 
     async def _check_disk(self, volume: Volume, rounds: dict[str, int] | None) -> DiskState:
@@ -425,12 +434,15 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     return await self._worker.call(
                         request, DiskState, HANG_MAX_S, fail_fast=True, repeatable=True
                     )
-                # The hung disk may have stopped the worker too, so its loss ends no suspension.
+                # While the brick is suspended, try again with a new worker. The hung disk may have
+                # stopped the worker too, so its loss does not show that the disk works.
                 if not is_suspended:
                     return DiskState(is_written=False, has_backlog=True)
                 await asyncio.sleep(_STEP_S)
 
-        with suppress(WorkerError):  # A slow start on a busy machine says nothing about the disk.
+        # Wait for the worker before timing the disk, so that a slow start on a busy machine is not
+        # taken for a hung disk.
+        with suppress(WorkerError):
             await self._worker.wait_ready(COMMAND_TIMEOUT_S)
         test: asyncio.Task[DiskState] = self._spawn(check())
         try:

@@ -40,17 +40,21 @@ def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
     with _mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
         for handle, is_directory in _changed(volume, since - _MARGIN_S):
             try:
-                # The third copy judges this itself. A mark could leave no copy unblamed.
+                # Skip a file whose changes the third copy is marked as lacking; that copy judges
+                # the file itself. Another mark could leave every copy marked as outdated, with none
+                # to heal from.
                 if any(_marks(handle, third)):
                     continue
-                # Unlike a path, an ID survives a rename, and a user cannot redirect it.
+                # Open the file by its ID: unlike a path, that survives a rename, and a user cannot
+                # redirect it.
                 path = mount / ".gfid" / handle.name
                 if is_directory:
                     _mark_directory(path, node)
                 elif not all(_marks(handle, node)[:2]):
                     _mark_file(path)
             except OSError as error:
-                if error.errno not in (errno.ENOENT, errno.ESTALE):  # It has just been deleted.
+                # Ignore only the errors which mean that the file has just been deleted.
+                if error.errno not in (errno.ENOENT, errno.ESTALE):
                     raise
 
 

@@ -65,7 +65,8 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
     try:
         if is_host:
             own = _prepare_copy(volume, reports, own, rounds, account.pw_uid)
-    except OSError as error:  # The node can still use the other copies.
+    except OSError as error:
+        # Only warn if the local copy fails: the node can still mount the other copies.
         warning, is_host = f"the copy on {volume.node} does not work: {error}", False
     _install(volume)
     owners = copies.owners(own, volume, reports)
@@ -120,7 +121,8 @@ def mount_point_error(path: str) -> str:
     if os.path.realpath(path) != path:
         return f"{path} contains a symbolic link; write {os.path.realpath(path)}"
     for parent in filter(Path.exists, Path(path).parents):
-        # With a symbolic link, such a user could have root mount the user's files anywhere.
+        # Refuse a parent that another user can change: with a symbolic link there, that user could
+        # have root mount the user's files anywhere.
         if parent.stat().st_uid != 0 or parent.stat().st_mode & 0o022:
             return f"users other than root can change {parent}; choose a path such as /srv/files"
     if os.path.exists(path) and os.listdir(path):
@@ -191,7 +193,8 @@ def _prepare_copy(
 
 def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
     """Start a joined copy's brick, and record the new copies of the other hosts."""
-    # Only another host can tell whether this copy was dropped or restored while its node was down.
+    # Start the brick only once another host has reported: only that host can tell whether this copy
+    # was dropped or restored while its node was down.
     if own.has_joined and copies.other_copies(volume, reports):
         _start_brick(volume)
     for node, identity in copies.unrecorded(own, volume, reports).items():

@@ -25,7 +25,8 @@ ROUNDS = "rounds.json"
 SOURCE = "hamgr-files"
 """The name by which the table of mounts shows a volume."""
 _CONNECTION = {
-    # A dead client's locks block the others until its connection ends, by default after 42 s.
+    # End a dead client's connection early: its locks block the other clients until then, by default
+    # for 42 s.
     "transport.tcp-user-timeout": 10,
     "transport.socket.keepalive-time": 5,
     "transport.socket.keepalive-interval": 1,
@@ -103,7 +104,8 @@ def brick_volfile(volume: Volume) -> str:
     """Return the volume file of the local brick."""
     posix = {
         "directory": volume.directory / "brick",
-        # Percent of the disk. Uploads would otherwise stop the databases of all nodes at once.
+        # Keep this percentage of the disk free. Uploads could otherwise fill the disks of all nodes
+        # at once, and stop their databases.
         "reserve": 10,
     }
     index = {
@@ -133,7 +135,8 @@ def brick_volfile(volume: Volume) -> str:
 def mount_volfile(volume: Volume) -> str:
     """Return the volume file of the mount."""
     replicas = _replicas(volume, volume.hosts, {"quorum-type": "auto"})
-    # A client cannot change an address in place. A new name makes it replace all translators.
+    # Derive the name from the replicas' settings. A client cannot change an address in place, but a
+    # new name makes it replace all translators.
     top = f"times-{zlib.crc32(replicas.encode()):x}"
     return replicas + _translator(top, "features/utime", {"noatime": "on"}, "replicas")
 
@@ -157,7 +160,7 @@ def units(volume: Volume) -> dict[str, str]:
         names = {"description": f"{description} {volume.path}", "agent": AGENT_UNIT, "data": DATA}
         return _UNIT.format(program=program, arguments=arguments, further=further, **names)
 
-    # The transport must follow the server, which would reset it.
+    # Keep this order of the options: --volfile-server resets the transport.
     served = (
         f"--volfile-server={volume.run_dir}/{SOCKET} --volfile-server-transport=unix "
         f"--volfile-id={volume.name}"
@@ -176,7 +179,8 @@ def units(volume: Volume) -> dict[str, str]:
         "mount": unit(
             "Mount of",
             CLIENT,
-            # With a cached size, the kernel would truncate what another node has just written.
+            # Cache no attributes: with an outdated size, the kernel would truncate what another
+            # node has just written.
             f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout=0 "
             f"--fuse-mountopts=nosuid,nodev {volume.path}",
             f"ExecStopPost=-/bin/umount --lazy --quiet --no-canonicalize {volume.path}",
@@ -188,7 +192,8 @@ def _replicas(volume: Volume, nodes: tuple[NodeName, ...], options: dict[str, ob
     common = _transport(volume) | {
         "remote-port": volume.port,
         "remote-subvolume": volume.name + ".brick",
-        # The kernel could choose a VIP, which the bricks do not admit.
+        # Connect from the node's own address: the kernel could choose a VIP, which the bricks do
+        # not admit.
         "transport.socket.source-addr": volume.addresses[volume.node],
         "client-bind-insecure": "off",
         # Seconds for which access stalls when a node fails. The default is 42.

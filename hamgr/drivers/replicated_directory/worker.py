@@ -72,7 +72,9 @@ class DirectoryHandler(Handler):
 def _check_disk(request: CheckDisk) -> DiskState:
     directory = Path(request.directory)
     is_written = has_backlog = False
-    with suppress(OSError):  # The brick reports a failed or full disk to the mounts.
+    # Ignore errors, because only a hang matters here: the brick itself reports a failed or full
+    # disk to the mounts.
+    with suppress(OSError):
         if request.rounds is None:
             _flush_sector(directory / "test")
         else:

@@ -129,7 +129,10 @@ def _groups_to_prepare(draft: Draft, name: GroupName) -> list[GroupName]:
 
 
 def _repairs_failure(draft: Draft, name: GroupName) -> bool:
-    """Return whether a group that has failed, or is down, needs this group to move (rule 33.5)."""
+    """Return whether moving this group helps a group that has failed or is down (rule 33.5).
+
+    That group is either colocated and moves with this one, or anti-colocated and needs its node.
+    """
     cluster, holder = draft.view.spec, _holder(draft, name)
     for spec in cluster.colocation_set(name):
         if draft.placer.assignment(spec.name).nodes and not _is_healthy(draft, spec.name, holder):

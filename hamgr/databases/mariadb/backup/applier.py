@@ -41,7 +41,9 @@ def server_options(directory: Path) -> dict[str, Scalar]:
         "replicate_same_server_id": True,
         "log_slave_updates": False,
         "replicate_events_marked_for_skip": "REPLICATE",
-        "gtid_strict_mode": False,  # Each member numbers the transactions in its own way.
+        # Accept GTIDs out of order: the logs come from several members, each of which numbers the
+        # transactions in its own way.
+        "gtid_strict_mode": False,
         "gtid_ignore_duplicates": False,
         "event_scheduler": "OFF",  # With DISABLED, the server refuses CREATE EVENT.
         "init_slave": "",
@@ -72,7 +74,8 @@ async def apply(
 
 
 def _start(session: MariadbSession, directory: Path, logs: Sequence[Path], offset: int) -> None:
-    for name in _FILTERS:  # An option could only add to these lists.
+    # Clear the replication filters with SQL, because a command-line option could only add to them.
+    for name in _FILTERS:
         session.query(f"SET GLOBAL replicate_{name} = ''")
     relayed = [str(each.rename(directory / each.name)) for each in logs]
     (directory / _INDEX).write_text("".join(f"{each}\n" for each in relayed))
@@ -87,12 +90,14 @@ def _start(session: MariadbSession, directory: Path, logs: Sequence[Path], offse
 
 def _reset(session: MariadbSession, position: str) -> None:
     session.query("STOP SLAVE")
-    session.query("RESET SLAVE ALL")  # It deletes the logs, and has the next index read.
+    # This deletes the applied relay logs, and makes the next start read their index again.
+    session.query("RESET SLAVE ALL")
     session.query("SET GLOBAL gtid_slave_pos = %s", position)
 
 
 def _has_finished(session: MariadbSession) -> bool:
-    [row] = session.query("SHOW SLAVE STATUS", as_bytes=True)  # An error can quote any bytes.
+    # Read bytes, because an error message can quote data that is not valid text.
+    [row] = session.query("SHOW SLAVE STATUS", as_bytes=True)
     status = dict(zip(session.columns, row, strict=True))
     if status["Slave_SQL_Running"] != b"Yes":
         cause = " ".join(status["Last_SQL_Error"].decode(errors="replace").split())

@@ -109,7 +109,8 @@ class LogArchive:
                 for name in ArchiveEntry.__struct_fields__
                 if (value := snapshot.value(name))
             }
-            with suppress(ValidationError):  # hamgr has not written it.
+            # Skip a snapshot with other tags: hamgr has not written it.
+            with suppress(ValidationError):
                 entries.append(convert(tags | {"id": snapshot.id}, ArchiveEntry, strict=False))
         return SnapshotCatalog(entries)
 
@@ -197,7 +198,9 @@ class LogArchive:
                     entry = replace(entry, start=start[0], size=size, is_final=is_final)
                     await self.store(entry, directory)
                 catalog = SnapshotCatalog([*catalog.entries, entry])
-            until = entry.time if start else 0  # A running backup may need any of the logs.
+            # Record up to when the logs are archived. If none were stored, record 0 to keep them
+            # all: a running backup may need any of them.
+            until = entry.time if start else 0
             await self.query("REPLACE hamgr.archive VALUES (%s, %s)", self.table.checksum, until)
         return catalog, entry
 
@@ -205,11 +208,13 @@ class LogArchive:
         self, catalog: SnapshotCatalog, history: str, end: binlog.LogPosition
     ) -> tuple[str, Path] | None:
         """Return the marker at which the next logs begin, and its file."""
-        # A standalone server, whose changes are in no log, is always followed by a new history.
+        # Continue only the logs of the same history. A new history follows each standalone run of
+        # the server, whose changes are in no log.
         stored = {each.end for each in catalog.entries if each.history == history}
         for name, at in binlog.markers(self.data) if stored else ():
             if name in stored:
-                # The snapshots of one file replace each other, so that a restore needs only one.
+                # Within one log file, begin where the last snapshot began. The new snapshot then
+                # replaces it, and a restore needs only one for each file.
                 last = catalog.logs.get(name)
                 first = binlog.locate(self.data, last.start) if last and not last.is_final else None
                 return (last.start if last and first and first.file == end.file else name), at.file

@@ -54,7 +54,8 @@ def markers(directory: Path) -> Iterator[tuple[str, LogPosition]]:
             found, is_closed = _scan(file, status.st_size, status.st_mtime_ns)
         except FileNotFoundError:  # It has just been purged.
             return
-        # After a crash or a state transfer, the log can lack or repeat a part of the data.
+        # Stop at a file that was not closed, or at a gap in the numbers: after a crash or a state
+        # transfer, the log can lack or repeat a part of the data.
         if following and not (is_closed and _number(file) + 1 == _number(following)):
             return
         yield from ((name, LogPosition(file, offset)) for name, offset in reversed(found))

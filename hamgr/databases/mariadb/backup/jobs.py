@@ -70,14 +70,16 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
         with scratch(archive.settings, "backup") as directory:
             label = await _store_backup(archive, directory, content, progress)
     except ResticError:
-        with suppress(OSError):  # The repository may be full.
+        # The repository may be full, so try to make room for the next run.
+        with suppress(OSError):
             await _expire(archive, content)
         raise
     result = await job.finish_backup(archive.settings.run_directory, label)
     progress("removing expired backups")
     shrinkage = await _expire(archive, content)
     try:
-        async with archive.locked():  # A new snapshot would seem to lack its data.
+        # Block uploads: the check would report a concurrent snapshot as damaged.
+        async with archive.locked():
             await archive.run("check", "--no-lock", "--with-cache", "--quiet", timeout_s=None)
     except ResticError as error:
         remedy = "set another backup.stanza, because new backups would share the damaged data"
@@ -111,7 +113,8 @@ async def _store_backup(
         progress("the schema has changed while a member was joining; copying again")
         await run_blocking(lambda: remove_tree(directory / DATA))
         await asyncio.sleep(_REPEAT_AFTER_S)
-    # The backup includes the logs up to a marker, with which those of any member can continue it.
+    # Include the logs up to a new marker in the backup. All members log that marker, so the logs of
+    # any member can continue the backup from there.
     _, entry = await archive.store_logs(is_final=True)
     start, end = backup_position(directory, archive.data), binlog.locate(archive.data, entry.end)
     if end is None:
@@ -141,7 +144,9 @@ async def copy_safely(archive: LogArchive, copy: Callable[[], Awaitable[None]]) 
     async def was_protected() -> bool:
         if not (was_donor or await archive.query(_DONOR)):
             return True
-        await archive.query(state.HEARTBEAT)  # It waits until a running change has been logged.
+        # Commit once before reading the log: the commit waits until a running schema change has
+        # been logged.
+        await archive.query(state.HEARTBEAT)
         return not await run_blocking(lambda: binlog.has_schema_change(began))
 
     try:
@@ -165,7 +170,9 @@ async def _expire(
         if shrinkage is None:
             since = job.retention_start(archive.table, (each.time for each in catalog.backups), now)
         if expired := [each.id for each in catalog.expired(since, now)]:
-            with suppress(LockedRepository):  # The lock of a failed writer lasts half an hour.
+            # Leave the expiry to a later run if the repository is locked: the lock of a failed
+            # writer lasts half an hour.
+            with suppress(LockedRepository):
                 await run_blocking(lambda: archive.restic.remove(expired))
     return shrinkage
 

@@ -76,19 +76,23 @@ class PrivateServer:
         self.settings = replace(settings, data_directory=data, socket=socket, backup=None)
         self.client = ("mariadb", "--no-defaults", f"--socket={socket}", f"--user={settings.user}")
         own = dict.fromkeys(options.OTHER_DIRECTORIES, data) | {
-            # A starting server deletes the temporary tables that it finds.
+            # Use a separate directory: a starting server deletes the temporary tables that it
+            # finds, which could be those of the real server.
             "tmpdir": str(directory),
             "secure_file_priv": str(directory / _EXPORTS),
             "pid_file": str(directory / "mysqld.pid"),
-            "innodb_buffer_pool_size": "128M",  # The memory is meant for the real server.
+            # Keep the cache small, because the real server needs the node's memory.
+            "innodb_buffer_pool_size": "128M",
             "innodb_flush_log_at_trx_commit": "0",
         }
         off = dict.fromkeys(("wsrep_on", "read_only", "general_log", "slow_query_log"), False)
-        # Other services can have the same user, and keep their secrets beside this one's.
+        # Hide the run directories of all services, not only this one's: others can have the same
+        # user, and keep their secrets there.
         run = settings.run_directory
         real = Path(settings.data_directory)
         hidden = {real, run, *run.parent.glob("hamgr*")}
-        certificates = real.glob("*.pem")  # The server does not start without its TLS files.
+        # Keep the TLS files visible, because the server does not start without them.
+        certificates = real.glob("*.pem")
         self.command = (
             *sandbox.command(directory, sorted(hidden), certificates),
             *(settings.program, *options.offline(self.settings)),
@@ -128,7 +132,8 @@ class LogRecovery:
         progress(f"restoring backup {self._chain[0].label}")
         await self._fetch(self._chain[0], directory)
         await run_blocking((directory / _EXPORTS).mkdir)
-        # The server ignores the signal with which `execute` would end it if this process dies.
+        # Have the kernel kill the server if this process dies. The server ignores the signal that
+        # `execute` uses for that.
         argv = ("setpriv", "--pdeathsig", "KILL", "--", *server.command)
         process = asyncio.create_task(execute(*argv, timeout_s=None, error=program_error))
         try:

@@ -151,7 +151,9 @@ class MariadbBackups(BackupTasks):
     async def _check_access(self) -> None:
         archive = LogArchive(self._server.config)
         await run_blocking(archive.require_logs)
-        if await run_blocking(archive.was_used):  # Otherwise the writer reports what is missing.
+        # Read only a repository that has been used. Before that, the writer reports what is
+        # missing.
+        if await run_blocking(archive.was_used):
             await archive.read()
             if not archive.table.url.scheme:
                 await require_writable(f"{archive.restic.location}/snapshots")
@@ -166,7 +168,7 @@ class MariadbBackups(BackupTasks):
     @property
     def _origin(self) -> Ballot:
         report = self._member.report
-        # A new history gets its ancestors only at the end of the bootstrap.
+        # Ignore the report during a bootstrap: a new history gets its ancestors only at the end.
         if report.server.transactions and report.action is not Action.BOOTSTRAP:
             self._transactions = report.server.transactions
         return Ballot(self._transactions.count(RESTORED), 0)
@@ -179,7 +181,8 @@ class MariadbBackups(BackupTasks):
     async def _inspect(self, task: Task, progress: Progress) -> TaskResult:
         archive = LogArchive(self._server.config)
         catalog, ancestry = await self._read_catalog(archive, task), None
-        with suppress(ServerError):  # A copy needs no running server.
+        # Go on without the ancestry if the server is down: a copy needs no running server.
+        with suppress(ServerError):
             ancestry = await run_blocking(archive.ancestry)
         listed = catalog.backups[-LISTED_MAX:]
         if task.kind is TaskKind.COPY:
@@ -188,7 +191,9 @@ class MariadbBackups(BackupTasks):
         if task.kind is TaskKind.CHECK:
             chain = _choose(catalog, task, ancestry)
             listed = chain[:1]
-            if task.target is None:  # The command shows the end, which must be the chain's.
+            # Report only the chosen chain's period, because the command shows its end as the time
+            # to which it restores.
+            if task.target is None:
                 periods = (Period(min(chain[0].time, chain[-1].time), chain[-1].time),)
             await run_blocking(lambda: require_space(archive.data, listed[0].size))
         return TaskResult(
@@ -223,7 +228,8 @@ class MariadbBackups(BackupTasks):
             await run_blocking(lambda: remove_tree(directory))
             raise
         network = ("--skip_networking=OFF", "--bind_address=127.0.0.1", f"--port={task.port}")
-        # The server ignores SIGINT, so that signal ends the shell, whose end kills the server.
+        # Run the server under a shell, because it ignores SIGINT. That signal ends the shell, and
+        # the kernel then kills the server.
         shell = ("/bin/sh", "-c", 'setpriv --pdeathsig KILL -- "$@" & wait $!', "sh")
         return TaskResult(
             start_command=(*shell, *server.command, *(network if task.serves_app else ())),
@@ -232,7 +238,9 @@ class MariadbBackups(BackupTasks):
         )
 
     async def _restore(self, task: Task, progress: Progress) -> None:
-        if self._origin != task.origin:  # The operation repeats its task for a restarted worker.
+        # If the origin has changed, the data is restored already, and the operation only repeats
+        # its task for a restarted worker. Wait until that data has been copied.
+        if self._origin != task.origin:
             await self._await_copy(progress)
         self._require_ready(task)
         loop = asyncio.get_running_loop()
@@ -264,17 +272,21 @@ class MariadbBackups(BackupTasks):
             await self._release(task)
             if foreign and {*(await archive.read()).logs} - {*catalog.logs}:
                 raise ServerError(OLD_SITE_RUNS)
-            await self._archive_latest(archive)  # A later restore can then undo this one.
-            # With the foreign histories among its ancestors, the data owns the repository.
+            # Archive the last commits first, so that a later restore can undo this one.
+            await self._archive_latest(archive)
+            # List the foreign histories as ancestors of the restored data, so that it counts as the
+            # repository's owner.
             sources = (*foreign, f"{RESTORED}{secrets.token_hex(4)}")
             await install(Staged(directory / DATA, ",".join(f"{each}:1" for each in sources)))
 
     def _keep_accounts(self, restored: MariadbSession) -> None:
         with closing(MariadbSession(self._server.settings)) as present:
             for table in _KEPT_TABLES:
-                # The tables of a backup from before an upgrade have fewer columns.
+                # Copy only the columns that the restored table has: a backup from before an upgrade
+                # has fewer.
                 names = [name for name, *_ in restored.query(f"SHOW COLUMNS FROM {table}")]
-                # No name from the sandbox may become part of a statement for the real server.
+                # Select all columns, and choose among them here: a name from the sandbox is
+                # untrusted, and must not become part of a statement for the real server.
                 for row in present.query(f"SELECT * FROM {table}"):
                     values = dict(zip(map(str.lower, present.columns), row, strict=True))
                     kept = tuple(values[name.lower()] for name in names)
@@ -284,7 +296,8 @@ class MariadbBackups(BackupTasks):
         """Have the member bootstrap the cluster with the staged data (rule M27)."""
         member, server = self._member, self._server
         self._require_ready(task)
-        if self._running[task.id].cancelling():  # The other thread is about to remove the data.
+        # Do not install the data of a cancelled task: the other thread is about to remove it.
+        if self._running[task.id].cancelling():
             raise ServerError("the command was cancelled")
         log.warning("replacing the database with a backup, at an operator's request")
         self._installing, server.staged = task.id, staged
@@ -292,7 +305,9 @@ class MariadbBackups(BackupTasks):
         progress("restarting the cluster with the restored data")
         while member.report.is_restoring or member.report.action is Action.BOOTSTRAP:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
-        async with self._acting:  # An interrupted step may still be moving the files.
+        # Take the lock before reading the result: an interrupted step may still be moving the
+        # files.
+        async with self._acting:
             is_installed, server.staged = server.staged is None, None
         if not is_installed:
             raise ServerError(

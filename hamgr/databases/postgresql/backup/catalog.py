@@ -211,7 +211,8 @@ class Catalog:
                 await self._read_owners()
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}
-        self._lineages = {1: self._lineages[1]}  # A history file can be overwritten.
+        # Forget the cached lineages, because a history file can have been overwritten.
+        self._lineages = {1: self._lineages[1]}
         self._newest_history = max(self.timelines)
         await self._omit_copies()
         for directory in _DIRECTORY.findall(text) if since else ():
@@ -289,7 +290,9 @@ class Catalog:
 
         async def candidates(along: Lineage | None = None) -> list[Chain]:
             chains = await self.chains(state, along)
-            if label:  # The limit is an estimate, so the operator may try beyond it.
+            # Lift the limit of a backup that the operator names: it is only an estimate, and a
+            # recovery beyond it may work.
+            if label:
                 chains = [c._replace(limit=math.inf) for c in chains if c.backup.label == label]
             return chains
 

@@ -54,7 +54,8 @@ async def count_rows(conninfo: str) -> dict[str, int]:
     counts = {}
     for (name,) in databases:
         with closing(PostgresqlSession(make_conninfo(conninfo, dbname=name))) as session:
-            with suppress(ServerError):  # The estimates of autovacuum then remain.
+            # If ANALYZE fails or takes too long, use the estimates that autovacuum has left.
+            with suppress(ServerError):
                 await session.query(f"SET statement_timeout = '{_ANALYZE_S}s'")
                 await session.query("ANALYZE (SKIP_LOCKED)", timeout_s=None)
             [(rows,)] = await session.query(_ROWS, timeout_s=_QUERY_S)
@@ -97,7 +98,8 @@ async def discard_future(repository: Repository, backups: Sequence[BackupInfo], 
     labels = [each.label for each in backups if is_future(each.timestamp.start, now)]
     history = f"backup/{repository.stanza}/backup.history"
     try:
-        # pgBackRest also compares a new backup's time with its records of deleted backups.
+        # Remove these backups from pgBackRest's history too: it also compares a new backup's time
+        # with its records of deleted backups.
         for path in (await execute(*repository.command, "repo-ls", "--recurse", history)).split():
             if PurePosixPath(path).name.partition(".")[0] in labels:
                 await execute(*repository.command, "repo-rm", f"{history}/{path}")

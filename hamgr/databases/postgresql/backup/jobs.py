@@ -70,7 +70,8 @@ async def back_up(
     shrinkage = retention.find_shrinkage((each.content for each in counts), retention.ROW_UNIT)
     start = -math.inf
     if shrinkage is None:
-        # The counts also have the days whose backups the option `retention-diff` has removed.
+        # Include the times of the counts: they also cover the days whose backups the option
+        # `retention-diff` has removed.
         times = [*(each.timestamp.stop for each in backups), *(each.time for each in counts)]
         start = job.retention_start(repository.settings, times, now)
     label = await _store_backup(files, stanza, arguments, start, progress)
@@ -118,8 +119,8 @@ async def _store_backup(
     kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"
     kept = expiry.fulls_to_keep(stanza.backup if stanza else [], damaged, start, time.time())
     kept_after = min(kept + 1, KEEP_ALL) if kind == "full" else kept
-    # pgBackRest expires only after a backup, for which a full repository has no room. It would
-    # also remove an intact backup in favour of a damaged one.
+    # Expire first to make room, because pgBackRest by itself expires only after a backup. Do not if
+    # a backup is damaged: expiry might keep only that one.
     expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
     if expire_first:
         with suppress(ProgramError):
@@ -128,7 +129,8 @@ async def _store_backup(
             )
     try:
         await execute(
-            # File times differ between the members, so only checksums show what has changed.
+            # Compare checksums (--delta): file times differ between the members, so they do not
+            # show what has changed since another member's backup.
             *(*repository.command, "backup", f"--type={kind}", "--start-fast", "--delta"),
             f"--repo1-retention-full={kept_after}",
             "--log-level-console=detail",

@@ -97,7 +97,8 @@ class BackupMonitor(ArchiveMonitor):
 
     async def _verify(self, note: str) -> None:
         try:
-            if note:  # The number of the gap that the backup closes
+            # The note of a finished backup is the number of the gap that it closes.
+            if note:
                 self._state.merge({keys.CLOSED_GAP: int(note)})
             with closing(PostgresqlSession(self._files.local_conninfo)) as session:
                 await self._round(session)
@@ -117,7 +118,8 @@ class BackupMonitor(ArchiveMonitor):
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
         if self._begins_history(catalog, primary):
-            # While no commit is possible, the former version can return and need the stanza (R15).
+            # Upgrade the stanza only once commits are possible. Until then, the former version can
+            # return, and would need the stanza as it is (rule R15).
             while files.role.sync_replicas == SyncReplicas(()):  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
             await execute(*repository.command, "stanza-upgrade")
@@ -148,7 +150,8 @@ class BackupMonitor(ArchiveMonitor):
         await catalog.refresh("" if has_copied else self._verified_file)
         await self.tablespaces.check(session)
         chains, stray = await catalog.chains(self._state), await catalog.stray()
-        # A recovery without a target leaves a history like that of a promotion.
+        # Let the operator judge a stray timeline: a recovery without a target leaves a history that
+        # cannot be told from that of a promotion.
         error = stray and f"{await catalog.describe_fork(stray)}; {ignore_advice(stray)}"
         self._conclude(chains, primary, archived)
         if error:
@@ -221,7 +224,8 @@ class BackupMonitor(ArchiveMonitor):
         return Primary(system % 2**64, lineage, int(offset), size)
 
     async def _read_catalog(self, repository: Repository) -> Catalog:
-        with suppress(ProgramError):  # The next command explains the failure better.
+        # Ignore a failure of this repair: the next command fails too, with a clearer message.
+        with suppress(ProgramError):
             if self._error and await repository.restore_archive_info():
                 log.warning("restored the deleted archive.info; check the lifecycle rules")
         stanza, catalog = await repository.read_stanza(), self._catalog
@@ -260,7 +264,8 @@ class BackupMonitor(ArchiveMonitor):
             return archived.last_restore > own.last_restore
         if self.has_used(catalog.repository) or not catalog.segments:
             return False
-        # Machines from one image can share a system identifier.
+        # Machines from one image can share a system identifier, so also check that the newest
+        # archived WAL file belongs to this server's history.
         newest, size = max(catalog.segments), primary.segment_bytes
         offset = wal_file_offset(newest, size)
         return offset + size > primary.offset or own.file_at(offset, size) != newest

@@ -19,13 +19,15 @@ class TablespaceWatch:
     async def check(self, session: PostgresqlSession) -> None:
         """Record a creation since the last check on any primary. Raises ServerError or OSError."""
         state, began = self._state, int(time.time())
-        # A recovery to `began` stops at this commit, and so before any later creation.
+        # Commit a transaction. A recovery to `began` stops at this commit, and so never replays the
+        # creation of a later tablespace.
         await session.query("SELECT pg_current_xact_id()::text")
         changed_at, oids = seen = await run_blocking(self._read)
         before = self._seen or seen
         self._seen = seen
         newest = max(oids, default=1)
-        # The directory's time also reveals a tablespace that has been dropped again.
+        # Compare the directory's time too: it reveals a tablespace that was created and dropped
+        # between two checks.
         has_changed = changed_at != before[0] and not oids < before[1]
         if is_new := has_changed or newest > state[TABLESPACE] > 0:
             state.merge({f"{CREATION}:{state[CHECKED]}": int(time.time()) + 1})

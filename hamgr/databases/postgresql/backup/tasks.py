@@ -57,7 +57,8 @@ class PostgresBackups:
     async def execute(self, task: Task, progress: Progress) -> TaskResult:
         """Execute a task that leaves the database alone. Raises ServerError or OSError."""
         if task.kind is TaskKind.COPY:
-            # The copy's disk may hang, which must not delay the observation of the database.
+            # Use a separate thread: the copy's disk may hang, which must not delay the observation
+            # of the database.
             self._copy_thread = self._copy_thread or ServerThread()
             return await self._copy_thread.run(self._copy(task, progress))
         if task.kind is TaskKind.IGNORE:
@@ -103,7 +104,8 @@ class PostgresBackups:
                 await release()
                 if is_foreign:
                     await self._require_unchanged(catalog)
-                await self._archive_latest()  # A later restore can then undo this one.
+                # Archive the last commits first, so that a later restore can undo this one.
+                await self._archive_latest()
                 control = await programs.ControlData.read(recovery.catalog.programs, layout.staging)
                 return control.timeline
             except BaseException:
@@ -145,7 +147,8 @@ class PostgresBackups:
             raise ServerError(f"timeline {number} is not in the repository, or is already ignored")
         lineage = await catalog.lineage(number)
         local = await run_blocking(lambda: Lineage.read(self._layout.data / WAL, number))
-        # Only the cluster that has used the repository can know that another site was a test.
+        # Only a cluster that has used the repository may ignore the newest timeline against its
+        # recorded owner: no other can know that the site which wrote it was a test.
         may_overrule = self._monitor.has_used(catalog.repository) and number == max(
             catalog.timelines
         )
@@ -165,7 +168,9 @@ class PostgresBackups:
     async def _read_catalog(self, task: Task) -> Catalog:
         repository = self._files.repository()
         if task.target is not None and 0 < (early_s := int(task.target) + 1 - time.time()) <= 1:
-            await asyncio.sleep(early_s)  # A period ends at a whole second.
+            # Wait until the target's second is over: a recoverable period ends at a whole second,
+            # and would not contain the target yet.
+            await asyncio.sleep(early_s)
         is_recent = task.kind is TaskKind.RESTORE and not self._monitor.has_archived(task.target)
         if is_recent or task.kind in (TaskKind.LIST, TaskKind.CHECK):
             await self._archive_latest()
@@ -214,7 +219,8 @@ class PostgresBackups:
         version = int(recovery.catalog.stanza.db[-1].version)
 
         def plan() -> dict[str, Path]:
-            # pgBackRest reports only the total, so the present sizes of tablespaces stand in.
+            # Estimate each tablespace by its present size: pgBackRest reports only a backup's
+            # total.
             own = volumes.linked(layout.data)
             sizes = {link: volumes.size(own[link]) for link in tablespaces if link in own}
             is_known = len(sizes) == len(tablespaces)
@@ -251,7 +257,9 @@ class PostgresBackups:
         except BaseException:
             await run_blocking(lambda: recoveries.remove_tree(directory))
             raise
-        with suppress(FileNotFoundError):  # With this file, a start by hand might archive.
+        # Set production's configuration aside: with it, a copy that is started by hand might
+        # archive into production's repository.
+        with suppress(FileNotFoundError):
             (data / "postgresql.conf").rename(data / "postgresql.conf.restored")
         sockets = directory if task.serves_app else layout.sockets
         address = {"port": task.port, "unix_socket_directories": sockets}

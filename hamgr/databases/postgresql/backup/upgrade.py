@@ -46,7 +46,8 @@ class Conversion:
         self._version, self._programs = version, DEBIAN_PROGRAMS / str(version) / "bin"
         self._old, self._new = files.layout.sibling(rebuild.UNCONVERTED), files.layout.staging
         self._parameters: dict[str, object] = {**ISOLATED, "wal_log_hints": "on", "fsync": "off"}
-        self._parameters["max_connections"] = 10  # The next start takes this as a minimum.
+        # Keep this low, because the next start takes the recorded value as a minimum.
+        self._parameters["max_connections"] = 10
         self._wal_directory: Path | None = None
 
     async def check(self) -> None:
@@ -118,12 +119,13 @@ class Conversion:
         first = control.location("Latest checkpoint's REDO location") // size * size
         names = await run_blocking(lambda: segments.written(layout.data / WAL))
         wal = [layout.data / WAL / each for each in names if wal_file_offset(each, size) >= first]
-        wal += (layout.data / WAL).glob("*.history")  # A file can begin on an earlier timeline.
+        # Copy the history files too, because a WAL file can begin on an earlier timeline.
+        wal += (layout.data / WAL).glob("*.history")
         omitted = (WAL, "pg_replslot", "log", "lost+found")
         entries = [each for each in layout.data.iterdir() if each.name not in omitted]
         for directory in (old, old / WAL, old / "pg_replslot"):
             make_directory(directory)
-        # Through a link, the servers would change the original.
+        # Copy the targets of links (-L): through a link, the servers would change the original.
         for sources, target in ((entries, old), (wal, old / WAL)):
             await run("cp", "-RL", "--reflink=auto", "--preserve=mode", *sources, target)
 
@@ -160,7 +162,8 @@ class Conversion:
             finally:
                 await self._abort(layout.bin, old)
                 await self._abort(self._programs, new)
-        # pg_upgrade returns to timeline 1, whose names the archive and the members have used.
+        # Move to a new timeline. pg_upgrade returns to timeline 1, whose file names the archive and
+        # the members have already used.
         await run(self._programs / "pg_resetwal", "-l", f"{timeline:08X}{1:016X}", new)
         write_file(new / WAL / history_name(timeline), b"1\t0/1\tpg_upgrade\n")
         self._progress("rebuilding indexes and statistics")
