@@ -437,7 +437,7 @@ class Agent:
             if name not in in_place:
                 await self._disk.call(
                     f"clear the maintenance state of {name}",
-                    partial(store.save_maintenance, name, 0, False),
+                    partial(store.save_maintenance, name, 0, on=False),
                 )
         return in_place
 

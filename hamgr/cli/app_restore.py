@@ -74,8 +74,14 @@ def restore(
     with app_changes(options["run_dir"]) as cluster, reported_errors():
         config = cluster.applied()[1]
         app = installed(config, name)
-        keys = ("to", "accept_version", "database_only", "old_site_down", "backup")
-        procedure = RestoreApp(app.name, *map(options.pop, keys))
+        procedure = RestoreApp(
+            app.name,
+            target=options.pop("to"),
+            accepts_version=options.pop("accept_version"),
+            database_only=options.pop("database_only"),
+            is_old_site_down=options.pop("old_site_down"),
+            backup=options.pop("backup"),
+        )
         if copy:
             _start_copy(
                 procedure, port or COPY_PORT, hostname, options["run_dir"], options["as_json"]

@@ -292,7 +292,7 @@ class AsyncDriver(Driver[SettingsT]):
     async def _execute_with_timeout(self, effect: RunService) -> ActionResult:
         service = self.services.get((effect.group, effect.service))
         if service is None:
-            return ActionResult(False, reason="the service is not configured")
+            return ActionResult(ok=False, reason="the service is not configured")
         seconds = effect.timeout / SECOND
         try:
             async with asyncio.timeout(seconds) as timeout:
@@ -301,7 +301,7 @@ class AsyncDriver(Driver[SettingsT]):
         except TimeoutError:
             parts = (f"no answer in {seconds:g} s", self.describe_timeout(effect))
             reason = ": ".join(filter(None, parts))
-            return ActionResult(False, self.state_after_timeout(effect), reason)
+            return ActionResult(ok=False, state=self.state_after_timeout(effect), reason=reason)
         finally:
             self._timeouts.pop(effect.run, None)
 
@@ -315,7 +315,7 @@ class AsyncDriver(Driver[SettingsT]):
         del self._tasks[effect.run]
         abort_reason = self._abort_reasons.pop(effect.run, CANCELLED)
         if task.cancelled():
-            self.finish(effect, ActionResult(False, reason=abort_reason))
+            self.finish(effect, ActionResult(ok=False, reason=abort_reason))
         elif error := task.exception():
             self.finish(effect, internal_error(effect, error))
         else:
@@ -334,4 +334,4 @@ def internal_error(effect: RunService, error: BaseException) -> ActionResult:
         effect.group,
         exc_info=error,
     )
-    return ActionResult(False, reason=f"internal driver error: {error!r}")
+    return ActionResult(ok=False, reason=f"internal driver error: {error!r}")

@@ -144,7 +144,7 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
         service = self.services.get((effect.group, effect.service))
         command = None if service is None else _command(service, effect.action)
         if service is None or command is None:
-            asyncio.get_running_loop().call_soon(self.finish, effect, ActionResult(True))
+            asyncio.get_running_loop().call_soon(self.finish, effect, ActionResult(ok=True))
             return
         secrets = {
             f"HAMGR_SECRET_{name.upper()}": value

@@ -19,4 +19,4 @@ class PlaceholderDriver(AsyncDriver[PlaceholderSettings]):
 
     async def execute(self, service: ServiceConfig[Any], effect: RunService) -> ActionResult:
         """Fail, leaving the state of the service unknown."""
-        return ActionResult(False, reason=service.settings.error)
+        return ActionResult(ok=False, reason=service.settings.error)

@@ -133,23 +133,23 @@ class MountDriver(AsyncDriver[MountT]):
             test = self._states[service.key].test
             if test is None or test.done():
                 self._end_writers(service.key)
-            return ActionResult(True, ObservedState.STOPPED)
+            return ActionResult(ok=True, state=ObservedState.STOPPED)
         if effect.action is ServiceAction.PROBE:
             is_started = marker.exists() and await is_mounted(service.settings.path)
             return ActionResult(
-                True, ObservedState.STARTED if is_started else ObservedState.STOPPED
+                ok=True, state=ObservedState.STARTED if is_started else ObservedState.STOPPED
             )
         if effect.action is ServiceAction.START:
             if refusal := await self._start(service):
-                return ActionResult(False, ObservedState.STOPPED, refusal)
+                return ActionResult(ok=False, state=ObservedState.STOPPED, reason=refusal)
             marker.parent.mkdir(exist_ok=True)
             marker.touch()
         else:
             # A hung or full file system affects all nodes, so a restart would stop them all.
             result = await self._examine(service, effect.timeout / SECOND / 2)
             if result is not None and result.needs_mount:
-                return ActionResult(False, ObservedState.FAILED, result.error)
-        return ActionResult(True, ObservedState.STARTED)
+                return ActionResult(ok=False, state=ObservedState.FAILED, reason=result.error)
+        return ActionResult(ok=True, state=ObservedState.STARTED)
 
     def describe_timeout(self, effect: RunService) -> str:
         """Return why the file system cannot be used."""

@@ -84,7 +84,9 @@ class ActionDeadlines:
             return False
         elif isinstance(effect, fx.CancelService) and effect.run in self._pending:
             cancelled = self._pending[effect.run]
-            self._pending[effect.run] = _Pending(cancelled.action, cancelled.deadline, True)
+            self._pending[effect.run] = _Pending(
+                cancelled.action, cancelled.deadline, is_cancelled=True
+            )
         elif isinstance(effect, fx.RunDevice):
             # A device runs one action at a time, so the timeout counts from the end of its queue.
             queue = [

@@ -206,7 +206,12 @@ def must_stop_nonexclusive(
     plan = view.planned.get(spec.name, UNPLANNED)
     # The replicas must receive all that the primary writes before it stops (rule 34.3).
     if plan.stop is not None and not plan.grants:
-        return not (spec.clone and _has_active_dependent(spec, groups, view, False, shutting_down))
+        return not (
+            spec.clone
+            and _has_active_dependent(
+                spec, groups, view, is_draining=False, shutting_down=shutting_down
+            )
+        )
     is_draining = shutting_down or view.is_standby()
     if not spec.clone:
         return is_draining

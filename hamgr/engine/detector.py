@@ -375,7 +375,7 @@ class FailureDetector:
 
     def _restart_timeout(self, peer: Peer, heartbeat: Heartbeat, now: Instant) -> None:
         peer.last_seen_at = peer.silent_since = now
-        peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, False)
+        peer.echo = Echo(heartbeat.incarnation, heartbeat.generation, heartbeat.sent, acked=False)
         peer.suspect_at = now + self._timeout_for(heartbeat)
 
     def _timeout_for(self, heartbeat: Heartbeat) -> Duration:

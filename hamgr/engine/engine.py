@@ -414,7 +414,7 @@ class Engine:
         effects = self.controller.act(now, bool(self.stopping))
         if self._stop_request and not (self.stopping or self.controller.is_preparing_shutdown()):
             self._begin_shutdown(now)
-            effects += self.controller.act(now, True)
+            effects += self.controller.act(now, shutting_down=True)
         return effects
 
     def _plan(self, now: Instant, effects: list[fx.Effect]) -> None:
@@ -700,7 +700,7 @@ class Engine:
         else:
             return
         self.lease_manager.stopped()
-        effects += self.controller.act(now, False)
+        effects += self.controller.act(now, shutting_down=False)
 
     def _end_incarnation(self, effects: list[fx.Effect]) -> None:
         self._ended = True

@@ -165,7 +165,9 @@ def request_for_strays(
             reason = Code.STOP_FAILED_THERE(group=group, cause=report.reason)
             # The target may have the same reason to fence this node for another group (13.14).
             delay = STOP_RETRY + _stop_failure_delay(node, view, now, own_stop_failed=True)
-            intents.setdefault(node, FenceIntent(heartbeat.lease_id, True, reason, delay))
+            intents.setdefault(
+                node, FenceIntent(heartbeat.lease_id, is_first=True, reason=reason, delay=delay)
+            )
 
 
 def _stop_failure_delay(

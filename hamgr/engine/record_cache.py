@@ -251,7 +251,7 @@ class RecordCache:
         if known is not None and version <= known.version:
             return Applied()
         self.members[node] = KnownMember(record, version, now)
-        return Applied(True, record)
+        return Applied(changed=True, accepted=record)
 
     def _apply_request(self, name: str, record: rec.Record | None, version: int) -> Applied:
         assert record is None or isinstance(record, rec.Request)
@@ -262,7 +262,7 @@ class RecordCache:
             return Applied()
         # The path determines the ID. An operator's script may have written another into the record.
         self.requests[name] = (replace(record, id=name), version)
-        return Applied(True, record)
+        return Applied(changed=True, accepted=record)
 
 
 def _unsafe(plan: rec.Plan | None) -> Reason | None:

@@ -347,7 +347,7 @@ _LARGEST = 2**63 - 1
 _NUMBER = 2**31
 """An upper bound for incarnations, generations and revisions."""
 _ENCODER = msgspec.msgpack.Encoder()
-_RECEIPTS = (Echo(_NUMBER, _NUMBER, _LARGEST, True), Handshake(_NUMBER, _LARGEST))
+_RECEIPTS = (Echo(_NUMBER, _NUMBER, _LARGEST, acked=True), Handshake(_NUMBER, _LARGEST))
 RECIPIENT_BYTES = len(_ENCODER.encode(_RECEIPTS)) + 4 * 5 + 3 * 4 + 8
 """The maximum size of the fields that are filled in after fragmentation: echo, handshake, sequence
 number, send time, three fragment fields and three list lengths.
@@ -387,7 +387,8 @@ def fixed_bytes(nodes: Iterable[NodeName]) -> int:
         time=_LARGEST,
         fallback=_NUMBER,
         fences=tuple(
-            FenceReport(name, _NUMBER, _NUMBER, True, True) for name in names[:FENCES_MAX]
+            FenceReport(name, _NUMBER, _NUMBER, confirmed=True, in_progress=True)
+            for name in names[:FENCES_MAX]
         ),
     )
     return size(worst) + RECIPIENT_BYTES + _excess(names)

@@ -37,8 +37,14 @@ _ENDPOINT: dict[str, Any] = {
     "status_code": 200,
     "raises": [NotAuthorizedException, PermissionDeniedException, ServiceUnavailableException],
     "responses": {
-        202: ResponseSpec(OperationResult, False, "No result yet; the action may still happen."),
-        409: ResponseSpec(OperationResult, False, "The leader refused the action."),
+        202: ResponseSpec(
+            OperationResult,
+            generate_examples=False,
+            description="No result yet; the action may still happen.",
+        ),
+        409: ResponseSpec(
+            OperationResult, generate_examples=False, description="The leader refused the action."
+        ),
     },
 }
 

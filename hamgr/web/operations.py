@@ -73,8 +73,14 @@ def operation_handlers(
 ) -> list[HTTPRouteHandler]:
     """Return the endpoints. `forward` takes the request and fields of an `ActionCommand`."""
     responses = {
-        202: ResponseSpec(OperationReport, False, "No result yet; see /api/v1/operations."),
-        409: ResponseSpec(OperationReport, False, "Refused, failed or cancelled."),
+        202: ResponseSpec(
+            OperationReport,
+            generate_examples=False,
+            description="No result yet; see /api/v1/operations.",
+        ),
+        409: ResponseSpec(
+            OperationReport, generate_examples=False, description="Refused, failed or cancelled."
+        ),
     }
     endpoint: dict[str, Any] = {"status_code": 200, "raises": raises, "responses": responses}
 

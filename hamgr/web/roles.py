@@ -19,7 +19,11 @@ from hamgr.web.monitoring.source import AgentSource
 _ENDPOINT: dict[str, Any] = {
     "http_method": ["GET", "HEAD", "OPTIONS"],  # HAProxy's default check is OPTIONS.
     "raises": [NotFoundException],
-    "responses": {503: ResponseSpec(Role, False, "The node should receive no such traffic.")},
+    "responses": {
+        503: ResponseSpec(
+            Role, generate_examples=False, description="The node should receive no such traffic."
+        )
+    },
     "tags": ["roles"],
 }
 

@@ -85,7 +85,7 @@ class Devices:
                 if device is None
                 else f"fence device {effect.device} is not configured for {effect.node}"
             )
-            loop.call_soon(self._answer, effect, False, reason)
+            loop.call_soon(partial(self._answer, effect, ok=False, reason=reason))
             return
         delay = effect.delay + random.randint(0, effect.delay_max)
         if not delay:
@@ -123,7 +123,7 @@ class Devices:
             dropped += (request.effect for request in queue)
             queue.clear()
         for effect in dropped:
-            self._answer(effect, False, ABORTED)
+            self._answer(effect, ok=False, reason=ABORTED)
         for number in tuple(self._command_ids.values()):
             self._runs.cancel(number)
 

@@ -167,5 +167,5 @@ def _locate(vip: GroupVip, state: NetworkState, copies: Iterable[InterfaceAddres
             nic = state.nics.get(nic.lower, nic)
         could_be_here = copy.is_marked or (chosen is None and not nic.is_loopback)
         if nic is chosen or (vip.interface is None and could_be_here):
-            return VipLocation(nic.name, True, copy.lifetime_s)
-    return VipLocation(chosen.name if chosen else "", False)
+            return VipLocation(nic.name, present=True, lifetime_s=copy.lifetime_s)
+    return VipLocation(chosen.name if chosen else "", present=False)

@@ -127,7 +127,7 @@ class Kernel:
 def _add_result(steps: Steps, results: list[int]) -> AddResult:
     first_route = len(steps.links) + len(steps.addresses)
     if not steps.routes and not any(results):
-        return AddResult("", False, ())
+        return AddResult("", only_routes_failed=False, new_routes=())
     ordered: list[NetlinkStep] = [step for part in steps for step in part]
     new_routes = tuple(
         step.label
@@ -138,7 +138,7 @@ def _add_result(steps: Steps, results: list[int]) -> AddResult:
         if result and (at < first_route or result != errno.EEXIST):
             error = f"cannot add {ordered[at].label}: {os.strerror(result)}"
             return AddResult(error, at >= first_route, new_routes)
-    return AddResult("", False, new_routes)
+    return AddResult("", only_routes_failed=False, new_routes=new_routes)
 
 
 def _protect_secondaries(ifindex: int) -> None:

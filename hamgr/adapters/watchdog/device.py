@@ -65,7 +65,7 @@ class KernelDevice:
     def set_timeout(self, seconds: int) -> int:
         """Set the timeout, and return the granted seconds, which the driver may have rounded."""
         granted = array.array("i", [seconds])
-        fcntl.ioctl(self._fd, _WDIOC_SETTIMEOUT, granted, True)
+        fcntl.ioctl(self._fd, _WDIOC_SETTIMEOUT, granted)
         return granted[0]
 
     def feed(self) -> None:

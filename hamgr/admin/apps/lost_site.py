@@ -165,7 +165,9 @@ class AppRecovery(AppChanges):
             state = structs.replace(state, stage=present.stage)
         tree: Any = tomlkit.parse(without_stored(text))
         for path, table in lost.tables(hosts_of(old)).items():
-            parent = tree.setdefault(path[0], tomlkit.table(True)) if path[1:] else tree
+            parent = (
+                tree.setdefault(path[0], tomlkit.table(is_super_table=True)) if path[1:] else tree
+            )
             if path[1:] or path[0] not in tree:
                 parent[path[-1]] = table
         text = with_keys(tomlkit.dumps(tree), ("app", name), keys)

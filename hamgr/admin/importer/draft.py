@@ -107,7 +107,7 @@ class ConfigDraft:
             text = f"the input has no address for it; use --node {entry.name}=ADDRESS"
             self.notes.add(location, Kind.MISSING, f"node {entry.name}", text)
         if entry.witness:
-            node.set("witness", True)
+            node.set("witness", value=True)
         return node
 
     def split_secrets(
@@ -170,7 +170,7 @@ class ConfigDraft:
     def _limit_voters(self) -> None:
         ranked = sorted(self.nodes.values(), key=lambda node: "witness" not in node.values)
         for node in ranked[VOTERS_MAX:]:
-            node.set("voter", False, f"at most {VOTERS_MAX} nodes can vote")
+            node.set("voter", value=False, comment=f"at most {VOTERS_MAX} nodes can vote")
 
     def _format(self, servers: Sequence[str]) -> str:
         name = self.options.name or unique_name(self.name or "main", ())

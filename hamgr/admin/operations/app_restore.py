@@ -202,7 +202,13 @@ class RestoreApp(Procedure, frozen=True):
     def _choose(self, run: OperationAttempt) -> str:
         place = (*self.database(run.inputs()), self._member(run), secrets.token_hex(8))
         origin = RestoreDatabase(*place).present_origin(run)
-        chosen = RestoreDatabase(*place, self.target, origin, self.is_old_site_down, self.backup)
+        chosen = RestoreDatabase(
+            *place,
+            target=self.target,
+            origin=origin,
+            is_old_site_down=self.is_old_site_down,
+            backup=self.backup,
+        )
         return json.encode(chosen).decode()
 
     def _member(self, run: OperationAttempt) -> NodeName:

@@ -70,7 +70,7 @@ class PendingRestarts:
             self.facts = RestartFacts(error="the agent has just started")
         self.operation: Callable[[], Request | None] = lambda: None
         """Returns the operation in progress."""
-        self._report = SearchResult({}, "", False)
+        self._report = SearchResult({}, "", has_unconfigured_packages=False)
         self._packages: tuple[int, bool] | None = None
         self._examined: object = None
         self._examine_at = self._quiet_at = self._trigger_at = 0.0

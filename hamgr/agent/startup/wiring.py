@@ -571,7 +571,7 @@ class _Diagnostics:
             )
             for name, group in adapters.config.group.items()
             for vip in group.vips
-            for status in [statuses.get(local_vip(vip, self._node), VipLocation("", False))]
+            for status in [statuses.get(local_vip(vip, self._node), VipLocation("", present=False))]
         )
 
     def status(self) -> AdapterStatus:

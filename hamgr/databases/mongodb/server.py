@@ -383,7 +383,7 @@ class MongodbServer(OnlineJoinServer):
         """Let the server connect to the other members."""
         starts = self._starts
         if self._may_be_blocked and len(self.config.policy.members) > 1:
-            await self._unit.block_peers(False)
+            await self._unit.block_peers(is_blocked=False)
             self._may_be_blocked = starts != self._starts
 
     def _set_frozen(self, must_abstain: bool) -> None:
@@ -451,7 +451,7 @@ class MongodbServer(OnlineJoinServer):
         if len(self.config.policy.members) > 1:
             # No option starts a server frozen, so it must not ask for votes before `abstain`.
             self._starts, self._may_be_blocked = self._starts + 1, True
-            await self._unit.block_peers(True)
+            await self._unit.block_peers(is_blocked=True)
         await self.launch(arguments)
 
     def _prepare_start(self) -> list[str]:

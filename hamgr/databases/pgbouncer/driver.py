@@ -176,7 +176,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         if effect.action is ServiceAction.STOP:
             grace_s = min(service.settings.drain_timeout / SECOND, timeout_s / 2)
             await processes.force_stop(self._unit(service), grace_s)
-            return ActionResult(True, ObservedState.STOPPED)
+            return ActionResult(ok=True, state=ObservedState.STOPPED)
         if effect.action is not ServiceAction.START and not self._is_running(service):
             return ActionResult(not is_monitor, ObservedState.STOPPED, "pgbouncer is not running")
         try:
@@ -185,11 +185,11 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
                     service, _ACTIONS[effect.action], timeout_s / 2 if is_monitor else timeout_s
                 )
         except RequestFailedError as error:
-            return ActionResult(False, ObservedState.FAILED, str(error))
+            return ActionResult(ok=False, state=ObservedState.FAILED, reason=str(error))
         except WorkerError as error:
             # A pooler works without its worker, so the loss of a worker must not restart it.
             return ActionResult(is_monitor, reason=str(error))
-        return ActionResult(True, ObservedState.STARTED)
+        return ActionResult(ok=True, state=ObservedState.STARTED)
 
     async def quiesce(self, service: Service, group: QuiescedGroup, within_s: float) -> str | None:
         """Pause the pooler until the database is up again. Raises WorkerError."""

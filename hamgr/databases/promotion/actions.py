@@ -42,17 +42,17 @@ def poll(member: Member, run: RunService, now: Instant) -> Result | None:
         return None
     match run.action:
         case ServiceAction.PROBE:
-            return Result(True, _found(member))
+            return Result(ok=True, state=_found(member))
         case ServiceAction.MONITOR:
             return _monitor(member, run, now)
         case ServiceAction.PROMOTE if member.goal is not Goal.PRIMARY:
-            return Result(False, _after_refusal(member), member.failure or "")
+            return Result(ok=False, state=_after_refusal(member), reason=member.failure or "")
         case ServiceAction.PROMOTE:
-            return Result(True) if member.is_serving else None
+            return Result(ok=True) if member.is_serving else None
         case ServiceAction.STOP:
-            return Result(True) if member.is_stopped else None
+            return Result(ok=True) if member.is_stopped else None
         case _:
-            return Result(True) if member.is_demoted or member.is_suspended else None
+            return Result(ok=True) if member.is_demoted or member.is_suspended else None
 
 
 def abort(member: Member, run: RunService) -> None:
@@ -109,19 +109,21 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     # A monitor directly after a recovery would count the former server's fault again.
     is_same_server = seen.ignores_connections and not member.is_killed
     if is_same_server and silent_since is not None and now - silent_since >= run.timeout // 2:
-        silent = Result(False, ObservedState.FAILED, LOGIN_FAILS)
+        silent = Result(ok=False, state=ObservedState.FAILED, reason=LOGIN_FAILS)
     if not run.active:
         if member.goal is Goal.UNKNOWN:
             member.run_as_replica()
-        return silent or Result(True, ObservedState.STARTED)
+        return silent or Result(ok=True, state=ObservedState.STARTED)
     if member.goal is Goal.UNKNOWN and (seen.ready or not seen.running):
         member.resume_as_primary()
     if member.goal not in (Goal.UNKNOWN, Goal.PRIMARY):
-        return Result(False, ObservedState.FAILED, member.failure or "")
+        return Result(ok=False, state=ObservedState.FAILED, reason=member.failure or "")
     if member.is_restoring:
-        return Result(True, ObservedState.PROMOTED)
+        return Result(ok=True, state=ObservedState.PROMOTED)
     if member.is_primary and member.flush.is_stalled:
-        return Result(True, ObservedState.PROMOTED)  # Rule R12 decides whether a move can help.
+        return Result(
+            ok=True, state=ObservedState.PROMOTED
+        )  # Rule R12 decides whether a move can help.
     if seen.ready or member.is_restarting:
-        return Result(True, ObservedState.PROMOTED)
+        return Result(ok=True, state=ObservedState.PROMOTED)
     return silent

@@ -170,7 +170,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         result = await self._execute(service, effect)
         is_promoted = result.ok and effect.action is ServiceAction.PROMOTE
         if is_promoted and self.suspendable and (error := await self._hold(service).end()):
-            return ActionResult(False, reason=error)
+            return ActionResult(ok=False, reason=error)
         return result
 
     async def _suspend(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
@@ -213,7 +213,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         if result.ok and not (is_stop and survivors(unit.cgroup)):
             return result
         if self.self_electing and not is_stop:
-            return ActionResult(True)  # A demotion leaves such a server as it is (rule 30).
+            return ActionResult(ok=True)  # A demotion leaves such a server as it is (rule 30).
         cause = result.reason or "the worker has left processes running"
         return await self._stop_without_worker(service, effect, cause)
 
@@ -270,7 +270,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         if not (effect.active or worker.is_responsive):
             if service.key not in self._statuses:
                 self.report_score(service.key, -1, str(error))
-            return ActionResult(True)  # The next worker starts the replica if that is necessary.
+            return ActionResult(ok=True)  # The next worker starts the replica if that is necessary.
         return self.monitor_without_worker(service, worker, error)
 
     def describe_timeout(self, effect: RunService) -> str:

@@ -173,7 +173,7 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
             is_harmless = not member.stored.history
             if is_harmless and run.action not in (ServiceAction.START, ServiceAction.PROMOTE):
                 return Result(run.action is not ServiceAction.MONITOR, ObservedState.STOPPED)
-            return Result(False, ObservedState.ABSENT, self._unavailable)
+            return Result(ok=False, state=ObservedState.ABSENT, reason=self._unavailable)
         actions.begin(member, run, time.monotonic_ns())
         if run.action not in (ServiceAction.PROBE, ServiceAction.MONITOR):
             self._observe_soon()
@@ -200,8 +200,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
                     self._server.prepare_handover(run.target, within_s, run.leaving)
                 )
             except ServerError as error:
-                return Result(False, ObservedState.UNKNOWN, str(error))
-        return Result(True, ObservedState.UNKNOWN)
+                return Result(ok=False, state=ObservedState.UNKNOWN, reason=str(error))
+        return Result(ok=True, state=ObservedState.UNKNOWN)
 
     def _is_reachable(self, node: NodeName) -> bool:
         return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))

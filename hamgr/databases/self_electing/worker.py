@@ -166,21 +166,21 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             if run.action is ServiceAction.STOP:
                 member.wanted = False  # The server may be installed later.
             if run.action in (ServiceAction.PROBE, ServiceAction.DEMOTE, ServiceAction.STOP):
-                return Result(True, ObservedState.STOPPED)
-            return Result(False, ObservedState.ABSENT, self._unavailable)
+                return Result(ok=True, state=ObservedState.STOPPED)
+            return Result(ok=False, state=ObservedState.ABSENT, reason=self._unavailable)
         if run.action is ServiceAction.STOP:
             return await self._stop(server)
         if run.action is ServiceAction.DEMOTE:
-            return Result(True, ObservedState.STARTED)
+            return Result(ok=True, state=ObservedState.STARTED)
         await self._until(lambda: self._is_observed or None)  # The score must precede the result.
         if run.action is ServiceAction.PROBE:
             pid = await run_blocking(server.pid)
-            return Result(True, ObservedState.STARTED if pid else ObservedState.STOPPED)
+            return Result(ok=True, state=ObservedState.STARTED if pid else ObservedState.STOPPED)
         member.wanted = True
         self._publish()
         if run.action is ServiceAction.PROMOTE:
             return await self._promote(server, run.switchover)
-        return Result(True, ObservedState.STARTED)
+        return Result(ok=True, state=ObservedState.STARTED)
 
     def _is_primary(self) -> bool:
         return self._member.report.is_valid_primary
@@ -197,8 +197,10 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         if switchover and not self._is_primary():
             error = await self._switch_over(server)
         if self._is_primary():
-            return Result(True, ObservedState.PROMOTED)
-        return Result(False, ObservedState.STARTED, error or "the member is not the primary")
+            return Result(ok=True, state=ObservedState.PROMOTED)
+        return Result(
+            ok=False, state=ObservedState.STARTED, reason=error or "the member is not the primary"
+        )
 
     async def _switch_over(self, server: SelfElectingServer) -> str:
         """Request the primary role. Return the error, or "", as soon as any member is elected."""
@@ -234,8 +236,10 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         try:
             await server.stop()
         except OSError as error:
-            return Result(False, ObservedState.FAILED, f"cannot stop the server: {error}")
-        return Result(True, ObservedState.STOPPED)
+            return Result(
+                ok=False, state=ObservedState.FAILED, reason=f"cannot stop the server: {error}"
+            )
+        return Result(ok=True, state=ObservedState.STOPPED)
 
     async def _wait(self, condition: Callable[[], bool], within_s: float) -> None:
         with contextlib.suppress(TimeoutError):

@@ -155,14 +155,14 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         try:
             state = await self._act(service, effect)
         except RequestFailedError as error:
-            return ActionResult(False, ObservedState.FAILED, str(error))
+            return ActionResult(ok=False, state=ObservedState.FAILED, reason=str(error))
         except WorkerError as error:
             if effect.action == ServiceAction.MONITOR:
                 worker = self._workers.ensure(service.key)
                 return self.monitor_without_worker(service, worker, error)
-            return ActionResult(False, reason=str(error))
+            return ActionResult(ok=False, reason=str(error))
         self._answered_at[service.key] = time.monotonic()
-        return ActionResult(True, state)
+        return ActionResult(ok=True, state=state)
 
     def observed_state(self, service: ServiceKey) -> ObservedState:
         """Return FAILED for a proxy that has a process, but does not answer its worker."""
@@ -175,7 +175,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         worker, setup = self._workers.ensure(service.key), self._update(service).setup
         try:
             async with asyncio.timeout(worker_stop_time_s(effect)):
-                return ActionResult(True, await self._act(service, effect))
+                return ActionResult(ok=True, state=await self._act(service, effect))
         except (WorkerError, TimeoutError) as error:
             cause = str(error) or "the worker does not answer"
         await worker.replace()
@@ -183,7 +183,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             return result
         Path(setup.directory, POOL_FILE).unlink(missing_ok=True)  # noqa: ASYNC240 - in memory
         self._on_report(service.key, BalancerReport(ServiceDetails(), None))
-        return ActionResult(True, ObservedState.STOPPED)
+        return ActionResult(ok=True, state=ObservedState.STOPPED)
 
     async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
         """Call the worker, and its replacement if it dies. Every action can be repeated."""

@@ -143,6 +143,8 @@ def _source_on_link(host: str) -> str:
         sock.connect(address)
         source: str = sock.getsockname()[0].partition("%")[0]
         # IPv6 ignores SO_DONTROUTE, but its subnets have at least 64 bits in common.
-        if family == socket.AF_INET or ip_address(address[0]) in ip_network((source, 64), False):
+        if family == socket.AF_INET or ip_address(address[0]) in ip_network(
+            (source, 64), strict=False
+        ):
             return source
     return ""

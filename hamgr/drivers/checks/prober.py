@@ -226,7 +226,11 @@ class Prober:
             if complaint.source
         ]
         questions += (
-            Question(Target(kind=each.target.kind, host=each.source), interface(each.target), False)
+            Question(
+                Target(kind=each.target.kind, host=each.source),
+                interface(each.target),
+                expects_answer=False,
+            )
             for _, each in peers
         )
         answers = await self._sampler.ask(ProbeBatch(tuple(questions), self._node, self.plan.rings))

@@ -217,7 +217,7 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
         """Start an action and its notifications."""
         agent = self._agents.get((effect.group, effect.service))
         if agent is None:
-            result = ActionResult(False, reason="no resource agent is configured")
+            result = ActionResult(ok=False, reason="no resource agent is configured")
             asyncio.get_running_loop().call_soon(self.finish, effect, result)
             return
         self._tasks[effect.run] = asyncio.create_task(self._run_and_finish(effect, agent))
@@ -295,7 +295,7 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
         wait_s = timeout_s / 2 if is_check else min(timeout_s / 2, PREEMPT_AFTER_S)
         await self._notifications.pause(key, wait_s, requeue=is_check)
         if effect.action == ServiceAction.PROMOTE and (obstacle := self._crash_obstacle(key)):
-            return AgentResult(False, ObservedState.STARTED, obstacle)
+            return AgentResult(ok=False, state=ObservedState.STARTED, reason=obstacle)
 
         if effect.action == ServiceAction.START:
             self._start_parameters.save(instance, agent.parameters)

@@ -64,7 +64,7 @@ def interpret(action: str, result: CommandResult, promotable: bool, active: bool
         # Pacemaker's executor also reports a missing resource agent as "not installed".
         result = CommandResult(INSTALLED, "", result.output)
     if result.abort_reason or result.code is None or result.code < 0:
-        return AgentResult(False, reason=_with_output(result.status, result))
+        return AgentResult(ok=False, reason=_with_output(result.status, result))
     code = result.code
     if action == "probe":
         return _interpret_probe(code, result, promotable)
@@ -100,7 +100,7 @@ def error_summary(output: str) -> str:
 def _interpret_probe(code: int, result: CommandResult, promotable: bool) -> AgentResult:
     reason = _with_output(describe_code(code), result)
     if code in _CANNOT_RUN:
-        return AgentResult(True, ObservedState.STOPPED, reason, cannot_run=True)
+        return AgentResult(ok=True, state=ObservedState.STOPPED, reason=reason, cannot_run=True)
     state = _state(code, promotable)
     is_normal = code in (OK, NOT_RUNNING, PROMOTED)
     return AgentResult(state is not ObservedState.FAILED, state, "" if is_normal else reason)
@@ -112,15 +112,15 @@ def _interpret_monitor(
     reason = _with_output(describe_code(code), result)
     if code == UNIMPLEMENTED:
         # As in Pacemaker, an unimplemented recurring action causes no recovery.
-        return AgentResult(True, ObservedState.UNKNOWN, reason)
+        return AgentResult(ok=True, state=ObservedState.UNKNOWN, reason=reason)
     state = _state(code, promotable)
     if state is (ObservedState.PROMOTED if promotable and active else ObservedState.STARTED):
-        return AgentResult(True, state, reason if code in _DEGRADED else "")
+        return AgentResult(ok=True, state=state, reason=reason if code in _DEGRADED else "")
     if state is ObservedState.STARTED:
         reason = _with_output("running, but not promoted", result)
     elif state is ObservedState.PROMOTED:
         reason = _with_output("promoted, but should be a replica", result)
-    return AgentResult(False, state, reason)
+    return AgentResult(ok=False, state=state, reason=reason)
 
 
 def _state(code: int, promotable: bool) -> ObservedState:

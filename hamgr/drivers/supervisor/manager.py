@@ -202,7 +202,7 @@ class DriverManager:
         self._monitors.begin(effect)
         self._restarts.begin(effect)
         if name in self._unusable:
-            self._fail(effect, ActionResult(False, reason=str(self._unusable[name])))
+            self._fail(effect, ActionResult(ok=False, reason=str(self._unusable[name])))
             return
         if effect.action in ACTIONS:
             self._started_at[effect.run] = time.monotonic()
@@ -212,7 +212,7 @@ class DriverManager:
         if effect.action in STARTING_ACTIONS and (
             missing := self._secrets.error(self._services[effect.group, effect.service])
         ):
-            self._fail(effect, ActionResult(False, ObservedState.ABSENT, missing))
+            self._fail(effect, ActionResult(ok=False, state=ObservedState.ABSENT, reason=missing))
             return
         if effect.action is ServiceAction.START:
             key = effect.group, effect.service

@@ -148,7 +148,7 @@ class Quiescing:
 
     def _finish(self, effect: RunService, task: asyncio.Task[None]) -> None:
         del self._runs[effect.run]
-        self._post(answer(effect, ActionResult(True)))
+        self._post(answer(effect, ActionResult(ok=True)))
 
     async def _act(self, effect: RunService, previous: asyncio.Task[None] | None) -> None:
         proxies = self._participants(effect.group, is_pooled=False)

@@ -106,7 +106,7 @@ class ActionSteps:
     ) -> ServiceAnswered:
         cancelled = self._cancelled[effect.run]
         if cancelled.is_set():
-            result = answer(effect, ActionResult(False, reason=CANCELLED))
+            result = answer(effect, ActionResult(ok=False, reason=CANCELLED))
         else:
             result = await self._drive(effect, deadline)
         uses = _awaited_checks(service, effect)

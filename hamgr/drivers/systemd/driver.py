@@ -257,17 +257,17 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         """Perform an action. A cancelled start loses its job, but a cancelled stop continues."""
         handler = self._handlers.get(effect.action)
         if self._client is None:
-            return ActionResult(False, reason="the systemd driver has not been started")
+            return ActionResult(ok=False, reason="the systemd driver has not been started")
         if handler is None:
             return ActionResult(
-                False, reason=f"the systemd driver does not support the action {effect.action}"
+                ok=False, reason=f"the systemd driver does not support the action {effect.action}"
             )
         unit = self._units[service.settings.unit]
         try:
             with self._changing(unit) if effect.action in _CHANGING_ACTIONS else nullcontext():
                 return await self._with_retries(handler, effect, unit)
         except CallFailedError as error:
-            return ActionResult(False, reason=str(error))
+            return ActionResult(ok=False, reason=str(error))
 
     def describe_timeout(self, effect: RunService) -> str:
         """Return the connection error if there is one, otherwise the state of the unit."""
@@ -292,7 +292,9 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
     async def _start(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
         status = await self._refresh(unit)
         if status.load != "loaded":
-            return ActionResult(False, ObservedState.ABSENT, f"{unit.name} is {status.load}")
+            return ActionResult(
+                ok=False, state=ObservedState.ABSENT, reason=f"{unit.name} is {status.load}"
+            )
         await self._running_triggered(unit)
         triggered = [each.name for each in unit.triggered if each.name.endswith(".service")]
         await self._install_dropins(triggered, self._triggered_dropins)
@@ -301,9 +303,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         status = await self._refresh(unit)
         state = states.service_state(status.active)
         if state is ObservedState.STARTED:
-            return ActionResult(True, state)
+            return ActionResult(ok=True, state=state)
         attempted = unit.invocation != previous_invocation
-        return ActionResult(False, state, _start_failure(status, unit, result, attempted))
+        return ActionResult(
+            ok=False, state=state, reason=_start_failure(status, unit, result, attempted)
+        )
 
     async def _stop(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
         status = await self._refresh(unit)
@@ -315,24 +319,28 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         if not status.is_idle:
             job = f", with a {status.job_type} job" if status.job else ""
             reason = f"the unit is still {status.summary}{job}"
-            return ActionResult(False, states.service_state(status.active), reason)
+            return ActionResult(ok=False, state=states.service_state(status.active), reason=reason)
         if processes:
-            return ActionResult(False, ObservedState.FAILED, _describe_leftovers(status, processes))
+            return ActionResult(
+                ok=False, state=ObservedState.FAILED, reason=_describe_leftovers(status, processes)
+            )
         for name in await self._running_triggered(unit):
             await self._systemd.subscribe_jobs(name)
             mode = await self._prepare_stop()
             await self._systemd.run_job("StopUnit", name, lambda job: None, mode)
             await self._systemd.subscribe_jobs(name, on=False)
         if running := await self._running_triggered(unit):
-            return ActionResult(False, ObservedState.FAILED, f"{running[0]} is still running")
+            return ActionResult(
+                ok=False, state=ObservedState.FAILED, reason=f"{running[0]} is still running"
+            )
         await marks.kill(self._marked_paths(unit), self._marks)
-        return ActionResult(True, ObservedState.STOPPED)
+        return ActionResult(ok=True, state=ObservedState.STOPPED)
 
     async def _monitor(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
         status = await self._refresh(unit)
         state = states.service_state(status.active)
         if state is ObservedState.STARTED:
-            return ActionResult(True, state)
+            return ActionResult(ok=True, state=state)
         return ActionResult(not effect.active, state, _join(status.summary, unit.failure))
 
     async def _probe(self, effect: RunService, unit: WatchedUnit) -> ActionResult:
@@ -341,14 +349,20 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         if (key := (effect.group, effect.service)) in self.services:
             self._installation.add(key, is_found=status.load == "loaded")
         if processes and status.is_idle:
-            return ActionResult(True, ObservedState.FAILED, _describe_leftovers(status, processes))
+            return ActionResult(
+                ok=True, state=ObservedState.FAILED, reason=_describe_leftovers(status, processes)
+            )
         if status.is_idle and (running := await self._running_triggered(unit)):
-            return ActionResult(True, ObservedState.FAILED, f"{running[0]} is still running")
+            return ActionResult(
+                ok=True, state=ObservedState.FAILED, reason=f"{running[0]} is still running"
+            )
         if status.is_idle and (found := await marks.find(self._marked_paths(unit), self._marks)):
             reason = f"the unit has left process {found[0]} running in a login session"
-            return ActionResult(True, ObservedState.FAILED, reason)
+            return ActionResult(ok=True, state=ObservedState.FAILED, reason=reason)
         state = states.service_state(status.active)
-        return ActionResult(True, state, "" if state is ObservedState.STARTED else status.summary)
+        return ActionResult(
+            ok=True, state=state, reason="" if state is ObservedState.STARTED else status.summary
+        )
 
     # ---- Unit state
 

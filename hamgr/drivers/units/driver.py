@@ -115,10 +115,12 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
         """Return the result of a monitor for which the worker has given none (rule 12.23)."""
         is_server_silent = isinstance(error, WorkerTimeoutError) and worker.is_responsive
         if is_server_silent or worker.keeps_hanging:
-            return ActionResult(False, reason=str(error))
+            return ActionResult(ok=False, reason=str(error))
         if (unit := self.unit(service)) and not processes.members(unit.cgroup):
-            return ActionResult(False, ObservedState.STOPPED, f"no server runs, and {error}")
-        return ActionResult(True)
+            return ActionResult(
+                ok=False, state=ObservedState.STOPPED, reason=f"no server runs, and {error}"
+            )
+        return ActionResult(ok=True)
 
     async def force_stop(
         self, unit: Unit, effect: RunService, cause: str, *, awaits_exit: bool = True
@@ -128,8 +130,8 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
         try:
             await processes.force_stop(unit, _reserve_s(effect) / 2, awaits_exit=awaits_exit)
         except OSError as error:
-            return ActionResult(False, reason=f"{cause}; {error}")
-        return ActionResult(True)
+            return ActionResult(ok=False, reason=f"{cause}; {error}")
+        return ActionResult(ok=True)
 
     @cached_property
     def _slice(self) -> str:

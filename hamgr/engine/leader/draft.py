@@ -390,7 +390,7 @@ def standby_after_fencing(draft: Draft, node: NodeName, event: Reason) -> Reason
     spec = draft.view.spec.node(node)
     if spec is None or not spec.standby_after_fencing or node in draft.plan.standby:
         return event
-    draft.set_standby(node, True)
+    draft.set_standby(node, standby=True)
     return Code.STANDBY_AFTER_FENCING(node=node, cause=event)
 
 

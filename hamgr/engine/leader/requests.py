@@ -858,7 +858,7 @@ def _standby(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         if lost := [node for node in request.relies_on if node in draft.plan.standby]:
             refusal = Code.CONCURRENT_STANDBY(node=lost[0])
             return draft.answer(request, RequestState.REFUSED, refusal)
-        draft.set_standby(request.node, True)
+        draft.set_standby(request.node, standby=True)
         draft.note(Code.STANDBY_SET(node=request.node, cause=_requester(request)))
         changes.waits[request.id] = Code.AWAIT_DRAIN(node=request.node)
         return None
@@ -963,7 +963,7 @@ def _resume(draft: Draft, request: Request, changes: RequestedChanges) -> None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
     moves = []
     if request.node in draft.plan.standby:
-        draft.set_standby(request.node, False)
+        draft.set_standby(request.node, standby=False)
         draft.note(Code.STANDBY_ENDED(node=request.node, cause=_requester(request)))
         moves = [
             Code.MOVES_FROM_STANDBY(group=name, node=target, holder=holder)

@@ -46,10 +46,10 @@ class Signal(NamedTuple):
     """A higher value is anomalous even if it has become usual."""
 
 
-LOSS = Signal("heartbeat_loss", "heartbeat loss from {}", "%", 2, True, limit_max=5)
+LOSS = Signal("heartbeat_loss", "heartbeat loss from {}", "%", 2, is_usually_zero=True, limit_max=5)
 ROUND_TRIP = Signal("heartbeat_round_trip", "heartbeat round trip to {}", "ms", 5)
 ZOOKEEPER = Signal("zookeeper_latency", "latency of {}", "ms", 20)
-LAG = Signal("replication_lag", "replication lag of {}", "MiB", 16, True)
+LAG = Signal("replication_lag", "replication lag of {}", "MiB", 16, is_usually_zero=True)
 CHECK = Signal("check_latency", "latency of check {}", "ms", 50)
 SIGNALS = (LOSS, ROUND_TRIP, ZOOKEEPER, LAG, CHECK)
 Key = tuple[Signal, str]

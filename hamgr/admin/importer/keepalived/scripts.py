@@ -182,5 +182,5 @@ def _process(definition: Directive) -> dict[str, Any]:
 
 def _hook(origin: str, promote: str, demote: str) -> Table:
     service = Table(origin, {"name": "notify", "promote": promote, "demote": demote})
-    service.set("after_vips", True, "Keepalived adds the VIPs first")
+    service.set("after_vips", value=True, comment="Keepalived adds the VIPs first")
     return service

@@ -149,7 +149,7 @@ class Resources:
                 _failure_policy(service, meta)
                 resource.table.services.append(service)
                 if resource.is_promotable:
-                    service.set("notify", meta.boolean("notify", False))
+                    service.set("notify", meta.boolean("notify", default=False))
         if is_added:
             resource.stickiness += meta.score("resource-stickiness")
         return is_added
@@ -277,9 +277,11 @@ def _exclusion(standard: str, meta: NameValuePairs) -> str:
         return "it is disabled"
     if standard == "stonith":  # Pacemaker also fences with an unmanaged device.
         return ""
-    if meta.text("is-managed").lower() != "default" and not meta.boolean("is-managed", True):
+    if meta.text("is-managed").lower() != "default" and not meta.boolean(
+        "is-managed", default=True
+    ):
         return "it has is-managed=false"
-    return "it has maintenance=true" if meta.boolean("maintenance", False) else ""
+    return "it has maintenance=true" if meta.boolean("maintenance", default=False) else ""
 
 
 def _clone_limits(resource: Resource, meta: NameValuePairs) -> None:

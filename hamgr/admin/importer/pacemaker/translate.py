@@ -71,10 +71,10 @@ def translate(cib: Path, corosync_file: Path | None, options: Options) -> Import
     draft.interval_s = round(corosync.token_s / _INTERVALS_PER_TIMEOUT, 1)
     _add_nodes(configuration, corosync, draft)
     resources = Resources(configuration, draft)
-    is_symmetric = properties.boolean("symmetric-cluster", True)
+    is_symmetric = properties.boolean("symmetric-cluster", default=True)
     groups = Constraints(configuration, resources, draft, is_symmetric=is_symmetric).write_groups()
     covered = add_devices(configuration, resources.devices, properties, draft)
-    if is_fencing := properties.boolean("stonith-enabled", True):
+    if is_fencing := properties.boolean("stonith-enabled", default=True):
         _require_fencing(groups)
     elif covered and (pair := properties.pair("stonith-enabled")):
         pair.note(

@@ -62,7 +62,9 @@ class Conversion:
         for path in found.tablespaces.values():
             raise ServerError(f"move the contents of the tablespace in {path} away, and drop it")
         inventory = Inventory(found.sizes, {}, self._version)
-        await run_blocking(lambda: rebuild.plan(layout, inventory, True, "the upgrade"))
+        await run_blocking(
+            lambda: rebuild.plan(layout, inventory, keep=True, purpose="the upgrade")
+        )
         try:
             options = ("-D", layout.data, f"--config-file={files.file}", "-C", "port")
             await run(self._programs / "postgres", *options)
@@ -78,7 +80,9 @@ class Conversion:
             nonlocal copy_s
             files.write_passfile()
             source = files.conninfo(files.service.node, "hamgr copy")
-            await rebuild.fetch(layout, source, True, lambda at: self._progress(f"copying: {at}"))
+            await rebuild.fetch(
+                layout, source, keep=True, on_progress=lambda at: self._progress(f"copying: {at}")
+            )
             copy_s = time.monotonic() - began
             self._new.rename(self._old)
             await self._convert(timeline=2)
