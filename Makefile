@@ -97,6 +97,7 @@ environment: $(VENV) ## create .venv with all development tools
 check: $(VENV) ## check formatting, lint, types, import layers, the manual and the tests' markers
 	@$(BIN)/ruff format --check hamgr tests docs packaging
 	@$(BIN)/ruff check hamgr tests docs packaging
+	@$(BIN)/python -m tests.ci.style hamgr
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo
 	@$(BIN)/mkdocs build --strict --quiet
