@@ -488,7 +488,8 @@ def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
             raise AppError(f"{path} is empty or cannot be read; create it on this node")
         copies[path] = texts[path]
     if app.backup:
-        if len(passphrase := copies[app.backup.encryption_key_file].strip()) < PASSPHRASE_CHARS_MIN:
+        passphrase = copies[app.backup.encryption_key_file].strip()
+        if len(passphrase) < PASSPHRASE_CHARS_MIN:
             raise AppError(
                 f"the passphrase in {app.backup.encryption_key_file} is too short; write at least "
                 f"{PASSPHRASE_CHARS_MIN} random characters"
