@@ -86,7 +86,8 @@ LARGEST = 192 * 1024
 DEADMAN_BYTE = 1
 """The byte of the lock file that the deadman locks while it runs. The agent locks byte 0."""
 
-FIRST_PAUSE, LONGEST_PAUSE = 0.02, 1.0
+FIRST_PAUSE = 0.02
+LONGEST_PAUSE = 1.0
 LAST_TRY = 10.0
 """Seconds for which an exiting deadman keeps trying to remove an address."""
 ROUNDS = 3
@@ -103,11 +104,22 @@ SYS_PIDFD_SEND_SIGNAL = 424
 """Some builds of Python lack this call. The number differs only on Alpha and MIPS."""
 LIBC = ctypes.CDLL(None, use_errno=True)
 
-RTM_SETLINK, RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 19, 20, 21, 22
-NLMSG_ERROR, NLMSG_DONE, NLM_F_REQUEST, NLM_F_DUMP, NLM_F_DUMP_INTR = 2, 3, 0x1, 0x300, 0x10
-IFA_ADDRESS, IFA_LOCAL = 1, 2
-IFLA_AF_SPEC, IFLA_INET_CONF, PROMOTE_SECONDARIES = 26, 1, 20
-MCL_CURRENT, MCL_FUTURE = 1, 2
+RTM_SETLINK = 19
+RTM_NEWADDR = 20
+RTM_DELADDR = 21
+RTM_GETADDR = 22
+NLMSG_ERROR = 2
+NLMSG_DONE = 3
+NLM_F_REQUEST = 0x1
+NLM_F_DUMP = 0x300
+NLM_F_DUMP_INTR = 0x10
+IFA_ADDRESS = 1
+IFA_LOCAL = 2
+IFLA_AF_SPEC = 26
+IFLA_INET_CONF = 1
+PROMOTE_SECONDARIES = 20
+MCL_CURRENT = 1
+MCL_FUTURE = 2
 HEADER = struct.Struct("=IHHII")
 """struct nlmsghdr: length, type, flags, sequence, port."""
 BODY = struct.Struct("=BBBBI")
@@ -475,10 +487,14 @@ class Deadman:
 
     def _kill(self, slots: list[int], now: int) -> float:
         """Kill overdue groups. Return the seconds until the next one is due, or 0 if none is."""
-        ahead, overdue, expired_at = [], [], self._page[EXPIRED_AT]
+        ahead = []
+        overdue = []
+        expired_at = self._page[EXPIRED_AT]
         for slot in slots:
             group = self._groups[slot]
-            name, after, paths = group.name, group.after, group.paths
+            name = group.name
+            after = group.after
+            paths = group.paths
             at_once = self._signal == signal.SIGTERM and not self._agent_alive
             if now < expired_at + after and paths and not at_once:
                 ahead.append((expired_at + after - now) / 1e9)

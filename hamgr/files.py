@@ -30,7 +30,8 @@ def write_file(
     FileExistsError. `durable=False` is for files that are written again after every boot. On a
     full file system, the space is taken from the nearest reserve.
     """
-    size, released = (len(content) // _PAGE_BYTES + 1) * _PAGE_BYTES, 0
+    size = (len(content) // _PAGE_BYTES + 1) * _PAGE_BYTES
+    released = 0
     while True:
         try:
             _write_file(path, content, mode, replace, durable)
@@ -171,7 +172,9 @@ def directory_of(path: Path) -> Iterator[int]:
     """
     try:
         with ExitStack() as stack:
-            parent, links, names = None, 0, list(path.absolute().parent.parts)
+            parent = None
+            links = 0
+            names = list(path.absolute().parent.parts)
             while names:
                 name = names.pop(0)
                 child = stack.enter_context(_opened(name, os.O_PATH | os.O_NOFOLLOW, parent))

@@ -115,7 +115,8 @@ def duration(text: str) -> Duration:
 
 def _root(text: str) -> Element:
     """Return the root element, ignoring any warnings that the agent prints around it."""
-    begin, end = text.find(f"<{ROOT_TAG}"), text.rfind(f"</{ROOT_TAG}>")
+    begin = text.find(f"<{ROOT_TAG}")
+    end = text.rfind(f"</{ROOT_TAG}>")
     if begin < 0 or end < begin:
         raise MetadataError("the output contains no resource-agent element")
     try:

@@ -123,7 +123,8 @@ def issue(
 
     These are IP addresses or host names. Raises CertificateError if the issuer is unusable.
     """
-    key, signer = new_key(), _private(issuer.key)
+    key = new_key()
+    signer = _private(issuer.key)
     builder = (
         _builder(
             _name(name), _issuer_certificate(issuer).subject, _private(key), lifetime, valid_from

@@ -238,7 +238,8 @@ class DeadmanProcess:
         self._messages: dict[GroupName, tuple[bytes, ...]] = {}
         self._loads: dict[GroupName, bytes] = {}
         self._kill_rule = kill_rule
-        self._post, self._on_death = post, on_death
+        self._post = post
+        self._on_death = on_death
         self._run_dir = run_dir
         page = syscalls.memfd_create("hamgr-deadman")
         os.ftruncate(page, deadman.PAGE)

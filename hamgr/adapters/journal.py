@@ -27,7 +27,8 @@ class QueuedJournalHandler(logging.Handler):
         """`sendv` is `systemd.journal.sendv`."""
         super().__init__()
         self.setFormatter(systemd.EscapingFormatter("%(message)s"))
-        self._sendv, self._probe = sendv, probe
+        self._sendv = sendv
+        self._probe = probe
         self._entries: queue.Queue[list[bytes]] = queue.Queue(WAITING_MAX)
         self._dropped = 0
         threading.Thread(target=self._send_entries, daemon=True, name="journal").start()

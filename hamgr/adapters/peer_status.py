@@ -76,7 +76,9 @@ class PeerStatusExchange:
         return content[request.index * PART_BYTES :][:PART_BYTES]
 
     async def _fetch(self, node: NodeName) -> bytes | None:
-        transfer, inflater, status = secrets.randbits(63), zlib.decompressobj(), b""
+        transfer = secrets.randbits(63)
+        inflater = zlib.decompressobj()
+        status = b""
         with contextlib.suppress(TimeoutError, zlib.error):
             async with asyncio.timeout(PEER_STATUS_TIMEOUT_S):
                 for index in range(PARTS_MAX):

@@ -118,7 +118,8 @@ class Restic:
     @property
     def environment(self) -> dict[str, str]:
         """The complete environment of `command`."""
-        storage, location = self.storage, self.location
+        storage = self.storage
+        location = self.location
         host = storage.s3_endpoint or f"s3.{storage.s3_region}.amazonaws.com"
         values = {
             "PATH": os.environ.get("PATH", os.defpath),
@@ -211,7 +212,8 @@ class Restic:
         """
         if shutil.which(PROGRAM) is None:
             raise ResticError("restic is not installed; run `apt-get install restic`")
-        errors, began = deque[str](maxlen=50), time.monotonic()
+        errors = deque[str](maxlen=50)
+        began = time.monotonic()
         with open(os.memfd_create("in"), "w+b") as given, open(os.memfd_create("out"), "rb") as out:
             given.write(stdin)
             given.seek(0)

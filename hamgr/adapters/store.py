@@ -186,7 +186,9 @@ class DirectoryStore:
         `boot` is the current boot id. `copies` receives the files that a cleanup needs. Raises
         StoreError if the directory is unusable or a file is damaged.
         """
-        self._dir, self._boot, self._copies = state_dir, boot, copies
+        self._dir = state_dir
+        self._boot = boot
+        self._copies = copies
         self._vips = vips or {}
         try:
             make_directory(state_dir)
@@ -251,7 +253,8 @@ class DirectoryStore:
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Save durably that a group enters or leaves maintenance. Raises StoreError."""
-        groups, vips = dict(self._maintenance.groups), dict(self._maintenance.vips)
+        groups = dict(self._maintenance.groups)
+        vips = dict(self._maintenance.vips)
         if on:
             groups[group] = epoch
             vips[group] = self._vips.get(group, ())

@@ -81,7 +81,8 @@ def query(
 
 
 def _exchange(sock: socket.socket, command: str, within_s: float) -> bytes:
-    answer, until = b"", time.monotonic() + 2 * within_s
+    answer = b""
+    until = time.monotonic() + 2 * within_s
     try:
         sock.sendall(command.encode())
         while len(answer) < ANSWER_MAX and time.monotonic() < until and (chunk := sock.recv(65536)):

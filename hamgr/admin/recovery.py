@@ -69,7 +69,8 @@ def finish(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Ope
 def _send(run_dir: Path, progress: Progress, **fields: object) -> str:
     """Send a `recover` command, and repeat it while the agent is not ready."""
     message = {"do": "recover", "by": current_operator(), **fields}
-    deadline, is_first = time.monotonic() + TIMEOUT_S, True
+    deadline = time.monotonic() + TIMEOUT_S
+    is_first = True
     while True:
         try:
             return str(agent.run(run_dir, message, progress, TIMEOUT_S))

@@ -47,8 +47,11 @@ class ActionSubmitter:
         reader: DiskWorker,
         submit: Callable[[Request, Progress, float], Awaitable[Request | None]],
     ) -> None:
-        self._node, self._config, self._engine = node, config, engine
-        self._reader, self._submit = reader, submit
+        self._node = node
+        self._config = config
+        self._engine = engine
+        self._reader = reader
+        self._submit = submit
 
     async def submit(
         self, command: ActionCommand, progress: Progress, within_s: float

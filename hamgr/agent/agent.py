@@ -100,7 +100,8 @@ class Agent:
         self, info: AgentInfo, config: NodeConfig, ports: Ports, attributes: AttributesHandler
     ) -> None:
         """Create the agent with its initial configuration. Requires a running event loop."""
-        self._info, self._runtime = info, ports.runtime
+        self._info = info
+        self._runtime = ports.runtime
         self._loop = EngineLoop(
             perform=self._perform,
             record=self._record,
@@ -378,7 +379,8 @@ class Agent:
             await emptied.wait()
 
     async def _clean_up(self) -> None:
-        ports, config = self._ports, self._config.current
+        ports = self._ports
+        config = self._config.current
         cleanup = Cleanup(
             self._info.node,
             config.spec,
@@ -423,7 +425,8 @@ class Agent:
         Each group maps to its epoch (fencing token). The saved state of the other groups is
         cleared, so that a later start does not mistake them for running.
         """
-        store, spec = self._ports.store, self._config.current.spec
+        store = self._ports.store
+        spec = self._config.current.spec
         saved = store.maintenance()
         with_vip = {vip.group for vip in self._ports.diagnostics.kernel_addresses() if vip.present}
         in_place = {
@@ -547,7 +550,8 @@ class Agent:
         return notes
 
     def _status(self) -> AgentStatus:
-        engine, now = self.current_engine(), time.monotonic_ns()
+        engine = self.current_engine()
+        now = time.monotonic_ns()
         status = self._reporter.status(
             snapshot(engine, now) if engine is not None else None,
             stopping=self._stopping.is_set(),

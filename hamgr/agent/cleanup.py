@@ -63,8 +63,11 @@ class Cleanup:
             if node in group.nodes
             for service in group.services
         }
-        self._addresses, self._services = addresses, services
-        self._store, self._calls, self._exempt = store, calls, exempt
+        self._addresses = addresses
+        self._services = services
+        self._store = store
+        self._calls = calls
+        self._exempt = exempt
 
     async def run(self) -> None:
         """Remove the VIPs, then stop the services. Raises OSError if anything remains.

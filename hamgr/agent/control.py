@@ -122,7 +122,8 @@ class _Client:
     """Sends replies to one client of the control socket."""
 
     def __init__(self, writer: asyncio.StreamWriter, write_timeout_s: float) -> None:
-        self._writer, self._write_timeout_s = writer, write_timeout_s
+        self._writer = writer
+        self._write_timeout_s = write_timeout_s
         # An unread reply in the buffer would keep the descriptor open after the client has left.
         writer.transport.set_write_buffer_limits(0)
         self.must_abort = False
@@ -149,7 +150,8 @@ class ControlServer:
     def __init__(
         self, run_dir: Path, handlers: ControlHandlers, write_timeout_s: float = WRITE_TIMEOUT_S
     ) -> None:
-        self._path, self._handlers = run_dir / self.socket_name, handlers
+        self._path = run_dir / self.socket_name
+        self._handlers = handlers
         self._write_timeout_s = write_timeout_s
         self._listener: asyncio.Task[None] | None = None
         self._clients: set[asyncio.Task[None]] = set()
@@ -428,7 +430,9 @@ def _permit_group(path: Path, gid: int) -> None:
 
     Source: acl(5) and linux/posix_acl_xattr.h.
     """
-    version, read_write, no_id = 2, 0o6, 0xFFFFFFFF
+    version = 2
+    read_write = 0o6
+    no_id = 0xFFFFFFFF
     entries = (
         (0x01, read_write, no_id),  # ACL_USER_OBJ
         (0x04, 0, no_id),  # ACL_GROUP_OBJ

@@ -39,7 +39,9 @@ class DiskWorker:
         changed: Callable[[bool], None] = lambda ok: None,
     ) -> None:
         """Create the worker. `changed` is called when jobs begin to fail or to succeed again."""
-        self._retry_s, self._deadline_s, self._changed = retry_s, deadline_s, changed
+        self._retry_s = retry_s
+        self._deadline_s = deadline_s
+        self._changed = changed
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-disk")
         self._jobs: deque[DiskJob] = deque()
         self._worker: asyncio.Task[None] | None = None

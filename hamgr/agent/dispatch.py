@@ -90,7 +90,10 @@ class Dispatcher:
         ended: Callable[[BeginNewIncarnation | Exit], None],
     ) -> None:
         """Create the dispatcher. `ended` is called when the engine asks to restart or exit."""
-        self._ports, self._disk, self._post, self._ended = ports, disk, post, ended
+        self._ports = ports
+        self._disk = disk
+        self._post = post
+        self._ended = ended
         self.outstanding = Outstanding()
 
     def perform(self, effect: Effect) -> None:
@@ -126,7 +129,8 @@ class Dispatcher:
                 assert_never(effect)
 
     def _update_protection(self, effect: SetDeadline | ArmDeadman | DisarmDeadman) -> None:
-        deadman, watchdog = self._ports.deadman, self._ports.watchdog
+        deadman = self._ports.deadman
+        watchdog = self._ports.watchdog
         match effect:
             case SetDeadline(deadline=deadline):
                 deadman.set_deadline(deadline, effect.serial, effect.confirm)

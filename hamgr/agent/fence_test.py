@@ -53,8 +53,11 @@ class FenceTester:
         clock: Callable[[], Instant] = time.monotonic_ns,
     ) -> None:
         """`engine` returns the running engine or None. `clock` must be that of the engine."""
-        self._engine, self._devices, self._calls = engine, devices, calls
-        self._history, self._clock = history, clock
+        self._engine = engine
+        self._devices = devices
+        self._calls = calls
+        self._history = history
+        self._clock = clock
 
     async def test(self, node: NodeName, within_s: float, progress: Progress) -> FenceTestResult:
         """Test the fence devices of a node, and record the test if it passes.
@@ -89,10 +92,12 @@ class FenceTester:
     async def _test_device(
         self, node: NodeName, device: DeviceSpec, within_s: float, progress: Progress
     ) -> DeviceTestResult:
-        started_at, was_reachable = self._clock(), self._is_reachable(node)
+        started_at = self._clock()
+        was_reachable = self._is_reachable(node)
         # These values stand if the device is busy with other actions until the timeout.
         state: FenceTestState = "unknown"
-        power, detail = Power.UNKNOWN, f"no response within {within_s:g} s"
+        power = Power.UNKNOWN
+        detail = f"no response within {within_s:g} s"
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 result = await self._run_action(node, device, DeviceAction.MONITOR, within_s)

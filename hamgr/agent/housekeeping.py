@@ -71,8 +71,11 @@ class Housekeeping:
         `status_line` returns the text for `systemctl status`. `max_stop_time` returns how long a
         graceful shutdown takes if every service action runs into its timeout.
         """
-        self._recorder, self._disk, self._runtime = recorder, disk, runtime
-        self._status_line, self._max_stop_time = status_line, max_stop_time
+        self._recorder = recorder
+        self._disk = disk
+        self._runtime = runtime
+        self._status_line = status_line
+        self._max_stop_time = max_stop_time
         self._feed_interval = runtime.systemd_watchdog // 4
         self._fed_at = self._collected_at = self._flushed_at = -NEVER
         self._status_sent_at = self._changed_at = self._extended_at = -NEVER

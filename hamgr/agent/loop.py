@@ -109,8 +109,11 @@ class EngineLoop:
         called once if the engine or an effect raises an exception, after which no more events are
         delivered. `call_at` schedules a callback for an instant of `clock`.
         """
-        self._perform, self._record, self._failed = perform, record, failed
-        self._call_at, self._clock = call_at, clock
+        self._perform = perform
+        self._record = record
+        self._failed = failed
+        self._call_at = call_at
+        self._clock = clock
         self._engine: LoopEngine | None = None
         self._queue: deque[Event] = deque()
         self._busy = False
@@ -184,7 +187,8 @@ class EngineLoop:
         """If the engine's timer is overdue, deliver its Tick now, after reporting any significant
         delay.
         """
-        due, now = self._due, self._clock()
+        due = self._due
+        now = self._clock()
         if self._engine is None or now < due:
             return
         lateness = now - due

@@ -37,8 +37,10 @@ class OperationSupervisor:
         calls: PendingCalls,
         procedures: Procedures,
     ) -> None:
-        self._engine, self._coordinator = engine, coordinator
-        self._calls, self._procedures = calls, procedures
+        self._engine = engine
+        self._coordinator = coordinator
+        self._calls = calls
+        self._procedures = procedures
         self._task: asyncio.Task[None] | None = None
         self._assignment = ("", 0)
         """The ID of the worker's operation, and the term in which the worker was started."""
@@ -62,11 +64,13 @@ class OperationSupervisor:
 
         Raises CommandError if the checkpoint may not be stored. The caller then repeats it.
         """
-        engine, request = self._engine(), self._assigned()
+        engine = self._engine()
+        request = self._assigned()
         if engine is None or request is None or request.id != operation:
             raise CommandError(ErrorCode.NOT_ALLOWED, "this node does not run the operation")
         assert request.operation is not None
-        self._last_contact, before = time.monotonic(), request.operation.checkpoint
+        self._last_contact = time.monotonic()
+        before = request.operation.checkpoint
         if checkpoint != before:
             ops = request_update(engine, request.with_checkpoint(checkpoint))
             if await self._calls.write(self._coordinator, *ops) is not Outcome.DONE:

@@ -26,7 +26,9 @@ class Rebuilder:
         self, engine: Callable[[], Engine | None], coordinator: Coordinator, calls: PendingCalls
     ) -> None:
         """Create the handler. `engine` returns the running engine, or None if there is none."""
-        self._engine, self._coordinator, self._calls = engine, coordinator, calls
+        self._engine = engine
+        self._coordinator = coordinator
+        self._calls = calls
 
     async def rebuild(self, down: tuple[NodeName, ...], progress: Callable[[str], None]) -> str:
         """Restore lost ZooKeeper data from this node's copy of the plan, and return a summary.

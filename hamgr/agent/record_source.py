@@ -34,7 +34,10 @@ class RecordSource:
 
     def __init__(self, zookeeper: Coordinator, store: Store, disk: DiskWorker, post: Post) -> None:
         """`post` delivers events to the engine. The adapter's events must go to `self.post`."""
-        self.zookeeper, self._store, self._disk, self._post = zookeeper, store, disk, post
+        self.zookeeper = zookeeper
+        self._store = store
+        self._disk = disk
+        self._post = post
         self._local: LocalRecords = {}
         """The records of the recovery in progress; empty if there is none."""
         self._lock = asyncio.Lock()
@@ -73,7 +76,8 @@ class RecordSource:
     def post(self, event: Event) -> None:
         """Pass an adapter's event on, unless it is about ZooKeeper during a recovery."""
         if isinstance(event, ZooKeeperChanged):
-            self._connected, self.lost_at = event.connected, time.monotonic_ns()
+            self._connected = event.connected
+            self.lost_at = time.monotonic_ns()
             self.stored.clear()
         if not self._local or not isinstance(event, ZooKeeperChanged | RecordRead):
             self._post(event)
@@ -136,14 +140,16 @@ class RecordSource:
     async def _write_local(self, write: Write) -> None:
         """Answer a transaction once it is on disk, so that no epoch is ever granted twice."""
         async with self._lock:
-            outcome, versions = Outcome.REFUSED, tuple[int, ...]()
+            outcome = Outcome.REFUSED
+            versions = tuple[int, ...]()
             if self._local:
                 outcome, versions = await self._commit(write.ops)
             self._post(WriteAnswered(write=write.write, outcome=outcome, versions=versions))
             self._post_local(tuple(op.path for op in write.ops))
 
     async def _commit(self, ops: tuple[Op, ...]) -> tuple[Outcome, tuple[int, ...]]:
-        records, versions = dict(self._local), []
+        records = dict(self._local)
+        versions = []
         for op in ops:
             version = records[op.path][0] if op.path in records else -1
             if version != (-1 if op.kind == OpKind.CREATE else op.version):
@@ -167,8 +173,10 @@ class RecordSource:
         """Return whether a finish or a rebuild has given ZooKeeper a newer plan (rule 28.7)."""
         if not self._local or not {ROOT, PLAN} <= self.stored.keys():
             return False
-        root, plan = self.stored[ROOT].record, self.stored[PLAN].record
-        own_root, own_plan = self._local[ROOT][1], self._local[PLAN][1]
+        root = self.stored[ROOT].record
+        plan = self.stored[PLAN].record
+        own_root = self._local[ROOT][1]
+        own_plan = self._local[PLAN][1]
         assert isinstance(own_root, Root) and isinstance(own_plan, Plan)
         return (
             isinstance(root, Root)

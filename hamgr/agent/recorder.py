@@ -67,7 +67,8 @@ class Recorder:
     """
 
     def __init__(self, directory: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
-        self._directory, self._segment_bytes = directory, segment_bytes
+        self._directory = directory
+        self._segment_bytes = segment_bytes
         self._encoder = msgspec.msgpack.Encoder()
         self._buffer = bytearray()
         self._count = 0
@@ -125,7 +126,8 @@ class Recorder:
         packed = zlib.compress(payload, 1)
         block = _HEADER.pack(MAGIC, len(packed)) + packed
         if self._size + len(block) > self._segment_bytes:
-            self._segment, self._size = 1 - self._segment, 0
+            self._segment = 1 - self._segment
+            self._size = 0
         path = self._paths()[self._segment]
         with path.open("r+b" if self._size else "wb") as file:
             # This overwrites a partial block that a full disk may have left.

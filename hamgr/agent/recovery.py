@@ -35,7 +35,10 @@ class Recoverer:
         end_incarnation: Callable[[str], None],
     ) -> None:
         """`end_incarnation` stops the engine at once, and makes the agent start a new one."""
-        self._engine, self._records, self._store, self._calls = engine, records, store, calls
+        self._engine = engine
+        self._records = records
+        self._store = store
+        self._calls = calls
         self._end_incarnation = end_incarnation
         self._lock = asyncio.Lock()
 
@@ -54,7 +57,8 @@ class Recoverer:
             return await self._start(engine, command)
 
     async def _start(self, engine: Engine, command: RecoverCommand) -> str:
-        now, lost_at = time.monotonic_ns(), self._records.lost_at
+        now = time.monotonic_ns()
+        lost_at = self._records.lost_at
         if reason := inspect.check_recovery(engine, command.down, lost_at, now):
             is_early = reason.code is Code.RECOVERY_TOO_EARLY
             raise CommandError(
@@ -77,7 +81,8 @@ class Recoverer:
     async def _finish(
         self, engine: Engine, command: RecoverCommand, progress: Callable[[str], None]
     ) -> str:
-        records, now = self._records, time.monotonic_ns()
+        records = self._records
+        now = time.monotonic_ns()
         if reason := inspect.check_recovery_finish(engine, records.stored, command.down, now):
             raise CommandError(ErrorCode.NOT_ALLOWED, str(reason))
         progress("writing this node's plan to ZooKeeper")

@@ -50,8 +50,11 @@ class RequestSubmitter:
         check: Callable[[Request], Awaitable[Request]] | None = None,
     ) -> None:
         """`check` returns the request to submit, or a refused one."""
-        self._engine, self._check = engine, check
-        self._calls, self._coordinator, self._databases = calls, coordinator, databases
+        self._engine = engine
+        self._check = check
+        self._calls = calls
+        self._coordinator = coordinator
+        self._databases = databases
         self._watchers: list[Callable[[RecordRead], None]] = []
         self._members: dict[str, Record | None] = {}
         """The member records by path."""

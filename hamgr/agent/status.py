@@ -48,7 +48,10 @@ class StatusReporter:
     def __init__(
         self, info: AgentInfo, ports: Ports, config: ConfigManager, recorder: Recorder
     ) -> None:
-        self._info, self._ports, self._config, self._recorder = info, ports, config, recorder
+        self._info = info
+        self._ports = ports
+        self._config = config
+        self._recorder = recorder
         self._started_at = time.monotonic_ns()
 
     def status(
@@ -61,12 +64,16 @@ class StatusReporter:
         worst_lateness: Duration,
     ) -> AgentStatus:
         """Return the reply to the `status` command. `snapshot` is None if no engine runs."""
-        ports, config = self._ports, self._config.current
+        ports = self._ports
+        config = self._config.current
         try:
-            addresses, reason = ports.diagnostics.kernel_addresses(), startup_error
+            addresses = ports.diagnostics.kernel_addresses()
+            reason = startup_error
         except OSError as error:
-            addresses, reason = (), f"cannot read the addresses from the kernel: {error}"
-        adapters, watchdog = ports.diagnostics.status(), ports.watchdog.status
+            addresses = ()
+            reason = f"cannot read the addresses from the kernel: {error}"
+        adapters = ports.diagnostics.status()
+        watchdog = ports.watchdog.status
         phase: AgentPhase = (
             "stopping" if stopping else "starting" if snapshot is None else "running"
         )
@@ -100,7 +107,8 @@ class StatusReporter:
     def _process(
         self, adapters: AdapterStatus, phase: AgentPhase, reason: str, worst_lateness: Duration
     ) -> ProcessStatus:
-        record, refusal = self._config.current.record, self._config.refusal
+        record = self._config.current.record
+        refusal = self._config.refusal
         return ProcessStatus(
             pid=os.getpid(),
             version=self._info.version,

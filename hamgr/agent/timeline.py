@@ -58,14 +58,17 @@ class TimelineRecorder:
         defer: Callable[[Callable[[], None]], object],
     ) -> None:
         """`defer` schedules a call for after the current effects, which may be a failover."""
-        self._engine, self._timing, self._defer = engine, timing, defer
+        self._engine = engine
+        self._timing = timing
+        self._defer = defer
         self._run = secrets.token_hex(8)
         self._reports: dict[Hashable, tuple[GroupReport, ...]] = {}
         """The reports last seen in each stream of heartbeats, to notice changes cheaply."""
         self._last_seen: dict[NodeName, Instant] = {}
         self._shutdowns: dict[NodeName, Instant] = {}
         self._changed_at: Instant | None = None
-        self._running, self._online = _Periods(), _Periods()
+        self._running = _Periods()
+        self._online = _Periods()
         self._serving: dict[GroupName, NodeName] = {}
         self._open: dict[GroupName, Outage] = {}
         self._closed: deque[Outage] = deque()

@@ -20,7 +20,8 @@ class PublishedWebState:
 
     def publish(self, state: WebState) -> None:
         """Replace the state."""
-        self._state, self._fresh_until = state, time.monotonic_ns() + FRESH_FOR
+        self._state = state
+        self._fresh_until = time.monotonic_ns() + FRESH_FOR
 
     def current(self) -> WebState:
         """Return the state. Only the record outlasts the web process, for its next run."""

@@ -243,7 +243,8 @@ def adopt(
 
 
 def _adoption_plan(draft: AppDraft) -> Iterator[str]:
-    application, found = draft.app, draft.app.adoption
+    application = draft.app
+    found = draft.app.adoption
     yield f"adopting {application.table.profile} as {draft.name} on {', '.join(application.nodes)}"
     yield f"  address: {application.url}"
     yield from (f"  files: {path} is copied" for path in found.directories.values())
@@ -263,7 +264,8 @@ def _answers(
     asks: bool,
 ) -> tuple[dict[str, object], str]:
     """Return the keys of the [app] table, and the text of the receivers of alerts."""
-    receivers, known = alerts.read() if alerts else "", config.app.get(name)
+    receivers = alerts.read() if alerts else ""
+    known = config.app.get(name)
     if screen.is_interactive() and asks and not _is_installed(config, name):
         given = given if known else _asked(given)
         receivers = receivers or _asked_receiver(config)

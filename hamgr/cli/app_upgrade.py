@@ -42,7 +42,8 @@ def upgrade(
     The commands run as root in a shell on each node, also on one that returns later. They must be
     repeatable, and contain no secret.
     """
-    install, revert = options.pop("install").strip(), options.pop("revert").strip()
+    install = options.pop("install").strip()
+    revert = options.pop("revert").strip()
     if bool(install) != bool(revert) or not (keys or install):
         raise click.UsageError("give --set, or both --install and --revert")
     with app_changes(options["run_dir"]) as cluster:

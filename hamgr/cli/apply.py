@@ -147,7 +147,8 @@ def run_change(
     is_external: bool,
 ) -> int:
     """Show, confirm and apply a change, print its result, and return the exit status."""
-    started, as_json = time.monotonic(), options.as_json
+    started = time.monotonic()
+    as_json = options.as_json
     changes = risks.checked(options.run_dir, changes, force=options.force)
     can_test = changes.applied.can_verify and changes.applied.record.trial is None
     if changes.may_adopt and can_test and not options.no_test:
@@ -232,7 +233,8 @@ def _changed_lines(changes: ConfigDiff) -> list[str]:
 
 
 def _lines(changes: ConfigDiff) -> Iterator[str]:
-    applied, record = changes.applied, changes.applied.record
+    applied = changes.applied
+    record = changes.applied.record
     author = f", applied by {record.applied_by}" if record.applied_by else ""
     yield (
         f"{changes.file} compared with revision {record.revision}{author} "
@@ -263,7 +265,8 @@ def _lines(changes: ConfigDiff) -> Iterator[str]:
 
 
 def _fields(changes: ConfigDiff) -> dict[str, Any]:
-    applied, proposed = changes.applied, changes.proposed.config
+    applied = changes.applied
+    proposed = changes.proposed.config
     return {
         "file": str(changes.file),
         "result": changes.result,

@@ -228,14 +228,16 @@ def restore(group: str, into: Path | None, port: int | None, **options: Any) -> 
     if port and not into:
         raise click.UsageError("--port needs --into")
     choice = {"target": options.pop("to"), "backup": options.pop("backup")}
-    is_old_site_down, as_json = options.pop("old_site_down"), options["as_json"]
+    is_old_site_down = options.pop("old_site_down")
+    as_json = options["as_json"]
     with reported_errors():
         target = DatabaseClient.find(options["run_dir"], group)
         if into is not None:
             place = {"directory": str(into.absolute()), "port": port or 5433}
             _start_copy(target, new_task(TaskKind.COPY, **choice, **place), as_json)
             return
-        node, check = backups.acting_member(target), new_task(TaskKind.CHECK, **choice)
+        node = backups.acting_member(target)
+        check = new_task(TaskKind.CHECK, **choice)
         member = (target.group, target.service, node, f"{check.id}r")
         procedure = RestoreDatabase(*member, is_old_site_down=is_old_site_down, **choice)
         origin, description = check_restore(procedure, target, check, is_old_site_down)
@@ -261,7 +263,8 @@ def check_restore(
     except OperationError as error:
         raise DatabaseError(str(error)) from None
     found, origin = backups.complete(target, backups.acting_member(target), check)
-    end, chosen = format_time(found.periods[-1].end), found.backups[0]
+    end = format_time(found.periods[-1].end)
+    chosen = found.backups[0]
     if found.is_foreign and not is_old_site_down:
         raise DatabaseError(
             f"another cluster has written these backups, at least until {end}; verify that all "
@@ -295,10 +298,8 @@ def _start_copy(target: DatabaseClient, task: Task, as_json: bool) -> None:
     start = ("systemd-run", "--collect", f"--unit={unit}", f"--uid={copy.user}")
     stop = ("--property=KillMode=mixed", "--property=KillSignal=SIGINT")
     client = ("runuser", "-u", copy.user, "--", *copy.client_command)
-    error, deadline = (
-        _error_of((*start, *stop, "--", *copy.start_command)),
-        time.monotonic() + COPY_START_S,
-    )
+    error = _error_of((*start, *stop, "--", *copy.start_command))
+    deadline = time.monotonic() + COPY_START_S
     # Another server may answer on that port, so only the copy's own PID file is evidence.
     while not error and _error_of(("runuser", "-u", copy.user, "--", *copy.ready_command)):
         if _error_of(is_active) or time.monotonic() > deadline:

@@ -127,7 +127,8 @@ def upgrade(group: str, to: int, rehearse: bool, **options: Any) -> None:
         target = DatabaseClient.find(options["run_dir"], group)
         if target.summary().self_electing:
             raise DatabaseError(f"upgrade {target} one node at a time; see docs/how-to/upgrade.md")
-        node, poll = backups.acting_member(target), backups.new_task(TaskKind.POLL)
+        node = backups.acting_member(target)
+        poll = backups.new_task(TaskKind.POLL)
         origin = backups.send(target, node, poll).origin or NO_BALLOT
         apps = StatusInputs.from_agent(agent.status(target.run_dir)).expected.applications
     app = "".join(each.name for each in apps if each.parts["database"][0] == target.group)

@@ -194,9 +194,11 @@ def random_drills(count: int, seed: int | None, kinds: tuple[str, ...], **option
     the group moves in the same way.
     """
     settings = _settings(**options)
-    request, as_json = settings.request, settings.as_json
+    request = settings.request
+    as_json = settings.as_json
     seed = secrets.randbelow(10**6) if seed is None else seed
-    rng, chosen = Random(seed), [*map(DrillKind, kinds)] or _RANDOM_KINDS
+    rng = Random(seed)
+    chosen = [*map(DrillKind, kinds)] or _RANDOM_KINDS
     with _refusals("random", as_json):
         for number in range(1, count + 1):
             observation = read_observation(settings.run_dir)

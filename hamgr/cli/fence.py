@@ -56,7 +56,8 @@ def fence(node: str, confirm: bool, test: bool, **options: Any) -> None:
 
 
 def _test_devices(node: str, run_dir: Path, timeout: float, as_json: bool) -> NoReturn:
-    started, title = time.monotonic(), f"fence --test {node}"
+    started = time.monotonic()
+    title = f"fence --test {node}"
     with screen.progress(title, quiet=as_json) as progress:
         result = run_fence_test(node, run_dir, timeout, progress)
     if as_json:

@@ -61,7 +61,8 @@ def recover_site(
 
 def _read(keys: dict[str, Any]) -> LostSite:
     access = {k.removeprefix(_PREFIX): value for k, value in keys.items() if k.startswith(_PREFIX)}
-    texts, asked = {}, ask_s3_keys(keys) if screen.is_interactive() else {}
+    texts = {}
+    asked = ask_s3_keys(keys) if screen.is_interactive() else {}
     if "encryption_key_file" not in access:
         if not screen.is_interactive():
             raise click.UsageError("give the passphrase with --set backup.encryption_key_file=FILE")

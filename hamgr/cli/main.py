@@ -149,7 +149,8 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the subcommands in the help without importing them."""
-        remaining, width = dict(self.subcommands), max(map(len, self.subcommands))
+        remaining = dict(self.subcommands)
+        width = max(map(len, self.subcommands))
         for title, names in {**SECTIONS, "Other": tuple(self.subcommands)}.items():
             if rows := [(n.ljust(width), remaining.pop(n).help) for n in names if n in remaining]:
                 with formatter.section(title):

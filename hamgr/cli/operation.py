@@ -82,7 +82,8 @@ def run_operation(
 
 def _await_leader(run_dir: Path, within_s: float, quiet: bool) -> None:
     """Raise OperationError rather than store a request that would be executed much later."""
-    deadline, shown = time.monotonic() + within_s, ""
+    deadline = time.monotonic() + within_s
+    shown = ""
     while True:
         cause = "this node has no contact with ZooKeeper and a leader; see `hamgr status`"
         try:
@@ -103,7 +104,8 @@ def _await_leader(run_dir: Path, within_s: float, quiet: bool) -> None:
 def _watch(
     run_dir: Path, first: OperationReport, quiet: bool, *, no_wait: bool = False
 ) -> OperationReport:
-    shown, report = set[str](), first
+    shown = set[str]()
+    report = first
     with contextlib.suppress(KeyboardInterrupt), screen.progress(first.title, quiet=quiet) as show:
         for report in tracking.follow(run_dir, first):
             waits = [f"  {report.reason}"] if report.state.is_open and report.reason else []

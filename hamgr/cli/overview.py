@@ -182,7 +182,8 @@ def tables(status: ClusterStatus, width: int | None) -> Iterator[Text]:
 
 
 def _headline(status: ClusterStatus) -> str:
-    cluster, problems = f"cluster {status.cluster or '(unknown)'}", status.problems
+    cluster = f"cluster {status.cluster or '(unknown)'}"
+    problems = status.problems
     if any(each.code is ProblemCode.NO_QUORUM for each in problems):
         text = f"{status.node} has lost contact with the majority of {cluster}"
     elif problems and all(each.is_planned for each in problems):

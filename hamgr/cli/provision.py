@@ -225,7 +225,8 @@ def _create_cluster(
     from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
-    ssh, is_live = ssh or bool(ssh_user), not no_start and root == _SYSTEM_ROOT
+    ssh = ssh or bool(ssh_user)
+    is_live = not no_start and root == _SYSTEM_ROOT
     if ssh and not is_live:
         raise click.UsageError("--ssh starts all nodes, so it excludes --root and --no-start")
     describes_cluster = bool(name or nodes or witnesses or vips)

@@ -70,7 +70,8 @@ def job_table(jobs: Iterable[JobStatus], width: int | None) -> Text:
 
 
 def _job_row(job: JobStatus, now: float) -> Cells:
-    success, latest = job.last_success, "-"
+    success = job.last_success
+    latest = "-"
     if run := max(job.runs, key=lambda run: (run.state is RunState.RUNNING, run.id), default=None):
         latest = ": ".join(filter(None, (f"{run.state} on {run.node}", run.message)))
     return [

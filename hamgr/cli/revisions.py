@@ -46,7 +46,9 @@ def edit(**given: Any) -> None:
         screen.echo("warning: configuration management may overwrite this change", err=True)
     descriptor, name = tempfile.mkstemp(prefix="hamgr-", suffix=".toml")
     os.close(descriptor)
-    file, original, status = Path(name), with_header(record).encode(), EXIT_REFUSED
+    file = Path(name)
+    original = with_header(record).encode()
+    status = EXIT_REFUSED
     file.write_bytes(original)
     try:
         while True:
@@ -80,7 +82,8 @@ def history(revision: int | None, as_json: bool, config: Path, run_dir: Path) ->
     texts = {each.revision: unpack(each.packed) for each in revisions(record)}
     for each in [_find(record, revision)] if revision else reversed(revisions(record)):
         at = datetime.fromtimestamp(each.applied_at, UTC).astimezone()
-        time, state = at.isoformat() if each.applied_at else None, _state(each, record)
+        time = at.isoformat() if each.applied_at else None
+        state = _state(each, record)
         lines = text_diff(texts.get(revision - 1, ""), texts[revision]) if revision else []
         if as_json:
             screen.echo_json(
@@ -114,7 +117,8 @@ def rollback(revision: int | None, **given: Any) -> None:
     client = ConfigClient(options.run_dir, options.config)
     record = _applied(client)
     target = _find(record, revision) if revision else _last_good(record)
-    title, name = f"rollback to revision {target.revision}", Path(f"revision {target.revision}")
+    title = f"rollback to revision {target.revision}"
+    name = Path(f"revision {target.revision}")
     changes = compared(client, name, parse(unpack(target.packed)), options.as_json, overwrite=True)
     if changes.applied.record.revision != record.revision:
         screen.fail("another revision has just been applied; see `hamgr config history`", 1)

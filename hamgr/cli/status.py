@@ -80,7 +80,8 @@ def _show_full_screen(updates: Iterable[ClusterStatus | Exception], verbose: boo
     """Redraw the screen on each update. If the agent fails, mark the display as stale."""
     from hamgr.cli import render
 
-    updated_at, text = "", None
+    updated_at = ""
+    text = None
     with screen.full_screen() as draw:
         for update in updates:
             if isinstance(update, ClusterStatus):

@@ -86,7 +86,8 @@ def report(since: str, until: str, form: str | None, state_dir: Path) -> None:
 
     now = time.time()
     try:
-        start, end = parse_time(since, now), min(now, parse_time(until, now))
+        start = parse_time(since, now)
+        end = min(now, parse_time(until, now))
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if start >= end:

@@ -65,7 +65,8 @@ class DatabaseClient:
 
         Raises DatabaseTimeoutError.
         """
-        began, shown = time.monotonic(), ""
+        began = time.monotonic()
+        shown = ""
         while True:
             summary = self.summary()
             member = next((each for each in summary.members if each.node == node), None)

@@ -44,7 +44,8 @@ def _fence_tests(config: Config, records: ClusterRecords) -> LastFenceTests:
     from hamgr.adapters.zookeeper.records import FENCE_TESTS
     from hamgr.config.wiring import fence_device_digests
 
-    tests, digests = records.fence_tests, fence_device_digests(config)
+    tests = records.fence_tests
+    digests = fence_device_digests(config)
     return LastFenceTests(
         last={
             node: test.if_devices_match(digests.get(node, ""))

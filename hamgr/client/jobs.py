@@ -45,7 +45,8 @@ def repeat_if_interrupted(
         if last.state is not RunState.INTERRUPTED:
             break
         progress(f"{last.message}; waiting for the next holder")
-        queued, deadline = None, time.monotonic() + SILENCE_S
+        queued = None
+        deadline = time.monotonic() + SILENCE_S
         while queued is None:
             if time.monotonic() > deadline:
                 return last
@@ -74,14 +75,16 @@ def query(run_dir: Path, group: GroupName, name: str, current: Run) -> Run:
 
 def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: Progress) -> Run:
     """Report the state and the latest line of output until the run has finished, and return it."""
-    shown, last_contact = "", time.monotonic()
+    shown = ""
+    last_contact = time.monotonic()
     while not current.is_finished:
         if (text := current.text or f"{current.state} on {current.node}") != shown:
             shown = text
             progress(shown)
         time.sleep(POLL_S)
         try:
-            current, last_contact = query(run_dir, group, name, current), time.monotonic()
+            current = query(run_dir, group, name, current)
+            last_contact = time.monotonic()
         except (AgentDown, AgentRefused) as error:
             if time.monotonic() > last_contact + SILENCE_S:
                 raise AgentDown(f"the result is unknown: {error}; see `hamgr job list`") from None

@@ -238,7 +238,8 @@ async def _submit(
     deadline = time.monotonic() + timeout_s
     revision = 0
     while time.monotonic() < deadline:
-        stored, plan = await _read(tree, path, Request), await _read(tree, PLAN, Plan)
+        stored = await _read(tree, path, Request)
+        plan = await _read(tree, PLAN, Plan)
         if stored is not None and stored.state != RequestState.OPEN:
             return stored
         if plan is not None and plan.revision > revision:

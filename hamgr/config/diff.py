@@ -76,7 +76,8 @@ def adds_database_members(old: Config, new: Config) -> bool:
 
 def rollback_obstacle(old: Config, new: Config) -> str:
     """Return why only an operator may go back from `new` to `old`, or "" (rule 36.4)."""
-    before, after = _databases(old), _databases(new)
+    before = _databases(old)
+    after = _databases(new)
     for name in (*before, *after):
         # A new member may have the only copy of a commit, and a returning one may lose data.
         if before.get(name) != after.get(name):
@@ -246,7 +247,8 @@ def _changed_immutable_keys(old: Service, new: Service) -> Iterator[str]:
         yield "driver"
     elif old.effective_driver == new.effective_driver:  # A placeholder's keys are unknown.
         for key in new.driver_class.immutable_keys:
-            before, after = getattr(old.settings, key), getattr(new.settings, key)
+            before = getattr(old.settings, key)
+            after = getattr(new.settings, key)
             is_discovered = key in new.driver_class.discovered_keys and not (before and after)
             if before != after and not is_discovered:
                 yield key
@@ -353,7 +355,8 @@ def _differ(old: Any, new: Any, path: KeyPath) -> Iterator[tuple[KeyPath, Any, A
         for key in dict.fromkeys((*old, *new)):
             yield from _differ(old.get(key), new.get(key), (*path, key))
     elif len(path) == 3 and path[0] == "group" and path[2] in ("service", "job") and old != new:
-        before, after = _by_name(old), _by_name(new)
+        before = _by_name(old)
+        after = _by_name(new)
         if list(before) != list(after) and {*before} == {*after}:
             yield (*path, "order"), list(before), list(after)
         yield from _differ(before, after, path)

@@ -66,7 +66,8 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
         return True
     valid = []
     for name, table in config.app.items():
-        app, path = config.application(name), ("app", name)
+        app = config.application(name)
+        path = ("app", name)
         if scratch.rejected_below(path) or not _has_valid_nodes(config, name, issues):
             continue
         if app.state.stage == REMOVED:
@@ -129,7 +130,8 @@ def _stop_within(config: Config) -> str:
 
 
 def _groups(app: Application, stop_within: str) -> dict[str, Table]:
-    profile, data = app.profile, [app.group("data")]
+    profile = app.profile
+    data = [app.group("data")]
     single = {"colocate_with": data, "stop_within": stop_within}
     users = {"end_to_end_check": app.group("users")}
     tables: dict[str, Table | None] = {
@@ -293,7 +295,8 @@ def _schedulers(app: Application) -> Table:
 
 
 def _proxy(app: Application) -> Table:
-    proxy, servers = app.profile.proxy, app.profile.server
+    proxy = app.profile.proxy
+    servers = app.profile.server
     return {
         "name": MAIN_SERVER,
         "driver": "haproxy",
@@ -347,7 +350,8 @@ def _checks(app: Application) -> Iterator[tuple[str, Table]]:
     health["headers"] = {"X-Forwarded-Proto": "https"}  # A server may redirect other requests.
     yield app.group("health"), health | patience | {"interval": "3s", "fall": 2}
     for name, port in app.ports.items():
-        server, local = profile.server.get(name), f"127.0.0.1:{port}"
+        server = profile.server.get(name)
+        local = f"127.0.0.1:{port}"
         ready = server and server.ready and _request(app, f"http://{local}", server.ready)
         yield app.group(f"{name}-ready"), ready or {"tcp": local}
         if server and server.alive:
@@ -406,7 +410,8 @@ def _add(
     origin: KeyPath = ("app", app.name)
     overrides = Overrides(issues=issues, origin=origin, late_directive=_DROP_FORGED_ADDRESS)
     for name, table in generated.items():
-        own, path = tables.get(name), (kind, name)
+        own = tables.get(name)
+        path = (kind, name)
         if own is None:
             issues.origins[path] = origin
         for key in table.keys() & {"service", "job"}:

@@ -287,7 +287,8 @@ def _parsed(text: str, files: bool, agent: bool, placeholders: bool) -> ParseRes
                 text="not valid TOML: a number has too many digits; put strings in quotes",
             )
         )
-    lines, replaced = cache(lambda: key_lines(text)), dict[str, str]()
+    lines = cache(lambda: key_lines(text))
+    replaced = dict[str, str]()
     is_preview = True  # The mistakes in an application must show before it is installed.
     while True:  # One broken driver can hide another, so repeat until no new one is found.
         expanded = deepcopy(tree) if "app" in tree else tree

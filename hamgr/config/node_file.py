@@ -17,7 +17,8 @@ def update_file(path: Path, applied: ConfigRecord) -> str:
     try:
         if not path.is_file():
             return f"{path} is missing or is not a regular file"
-        status, text = path.lstat(), path.read_bytes().decode(errors="replace")
+        status = path.lstat()
+        text = path.read_bytes().decode(errors="replace")
         if text == wanted:
             return ""
         if not is_unmodified(text, applied):

@@ -31,7 +31,9 @@ VIPS_MAX = 64
 
 def probe_plan(config: Config) -> ProbePlan:
     """Return what the agents probe, and what `hamgr status` requires."""
-    targets, off, access = list(_targets(config)), config.probes.disable, config.zookeeper
+    targets = list(_targets(config))
+    off = config.probes.disable
+    access = config.zookeeper
     disabled = [each.name for each in targets if each.name in off or each.kind in off]
     offers = {
         (name, service.name): _offer(service)
@@ -183,7 +185,8 @@ def _targets(config: Config) -> Iterator[Target]:
 
 def _probed_vips(config: Config, name: GroupName) -> list[Vip]:
     """Return a group's VIPs or, if there are too many, some that cover the most subnets."""
-    vips, counts = config.group[name].vips, [len(each.vips) for each in config.group.values()]
+    vips = config.group[name].vips
+    counts = [len(each.vips) for each in config.group.values()]
     if sum(counts) <= VIPS_MAX:
         return list(vips)
     one_per_subnet = {vip.address.network: vip for vip in vips}

@@ -18,7 +18,8 @@ def quiesced_groups(config: Config, name: GroupName, service: Service) -> tuple[
         return ()
     if use.database_group:
         return pooled_group(config, use)
-    offer, found = driver.offer(service.settings), []
+    offer = driver.offer(service.settings)
+    found = []
     for owner, group in config.group.items():
         if uses_vips_of(config, name, owner):
             hosts = (vip.address.ip for vip in group.vips)

@@ -51,7 +51,8 @@ def outdated_reason(text: str, applied: ConfigRecord) -> str:
 
     Texts are compared instead of numbers, so an edit remains valid after its rollback.
     """
-    file, current = split_header(text), split_header(applied.document).document
+    file = split_header(text)
+    current = split_header(applied.document).document
     first = next((each.text_hash for each in applied.history if each.revision == 1), "")
     if applied.revision == 1 and not file.base_hash:
         return ""

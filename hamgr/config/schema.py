@@ -666,7 +666,8 @@ class Config(Struct, frozen=True, kw_only=True):
     @property
     def timing(self) -> Timing:
         """The protocol's times in nanoseconds. Unset times are derived from the interval."""
-        heartbeat, lease_ttl = self.heartbeat, self.zookeeper.lease_ttl
+        heartbeat = self.heartbeat
+        lease_ttl = self.zookeeper.lease_ttl
         derived = timing_for_interval(heartbeat.interval)
         timeout = heartbeat.failure_timeout
         failure_timeout = derived.failure_timeout if timeout is None else timeout

@@ -43,7 +43,8 @@ def server_nodes(config: Config) -> tuple[NodeName, ...]:
 
 def group_specs(config: Config) -> tuple[GroupSpec, ...]:
     """Return the engine's specifications of all groups."""
-    timeouts, rings = quiesce_timeouts(config), client_rings(config)
+    timeouts = quiesce_timeouts(config)
+    rings = client_rings(config)
     return tuple(
         replace(
             spec, quiesce_timeout=timeouts.get(spec.name, 0), rings=rings.get(spec.name, spec.rings)

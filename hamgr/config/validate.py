@@ -110,7 +110,9 @@ def check_access(config: Config, issues: Issues) -> None:
 def check_files(config: Config, issues: Issues) -> None:
     """Check the local files that [zookeeper] names. The configuration must be valid otherwise."""
     zookeeper = config.zookeeper
-    ca_file, cert_file, key_file = zookeeper.ca_file, zookeeper.cert_file, zookeeper.key_file
+    ca_file = zookeeper.ca_file
+    cert_file = zookeeper.cert_file
+    key_file = zookeeper.key_file
     if ca_file is not None and _usable(issues, "ca_file", lambda: context_with_ca(ca_file)):
         _warn_if_expiring(issues, "ca_file", ca_file)
     if cert_file is not None and key_file is not None:
@@ -372,7 +374,8 @@ def _duplicate_devices(config: Config, issues: Issues) -> None:
 
 def _options(fence: Fence, path: KeyPath, issues: Issues) -> None:
     for key, value in fence.options.items():
-        here, normalized = (*path, "options", key), key.replace("-", "_").lower()
+        here = (*path, "options", key)
+        normalized = key.replace("-", "_").lower()
         if key in _RESERVED_OPTIONS:
             node = next(iter(fence.nodes), "n1")
             issues.error(here, _RESERVED_OPTIONS[key].format(node=node, value=value))
@@ -829,7 +832,8 @@ def _cluster(config: Config, issues: Issues) -> None:
         seen.append(server)
     if issues.rejected_below(servers):
         return
-    count, ids = len(cluster.zookeeper), cluster.zookeeper_ids
+    count = len(cluster.zookeeper)
+    ids = cluster.zookeeper_ids
     if ids and not len(ids) == len({n for n in ids if 0 < n <= SERVER_ID_MAX}) == count:
         issues.error(
             ("cluster", "zookeeper_ids"),
@@ -875,7 +879,8 @@ def _times(config: Config, issues: Issues) -> None:
 
 def _known_times(config: Config, issues: Issues) -> set[str]:
     """Return the names of the times that are valid, or are derived from valid times."""
-    heartbeat, known = config.heartbeat, set[str]()
+    heartbeat = config.heartbeat
+    known = set[str]()
     for name, value, follows_from in (
         ("interval", heartbeat.interval, ()),
         ("lease", heartbeat.lease, ("interval",)),

@@ -109,7 +109,8 @@ def _query(config: Config, check: Check, path: KeyPath, issues: Issues) -> None:
 def _restart_with_primary(
     config: Config, name: str, service: Service, path: KeyPath, issues: Issues
 ) -> None:
-    other, path = service.restart_with_primary, (*path, "restart_with_primary")
+    other = service.restart_with_primary
+    path = (*path, "restart_with_primary")
     if not other or issues.rejected(("group", other)):
         return
     if other == name or other not in config.group or config.group[other].mode == "clone":

@@ -64,7 +64,8 @@ def _group(config: Config, group: Group, path: KeyPath, issues: Issues) -> None:
 
 
 def _vip(vip: Vip, path: KeyPath, issues: Issues) -> None:
-    address, subnet = vip.address, vip.address.network
+    address = vip.address
+    subnet = vip.address.network
     hosts_only = subnet.prefixlen >= subnet.max_prefixlen - 1
     if not hosts_only and address.ip == subnet.network_address:
         kind = (
@@ -111,7 +112,8 @@ def _link(
 
 
 def _route(group: Group, route: Route, path: KeyPath, issues: Issues) -> None:
-    gateway, version = route.gateway, route.destination.version
+    gateway = route.gateway
+    version = route.destination.version
     for key, address in (("gateway", gateway), ("source", route.source)):
         if address is not None and address.version != version:
             issues.error(
@@ -156,7 +158,8 @@ def _unique_vips(config: Config, issues: Issues) -> None:
     }
     for name, group in config.group.items():
         for here, vip in issues.items(("group", name, "vips"), group.vips):
-            ip, link = vip.address.ip, vip.interface
+            ip = vip.address.ip
+            link = vip.interface
             # Two spellings of a link can name the same interface on one node.
             is_scoped = vip_key(vip) != (ip, None)
             keys = [vip_key(vip), *((ip, node, link.on(node)) for node in group.nodes if is_scoped)]
@@ -195,7 +198,8 @@ def _unique_routes(config: Config, issues: Issues) -> None:
 def _virtual_macs(config: Config, issues: Issues) -> None:
     users: dict[str, str] = {}
     for name, group in config.group.items():
-        path, mac = ("group", name, "virtual_mac"), group.virtual_mac
+        path = ("group", name, "virtual_mac")
+        mac = group.virtual_mac
         if mac in users:
             issues.error(path, f'"{mac}" is already used by group {users[mac]}; choose another')
         elif mac is not None:

@@ -24,7 +24,8 @@ T = TypeVar("T")
 
 def zookeeper_access(zookeeper: ZooKeeperSettings) -> Access:
     """Return the TLS and login settings for ZooKeeper. Files are read at each connection."""
-    ca_file, password_file = zookeeper.ca_file, zookeeper.password_file
+    ca_file = zookeeper.ca_file
+    password_file = zookeeper.password_file
     return Access(
         tls=None
         if ca_file is None

@@ -148,7 +148,8 @@ class Reporter:
 
         Only a `RequestFault` affects a decision. They are hidden while the service is stopped.
         """
-        before, self.details[service] = self.details.get(service), details
+        before = self.details.get(service)
+        self.details[service] = details
         fault = request_fault(details)
         if before is None or request_fault(before) != fault:
             publish_fault(self.context.attributes, self.context.node, service, fault)

@@ -74,7 +74,9 @@ class Draining:
     def __init__(
         self, node: NodeName, attributes: Attributes, topology: Callable[[], ClusterTopology]
     ) -> None:
-        self._node, self._attributes, self._topology = node, attributes, topology
+        self._node = node
+        self._attributes = attributes
+        self._topology = topology
         self._balancers: dict[GroupName, list[ServiceConfig[Any]]] = {}
 
     def configure(self, services: Iterable[ServiceConfig[Any]]) -> None:

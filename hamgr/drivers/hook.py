@@ -192,7 +192,8 @@ def _command(service: HookService, action: str) -> Command | None:
 
 
 def _validate_commands(service: HookService, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     for action, counterpart in _COUNTERPARTS.items():
         if getattr(settings, action) and not getattr(settings, counterpart):
             issues.error(

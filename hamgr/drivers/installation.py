@@ -35,7 +35,8 @@ class InstallationWatch:
         report_score: Callable[[ServiceKey, int, str], None],
     ) -> None:
         """`find_error` returns why a service cannot be started on this node, or None."""
-        self._find_error, self._report_score = find_error, report_score
+        self._find_error = find_error
+        self._report_score = report_score
         self._tasks: dict[ServiceKey, asyncio.Task[None]] = {}
 
     def add(self, service: ServiceKey, *, is_found: bool = False) -> None:

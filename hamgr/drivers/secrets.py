@@ -75,7 +75,8 @@ class ServiceSecrets:
             self._reader.start()
 
     def _read(self) -> None:
-        values, errors = dict(self._values), dict[str, str]()
+        values = dict(self._values)
+        errors = dict[str, str]()
         for path in self._paths:
             try:
                 values[path] = read_secret(path)
@@ -84,4 +85,5 @@ class ServiceSecrets:
                 if errors[path] != self._errors.get(path):
                     log.warning("cannot read a secret of a service: %s", error)
         self._masked = tuple({*self._masked, *values.values()})
-        self._values, self._errors = values, errors
+        self._values = values
+        self._errors = errors

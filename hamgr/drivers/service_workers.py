@@ -19,7 +19,8 @@ class ServiceWorkers(Generic[WorkerT]):
         create: Callable[[ServiceKey], WorkerT],
         keep_informed: Callable[[ServiceKey, WorkerT], Awaitable[None]],
     ) -> None:
-        self._create, self._keep_informed = create, keep_informed
+        self._create = create
+        self._keep_informed = keep_informed
         self._workers: dict[ServiceKey, WorkerT] = {}
         self._tasks: dict[ServiceKey, asyncio.Task[None]] = {}
 
@@ -46,7 +47,8 @@ class ServiceWorkers(Generic[WorkerT]):
 
     async def close(self) -> None:
         """End all workers. An action that is still in progress gets no second worker."""
-        tasks, self._tasks = self._tasks.values(), {}
+        tasks = self._tasks.values()
+        self._tasks = {}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -196,7 +196,8 @@ class MountDriver(AsyncDriver[MountT]):
 
     async def _examine(self, service: ServiceConfig[MountT], within_s: float) -> MountResult | None:
         """Test the file system, and report its details. Return None if it hangs."""
-        settings, state = service.settings, self._states[service.key]
+        settings = service.settings
+        state = self._states[service.key]
         if state.test is None or state.test.done():
             state.test = self._spawn(self._test(service))
             state.test_began = time.monotonic()
@@ -219,7 +220,8 @@ class MountDriver(AsyncDriver[MountT]):
         return result
 
     async def _test(self, service: ServiceConfig[MountT]) -> MountResult:
-        path, user = service.settings.path, service.settings.user
+        path = service.settings.path
+        user = service.settings.user
         if not await is_mounted(path):
             error = f"{path} is not mounted; see `systemctl status {path}`"
             return MountResult(error, needs_mount=True, is_mounted=False)
@@ -253,7 +255,8 @@ class MountDriver(AsyncDriver[MountT]):
     async def _run(self, *argv: str, timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         finished: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         runner = self.context.runner
-        done, is_patient = finished.set_result, timeout_s < math.inf
+        done = finished.set_result
+        is_patient = timeout_s < math.inf
         number = runner.start(
             argv, {}, timeout_s, done, kill_children=True, is_patient=is_patient, repeatable=True
         )
@@ -305,7 +308,8 @@ class SharedMountDriver(MountDriver[SharedMountSettings], ChangeTest[SharedMount
         await self._run("/bin/systemctl", "start", service.settings.path)
 
     def _copies_warning(self, service: Service, *, is_usable: bool) -> str:
-        settings, state = service.settings, self._states[service.key]
+        settings = service.settings
+        state = self._states[service.key]
         is_due = is_usable and time.monotonic() >= state.copies_due
         if is_due and (state.copies is None or state.copies.done()):
             state.copies = self._spawn(self._check_copies(settings, state))

@@ -30,7 +30,9 @@ class AddressFailure:
 
     def clear(self) -> None:
         """Forget all failures, because an attempt succeeded or the circumstances have changed."""
-        self.error, self._until, self._doublings = "", 0, -1
+        self.error = ""
+        self._until = 0
+        self._doublings = -1
 
     def problem(self, now: Instant) -> str:
         """Return the error that makes the node ineligible now, or ""."""

@@ -84,7 +84,8 @@ class Admission:
         """Process the response to a write. Return False if this class did not send the write."""
         if self._pending is None or self._pending[0] != write:
             return False
-        record, self._pending = self._pending[1], None
+        record = self._pending[1]
+        self._pending = None
         self._retry_at = now + self._view.timing.interval
         if outcome is Outcome.DONE and record.claim == self._claim:
             self._claimed = record.boot, versions[0]
@@ -99,7 +100,8 @@ class Admission:
         view = self._view
         self.wake = NEVER
         if view.zk_problem():
-            self._usable_since, self._claimed = NEVER, None
+            self._usable_since = NEVER
+            self._claimed = None
             return []
         self._usable_since = min(self._usable_since, now)
         effects = self._update_wait(has_joined)
@@ -143,7 +145,8 @@ class Admission:
 
     def _advance_claim(self, member: KnownMember, now: Instant) -> list[Effect]:
         """Write this agent's claim, or notice that it has been refused (rules 26.3, 26.4)."""
-        record, due = member.record, self._unanswered_at(member)
+        record = member.record
+        due = self._unanswered_at(member)
         if record.incarnation >= self._view.incarnation:
             return []  # The agent first needs a higher incarnation (rule 21.4).
         if record.claim == self._claim:

@@ -44,7 +44,8 @@ def _satisfies(value: str | None, rule: str) -> bool:
         return value != rule.removeprefix("!=").strip()
     for sign, compare in COMPARISONS.items():
         if rule.startswith(sign):
-            actual, bound = parse_number(value or ""), parse_number(rule.removeprefix(sign))
+            actual = parse_number(value or "")
+            bound = parse_number(rule.removeprefix(sign))
             return actual is not None and bound is not None and compare(actual, bound)
     return value == rule
 

@@ -136,7 +136,8 @@ class GroupController:
 
     def awaits_start(self, now: Instant) -> bool:
         """Return whether this node has a grant that it will use once a wait is over (rule 19.2)."""
-        view, lease = self._view, self._lease_manager
+        view = self._view
+        lease = self._lease_manager
         for name, group in self.groups.items():
             plan = self._plan(name)
             if plan is None or not group.eligibility.is_eligible(now):
@@ -301,7 +302,8 @@ class GroupController:
         self._assess(now)
 
     def _assess(self, now: Instant) -> None:
-        node, samples = self._view.spec.node(self._view.node), self._samples
+        node = self._view.spec.node(self._view.node)
+        samples = self._samples
         merged = {**(node.attributes if node is not None else {}), **samples.overrides}
         samples.attributes = {name: value for name, value in merged.items() if value is not None}
         latency = self._view.spec.timing.failure_timeout
@@ -374,7 +376,8 @@ class GroupController:
 
     def give_up_start(self, name: GroupName, detail: str, now: Instant) -> list[Effect]:
         """Stop a group whose VIPs were not added in time, and let it move (rule 27.3)."""
-        group, reason = self.groups[name], Code.VIPS_LATE(detail=detail)
+        group = self.groups[name]
+        reason = Code.VIPS_LATE(detail=detail)
         if not group.local.is_active or group.maintenance.is_on:
             return []
         group.backoff.start(reason, now, is_constrained=False)
@@ -453,7 +456,9 @@ class GroupController:
     def _act_on_group(
         self, group: ManagedGroup, plan: GroupPlan | None, now: Instant, shutting_down: bool
     ) -> list[Effect]:
-        local, view, lease = group.local, self._view, self._lease_manager
+        local = group.local
+        view = self._view
+        lease = self._lease_manager
         effects = self._stop_if_lease_lost(group, now)
         self._update_dampener(group, now)
         self._update_mode(group, plan, now, shutting_down)
@@ -560,7 +565,8 @@ class GroupController:
 
         An early retry is allowed only while the group is up on no node (protocol rule 12.11).
         """
-        backoff, view = group.backoff, self._view
+        backoff = group.backoff
+        view = self._view
         backoff.end_if_recovered(now)
         in_backoff = now < backoff.until
         if not in_backoff and not any(service.is_suspended for service in group.local.services):
@@ -595,7 +601,8 @@ class GroupController:
         As an exception, the groups that must run with this group may be moved for one retry, once
         its failures have expired.
         """
-        spec, view = group.local.spec, self._view
+        spec = group.local.spec
+        view = self._view
         if start_wait_reason(spec, self.groups, view, now):
             return False
         running = {
@@ -609,14 +616,16 @@ class GroupController:
 
     def _start_if_granted(self, group: ManagedGroup, plan: GroupPlan, now: Instant) -> list[Effect]:
         """Start a stopped group if this node has a grant and nothing delays it."""
-        view, spec = self._view, group.local.spec
+        view = self._view
+        spec = group.local.spec
         activation = group.grants.find_activation(plan, view, self._lease_manager, now)
         if activation is None:
             group.wait_reason = group.stop_wait = None
             if plan.successor is None or plan.successor not in own_grants(view, plan):
                 group.unclean = UncleanGrants()
             return []
-        grant, successor = activation.grant, plan.successor
+        grant = activation.grant
+        successor = plan.successor
         effects, stop_wait = group.unclean.resolve(
             spec, activation.unclean, view, self._intents, now
         )
@@ -696,7 +705,8 @@ class GroupController:
         """
         if group.maintenance.is_on:
             return []
-        view, cluster = self._view, self._view.spec
+        view = self._view
+        cluster = self._view.spec
         colocation_reason = colocation_step_down_reason(group, self.groups, view, now)
         reason = colocation_reason or group.eligibility.step_down_reason()
         if reason is None:
@@ -740,7 +750,8 @@ class GroupController:
         If this node has no valid lease, or is evicted, cancel the fencing instead (protocol rule
         13.9).
         """
-        view, lease = self._view, self._lease_manager
+        view = self._view
+        lease = self._lease_manager
         # An isolated node suspects all its peers. If it could fence without a lease, it would power
         # off the healthy majority (rule 13.9).
         if lease.is_valid(now) and not own_eviction(view, lease, now):
@@ -811,7 +822,8 @@ class GroupController:
         The switch waits until ZooKeeper shows the new generation both in this node's member record
         and in its grants (protocol rule 19).
         """
-        lease, plan = self._lease_manager, self._view.plan
+        lease = self._lease_manager
+        plan = self._view.plan
         generation = lease.bumped_generation() if lease.state is LeaseState.ZK_LEASE else 0
         if not generation or plan is None:
             return

@@ -60,7 +60,8 @@ def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> SampleAssess
     """Evaluate the samples for a group. `latency` is the time that a report needs to arrive."""
     attributes = samples.attributes
     exclusions: dict[tuple[str, str], Exclusion] = {}
-    score, score_delay = health_score(attributes), spec.dampen
+    score = health_score(attributes)
+    score_delay = spec.dampen
 
     def delay_of(name: str) -> Duration:
         return max(spec.dampen, samples.attribute_delays.get(name, 0))
@@ -76,7 +77,8 @@ def assess(spec: GroupSpec, samples: Samples, latency: Duration) -> SampleAssess
             exclusions["rule", name] = Exclusion(reason, delay_of(name), is_initial=is_initial)
     for check in spec.checks:
         result = samples.checks.get(check.name) or CheckChanged(name=check.name)
-        passes, delay = result.state is CheckState.PASSING, check.skew + latency
+        passes = result.state is CheckState.PASSING
+        delay = check.skew + latency
         if check.weight:
             score += max(check.weight, 0) if passes else min(check.weight, 0)
             score_delay = max(score_delay, delay + check.rise_time)
@@ -192,7 +194,8 @@ class Dampener:
 
         A better score attracts the group only after it has also lasted for the failback delay.
         """
-        former, delay = self._former_scores, self._current.score_delay
+        former = self._former_scores
+        delay = self._current.score_delay
         while former and not self._is_ahead(former[0][0] + delay + failback, now):
             former.popleft()
         scores = [self._current.score]

@@ -24,7 +24,8 @@ def is_up(name: GroupName, groups: Groups, view: ClusterView, now: Instant) -> b
         return False
     plan = view.plan.groups.get(name, UNPLANNED)
     for node in spec.nodes if spec.clone else [grant.node for grant in plan.grants]:
-        heartbeat, peer = view.detector.last_heartbeat(node, now), view.detector.peers.get(node)
+        heartbeat = view.detector.last_heartbeat(node, now)
+        peer = view.detector.peers.get(node)
         # The member record may show a newer lease ID, which makes the heartbeat obsolete.
         if heartbeat is None or peer is None or heartbeat.lease_id != peer.known:
             continue
@@ -143,7 +144,8 @@ def colocation_step_down_reason(
     can order a move, it also leaves when a group that must run with it is failing, or when a clone
     that it needs cannot run here (protocol rule 12.9).
     """
-    cluster, spec = view.spec, group.local.spec
+    cluster = view.spec
+    spec = group.local.spec
     has_leader = (
         view.records.connected
         and view.leader is not None
@@ -155,7 +157,8 @@ def colocation_step_down_reason(
             return Code.CLONE_DOWN(group=clone)
     successor = view.planned.get(group.name, UNPLANNED).successor
     for name in cluster.colocated(spec):
-        other, plan = groups.get(name), view.planned.get(name, UNPLANNED)
+        other = groups.get(name)
+        plan = view.planned.get(name, UNPLANNED)
         if other is None or plan.holder is None or plan.holder.node != view.node:
             continue
         has_same_successor = (
@@ -305,7 +308,8 @@ def _is_assigned_here(name: GroupName, groups: Groups, view: ClusterView) -> boo
     A grant that this node has abandoned does not count, because without ZooKeeper the local copy of
     the plan may be outdated.
     """
-    group, holder = groups.get(name), view.planned.get(name, UNPLANNED).holder
+    group = groups.get(name)
+    holder = view.planned.get(name, UNPLANNED).holder
     if group is None:
         return False
     return group.local.is_active or (

@@ -163,7 +163,8 @@ class Peer:
         """Return whether a later agent sends heartbeats in the same boot as `incarnation`."""
         # Only an agent in the same boot has cleaned up after its predecessor. One on a replacement
         # machine would release the grants of a partitioned holder that still runs (rule 26.5).
-        heartbeat, joined = self.heartbeat, self.joined
+        heartbeat = self.heartbeat
+        joined = self.joined
         return (
             heartbeat is not None
             and joined is not None
@@ -233,7 +234,8 @@ class FailureDetector:
 
         `is_foreign` means that it names another cluster. See rules 3.5, 3.6 and 26.6.
         """
-        last, joined = peer.heartbeat, peer.joined
+        last = peer.heartbeat
+        joined = peer.joined
         peer.foreign += is_foreign
         if (
             last is not None
@@ -279,7 +281,8 @@ class FailureDetector:
 
     def _learn_boot_from(self, peer: Peer, heartbeat: Heartbeat) -> None:
         """Learn the boot of a peer that has a generation, and so has written its member record."""
-        before, incarnation = peer.joined, heartbeat.incarnation
+        before = peer.joined
+        incarnation = heartbeat.incarnation
         if before is not None and before.incarnation >= incarnation:
             return
         unconfirmed = incarnation - 1
@@ -292,7 +295,8 @@ class FailureDetector:
 
     def _forget_heartbeats(self, peer: Peer) -> None:
         peer.heartbeat = peer.echo = peer.last_seen_at = None
-        peer.reassembler, peer.suspicions = Reassembler(), {}
+        peer.reassembler = Reassembler()
+        peer.suspicions = {}
         self._update_suspecting()
 
     def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
@@ -310,7 +314,8 @@ class FailureDetector:
             # The wait of rule 2.3 starts here. Counted from this voter's start, it could pass
             # during a partition, before the voter has learned that a higher epoch is in use. The
             # voter would then acknowledge a former holder that resumes.
-            peer.first_seen_at, peer.is_ackable = now, False
+            peer.first_seen_at = now
+            peer.is_ackable = False
         elif heartbeat.sequence > last.sequence + 1:
             peer.missed_at = now
         peer.heartbeat = peer.reassembler.add_fragment(heartbeat)
@@ -363,7 +368,8 @@ class FailureDetector:
         The peer can send a periodic heartbeat and a reply almost simultaneously, and the reply,
         which does not restart the timeout, may arrive first (protocol rule 3.2).
         """
-        last, echo = peer.heartbeat, peer.echo
+        last = peer.heartbeat
+        echo = peer.echo
         if (
             last is not None
             and not heartbeat.is_reply
@@ -417,7 +423,8 @@ class FailureDetector:
         """
         self._was_non_voter = True
         for peer in self.peers.values():
-            peer.first_seen_at, peer.is_ackable = now, False
+            peer.first_seen_at = now
+            peer.is_ackable = False
             peer.suspect_at = max(peer.suspect_at, now + self.timing.failure_timeout)
 
     def extend_timeouts(self, delay: Duration) -> None:

@@ -210,7 +210,8 @@ class Eligibility:
         return self._negative_score()
 
     def _inactive_service_ineligibility(self, service: LocalService) -> Reason | None:
-        local, spec = self._local, service.spec
+        local = self._local
+        spec = service.spec
         if not (local.spec.clone or spec.promotable):
             is_stray = service.retry_at and service in local.stray_services()
             return Code.NO_STOP(service=spec.name, detail=service.reason) if is_stray else None
@@ -278,7 +279,8 @@ class Eligibility:
 
         A replica that has failed does not count as starting. A check without a result does.
         """
-        services, is_pending = self._local.services, self.dampener.is_pending
+        services = self._local.services
+        is_pending = self.dampener.is_pending
         if self._local.is_active or self.network_failure:
             return False
         if self.dampener.failure and not is_pending:

@@ -102,7 +102,8 @@ class Engine:
         `has_address` says whether the machine has one of the node's addresses (protocol rule 26).
         """
         assert incarnation > 0
-        self.node, self.incarnation = node, incarnation
+        self.node = node
+        self.incarnation = incarnation
         self.view = ClusterView(
             spec,
             node,
@@ -364,7 +365,8 @@ class Engine:
 
     def _decide(self, now: Instant, effects: list[fx.Effect]) -> None:
         """Make all due decisions: on failed peers, local groups, the lease and group placement."""
-        view, lease_manager = self.view, self.lease_manager
+        view = self.view
+        lease_manager = self.lease_manager
         if view.is_voter:
             self._suspect_unreachable(now, effects)
             view.end_ack_delays(now)
@@ -428,7 +430,8 @@ class Engine:
         """Send heartbeats if a regular or additional one is due, or if peers must learn of a
         change.
         """
-        regular, interval = now >= self._timer.next, self.view.timing.interval
+        regular = now >= self._timer.next
+        interval = self.view.timing.interval
         if regular:
             self.lease_manager.interval_passed(now)
             self._timer.advance(now, interval)
@@ -443,7 +446,8 @@ class Engine:
 
         The deadman removes the VIPs and kills the services when that time passes.
         """
-        deadline, before = self.lease_manager.deadline, self._deadline_sent
+        deadline = self.lease_manager.deadline
+        before = self._deadline_sent
         if deadline == before:
             return
         self._deadline_sent = deadline
@@ -459,10 +463,12 @@ class Engine:
         self, heartbeat: Heartbeat, ring: int, now: Instant, effects: list[fx.Effect]
     ) -> bool:
         """Process a heartbeat. Return False if it is ignored, such as a copy from another ring."""
-        view, peer = self.view, self.view.detector.peers.get(heartbeat.sender)
+        view = self.view
+        peer = self.view.detector.peers.get(heartbeat.sender)
         if peer is None:
             return False
-        before, was_complete = peer.heartbeat, peer.reassembler.is_complete
+        before = peer.heartbeat
+        was_complete = peer.reassembler.is_complete
         was_stale = view.detector.is_stale(peer, now)
         if not view.receive(heartbeat, ring, now):
             self._answer_handshake(peer, heartbeat, now, effects)
@@ -503,7 +509,8 @@ class Engine:
             for suspicion in heartbeat.suspicions
             if suspicion not in known
         ]
-        echo, lease_manager = heartbeat.echo, self.lease_manager
+        echo = heartbeat.echo
+        lease_manager = self.lease_manager
         if (
             echo is not None
             and echo.acked
@@ -546,7 +553,9 @@ class Engine:
 
         See protocol rules 1.6 and 1.7.
         """
-        view, sender, lossless = self.view, heartbeat.sender, self._next_extra == NEVER
+        view = self.view
+        sender = heartbeat.sender
+        lossless = self._next_extra == NEVER
         plan = view.records.plan
         if not (
             needs_reply(heartbeat, plan, self.node if lossless else "")
@@ -718,7 +727,8 @@ class Engine:
                 self._begin_shutdown(now)
 
     def _begin_shutdown(self, now: Instant) -> None:
-        self.stopping, self._stop_by = self._stop_request, now + SHUTDOWN_TIMEOUT
+        self.stopping = self._stop_request
+        self._stop_by = now + SHUTDOWN_TIMEOUT
         self.heartbeats.shutting_down = self._send_now = True
 
     def _shut_down(self, now: Instant, effects: list[fx.Effect]) -> None:

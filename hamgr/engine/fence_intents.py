@@ -358,7 +358,8 @@ def _next_holder(
     group: GroupName, plan: GroupPlan, target: NodeName, view: ClusterView
 ) -> NodeName:
     """Return the node that needs `target` fenced to run the group, or an empty string."""
-    spec, holder = view.spec.group(group), plan.holder
+    spec = view.spec.group(group)
+    holder = plan.holder
     grants = [
         grant
         for grant in (holder, *plan.revoked, *plan.unclean)

@@ -134,7 +134,8 @@ class Fencing:
         Fences in progress come first, then power-ons, then completed fences that the leader has not
         yet recorded in ZooKeeper.
         """
-        plan, fenced = self._view.plan, self._view.fenced
+        plan = self._view.plan
+        fenced = self._view.fenced
         recorded = plan.fences if plan is not None else {}
         fencing = [
             FenceReport(node, *job.lease_id, confirmed=False, in_progress=True)
@@ -177,7 +178,8 @@ class Fencing:
         That is the case if the voters have no majority without `node`, and ZooKeeper, the other
         means of renewal, is unusable or would lose its quorum (protocol rule 13.16).
         """
-        view, voters = self._view, self._effective_voters(now)
+        view = self._view
+        voters = self._effective_voters(now)
         if node not in voters or view.quorum.is_majority({*voters} - {node}):
             return False
         if view.zk_problem():
@@ -195,7 +197,8 @@ class Fencing:
         They could not declare it dead (protocol rule 13.15). One of only two voters is not needed,
         because the other can renew its lease through ZooKeeper.
         """
-        total, voters = len(self._view.remaining_voters(now)), self._effective_voters(now)
+        total = len(self._view.remaining_voters(now))
+        voters = self._effective_voters(now)
         # Nodes that all report `stop_failed` could otherwise power off the voters' majority.
         return total > 2 and node in voters and len(voters) - 1 < (total + 1) // 2
 

@@ -78,12 +78,15 @@ class PrimaryFollower:
 
     def act(self, view: ClusterView, now: Instant, *, in_maintenance: bool) -> list[Effect]:
         """Return the actions that bring the service in line with the database's election."""
-        local, service = self._local, self._local.self_electing_service
+        local = self._local
+        service = self._local.self_electing_service
         if service is None or not local.is_active or in_maintenance:
             self._switchover_at = NEVER
             return []
         if local.epoch != self._epoch:
-            self._epoch, self._has_tried, self._switchover_at = local.epoch, False, NEVER
+            self._epoch = local.epoch
+            self._has_tried = False
+            self._switchover_at = NEVER
             self._is_requested = local.cause.planned or self._has_request(view, ("", view.node))
         if local.awaits_election and not (self._has_tried or self._is_requested):
             self._is_requested = self._has_request(view, (view.node,))
@@ -112,7 +115,8 @@ class PrimaryFollower:
         self, service: LocalService, view: ClusterView, now: Instant
     ) -> list[Effect]:
         if self.elected == view.node:
-            self._has_tried, self._switchover_at = True, NEVER
+            self._has_tried = True
+            self._switchover_at = NEVER
             return self._local.promote_elected(service, switchover=False)
         if service.score < 0:
             return []
@@ -124,7 +128,8 @@ class PrimaryFollower:
         )
         if not is_urgent and now < self._switchover_at:
             return []
-        self._has_tried, self._switchover_at = True, NEVER
+        self._has_tried = True
+        self._switchover_at = NEVER
         reason = Code.DATABASE_SWITCHOVER(service=service.spec.name)
         log = Log(reason=reason, group=self._local.spec.name)
         return [*self._local.promote_elected(service, switchover=True), log]

@@ -63,7 +63,8 @@ class GrantState:
         await (rule 11.3). `condition_failed` means that a local precondition of the group, such as
         carrier, is unmet.
         """
-        local, holder = self._local, plan.holder
+        local = self._local
+        holder = plan.holder
         if plan.maintenance is Maintenance.ON:
             return
         if plan.maintenance is Maintenance.ENDING:
@@ -113,7 +114,9 @@ class GrantState:
         """
         if plan.maintenance in (Maintenance.ON, Maintenance.ENDING):
             return None
-        holder, successor, group = plan.holder, plan.successor, self._local.spec.name
+        holder = plan.holder
+        successor = plan.successor
+        group = self._local.spec.name
         # Without a lease, or once evicted, this node may already have been replaced (rule 10.1).
         if holder is None or not lease.is_valid(now) or own_eviction(view, lease, now):
             return None

@@ -396,7 +396,8 @@ class LocalGroup:
         if self.state in _DOWNWARD and service in self._services_to_stop():
             return []
         self._change_state(LifecycleEvent.RECOVER)
-        self.recovering, self._restarted = service, None
+        self.recovering = service
+        self._restarted = None
         self._monitors.clear()
         log = self._log(Code.NO_LONGER_PRIMARY(service=service.spec.name))
         return [*self._advance_stop(now), *self._cancel_runs(), log]
@@ -560,7 +561,8 @@ class LocalGroup:
             return effects
         if self._run is None or self._run[0] != event.run:
             return []
-        service, self._run = self._run[1], None
+        service = self._run[1]
+        self._run = None
         early, self._early_change = self._early_change, None
         effects = self._action_returned(service, event, now)
         if event.ok and early is not None and early[0] == event.run:
@@ -796,7 +798,8 @@ class LocalGroup:
         if not event.ok and service.is_confirmed:
             service.record_error(event.reason, now)
             if service.tolerate_failed_monitor(self._monitors.has_timed_out(service, now)):
-                name, count = service.spec.name, service.failed_monitors
+                name = service.spec.name
+                count = service.failed_monitors
                 return [
                     self._log(
                         Code.MONITOR_TOLERATED(service=name, count=count, detail=event.reason)
@@ -901,7 +904,8 @@ class LocalGroup:
         After more than `max_restarts` failures in `restart_window`, apply `on_failure`. With
         `ignore`, never restart.
         """
-        name, detail = service.spec.name, event.reason
+        name = service.spec.name
+        detail = event.reason
         is_primary = service.spec.promotable and self.is_active and service.is_in(Role.PROMOTED)
         count = service.record_failure(now, is_primary=is_primary)
         service.record_error(detail, now)
@@ -938,7 +942,8 @@ class LocalGroup:
             and event.found is ObservedState.STARTED
             and not service.spec.self_electing
         )
-        self.recovering, self._restarted = service, None if is_replica else service
+        self.recovering = service
+        self._restarted = None if is_replica else service
         self._monitors.clear()
         return [log, *self._advance_stop(now), *self._cancel_runs()]
 

@@ -30,7 +30,8 @@ def build_report(
     Peers read a missing entry as: this node could run the group, but does not, has no grant, and
     has no scores for it.
     """
-    local, eligibility = group.local, group.eligibility
+    local = group.local
+    eligibility = group.eligibility
     plan = view.planned.get(group.name, UNPLANNED)
     ineligibility = eligibility.ineligibility(now)
     score = eligibility.promotion_score
@@ -189,7 +190,8 @@ def group_problem(group: ManagedGroup, now: Instant) -> Reason | None:
 
 
 def _service_problem(service: LocalService, local: LocalGroup) -> Reason:
-    name, detail = service.spec.name, service.reason
+    name = service.spec.name
+    detail = service.reason
     if not service.is_orphan:
         return Code.FAILED(service=name, detail=detail)
     new = [other.spec.name for other in local.services if other.is_optional and not other.is_orphan]

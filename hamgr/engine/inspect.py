@@ -69,7 +69,9 @@ from hamgr.placement.model import Decision, Explanation
 
 def snapshot(engine: Engine, now: Instant) -> Snapshot:
     """Return the engine's view of the cluster at `now`."""
-    view, lease_manager, heartbeats = engine.view, engine.lease_manager, engine.heartbeats
+    view = engine.view
+    lease_manager = engine.lease_manager
+    heartbeats = engine.heartbeats
     return Snapshot(
         cluster=view.spec.name,
         cluster_id=view.records.cluster_id,
@@ -210,7 +212,8 @@ def _group(managed: ManagedGroup, view: ClusterView, now: Instant) -> GroupView:
 
 def explain_group(engine: Engine, group: GroupName, node: NodeName, now: Instant) -> Explanation:
     """Explain a group's placement or, if `node` is not empty, why the group is not on that node."""
-    view, own = engine.view, engine.heartbeats.own(now)
+    view = engine.view
+    own = engine.heartbeats.own(now)
 
     def heartbeat_of(name: NodeName) -> Heartbeat | None:
         return own if name == engine.node else view.detector.last_heartbeat(name, now)
@@ -325,7 +328,8 @@ def _successors(
     The successor comes first if it would start the group and could keep its lease without the
     holder. While the leader cannot change assignments, no other node can take over.
     """
-    heartbeat, ranked = heartbeat_of(successor), decision.assignment.successors
+    heartbeat = heartbeat_of(successor)
+    ranked = decision.assignment.successors
     would_start = (
         not moves and heartbeat is not None and _would_take_over(decision.group, heartbeat)
     )
@@ -439,7 +443,8 @@ def _replica_waits(
     This includes the replicas of groups linked to it by a mandatory constraint (protocol rule
     18.5).
     """
-    cluster, plan = engine.view.spec, engine.view.plan
+    cluster = engine.view.spec
+    plan = engine.view.plan
     own_spec = cluster.group(group)
     if own_spec is None or plan is None or plan.groups.get(group, UNPLANNED).holder is not None:
         return
@@ -472,7 +477,8 @@ def _handover_answer(
     decision: Decision, planned: GroupPlan, node: NodeName, heartbeat_of: HeartbeatLookup
 ) -> Reason | None:
     """Explain why a group is not on `node` while the leader is moving the group, or return None."""
-    holder, successor = planned.holder, planned.successor
+    holder = planned.holder
+    successor = planned.successor
     if holder is None or successor is None or not planned.handover:
         return None
     if node == successor.node:
@@ -498,7 +504,8 @@ def _handover_status(group: GroupName, holder: NodeName, heartbeat_of: Heartbeat
 
 def _halt_reason(engine: Engine, heartbeat_of: HeartbeatLookup, now: Instant) -> Reason | None:
     """Return why the cluster cannot assign groups to nodes now, such as lost quorum, or None."""
-    view, delay = engine.view, engine.priority_delay
+    view = engine.view
+    delay = engine.priority_delay
     if delay.peer:
         seconds = f"{(delay.until - now) / SECOND:.1f}"
         return Code.REJOIN_DELAYED(node=engine.node, peer=delay.peer, seconds=seconds)
@@ -537,7 +544,8 @@ def _current_state(
     group: GroupName, planned: GroupPlan, heartbeat_of: HeartbeatLookup
 ) -> Iterator[Reason]:
     """Yield messages on a group's maintenance, unconfirmed stops, move and last reassignment."""
-    holder, successor = planned.holder, planned.successor
+    holder = planned.holder
+    successor = planned.successor
     if planned.maintenance is not Maintenance.OFF:
         if planned.maintenance is Maintenance.ENTERING:
             yield Code.MAINTENANCE_PENDING()
@@ -568,7 +576,8 @@ def _current_state(
 
 def config_state(engine: Engine) -> ConfigState:
     """Return the engine state needed to decide when to switch to a new configuration."""
-    view, groups = engine.view, engine.controller.groups
+    view = engine.view
+    groups = engine.controller.groups
     return ConfigState(
         spec=view.spec,
         plan=view.plan,
@@ -604,7 +613,8 @@ def leader_term(engine: Engine) -> int:
 
 def request_update(engine: Engine, request: Request) -> tuple[Op, ...]:
     """Return a transaction that replaces a known request, unless it or the leader has changed."""
-    path, version = f"{REQUESTS}/{request.id}", engine.view.requests[request.id][1]
+    path = f"{REQUESTS}/{request.id}"
+    version = engine.view.requests[request.id][1]
     return (
         Op(kind=OpKind.CHECK, path=LEADER, version=engine.view.records.leader_version),
         Op(kind=OpKind.SET, path=path, version=version, record=request),
@@ -747,7 +757,8 @@ def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instan
     group is up there.
     """
     view = engine.view
-    spec, standby = view.spec.group(name), view.plan.standby if view.plan is not None else ()
+    spec = view.spec.group(name)
+    standby = view.plan.standby if view.plan is not None else ()
     for node in spec.nodes if spec is not None else ():
         if node == engine.node and (managed := engine.controller.groups.get(name)) is not None:
             generation = engine.lease_manager.generation
@@ -759,7 +770,8 @@ def _instances(engine: Engine, name: GroupName, now: Instant) -> Iterator[Instan
                 leaving=node in standby or engine.heartbeats.shutting_down,
             )
         elif (heartbeat := view.detector.last_heartbeat(node, now)) is not None:
-            generation, report = heartbeat.generation, heartbeat.report(name)
+            generation = heartbeat.generation
+            report = heartbeat.report(name)
             seen = view.members.get(node)
             is_absent = seen is not None and seen.record.state is MemberState.DEAD
             is_excluded = report is not None and not report.eligible
@@ -810,7 +822,8 @@ def _service_locations(
     if spec is None:
         return ServiceLocations()
     holder = view.planned.get(name, UNPLANNED).holder
-    active, passive = list[NodeName](), list[NodeName]()
+    active = list[NodeName]()
+    passive = list[NodeName]()
     for node in group.nodes:
         if not _is_online(view, node, now):
             continue

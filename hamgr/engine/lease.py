@@ -264,15 +264,18 @@ class LeaseManager:
             rejection, version = rejected
             # The record is replaced as if it had been lost (rule 29.5).
             if rejection.is_repairable and (self._version is None or version > self._version):
-                self._version, self.record = version, None
+                self._version = version
+                self.record = None
             return
         if member is None:
-            self._version, self.record = -1, None
+            self._version = -1
+            self.record = None
             return
         if self._version is not None and member.version < self._version:
             return
         record = member.record
-        self._version, self.record = member.version, record
+        self._version = member.version
+        self.record = record
         incarnation = self._view.incarnation
         # After a disk loss, an incarnation number can repeat. A record with this number belongs to
         # an earlier agent unless this incarnation may have written it (rule 21.4).
@@ -304,7 +307,8 @@ class LeaseManager:
 
     def _end(self, reason: Reason, incarnation: int) -> None:
         if not self.end_reason:
-            self.end_reason, self.end_incarnation = reason, incarnation
+            self.end_reason = reason
+            self.end_incarnation = incarnation
 
     def bumped_generation(self) -> int:
         """Return the generation to which the leader has bumped this node, or 0 (rule 19.4).
@@ -364,15 +368,18 @@ class LeaseManager:
 
     def _written(self, pending: PendingWrite, version: int) -> None:
         """Update the lease after ZooKeeper confirms a write to this node's member record."""
-        kind, generation = pending.kind, pending.record.generation
+        kind = pending.kind
+        generation = pending.record.generation
         if self._version is None or version > self._version:
-            self._version, self.record = version, pending.record
+            self._version = version
+            self.record = pending.record
         # The leader's wait starts when it reads this version (rule 17.2). Counted from a late
         # response, the lease could still be valid when the leader declares the node dead. No read
         # extends it, because a server without a quorum can still answer reads (rule 6.3).
         valid_until = pending.sent + self._view.timing.zk_lease_validity
         if kind is WriteKind.ACQUIRE:
-            self.state, self.generation = LeaseState.ZK_LEASE, generation
+            self.state = LeaseState.ZK_LEASE
+            self.generation = generation
             self.lease.reset()
             self.lease.extend_zk_lease(valid_until)
         elif kind is WriteKind.RENEW:
@@ -380,7 +387,8 @@ class LeaseManager:
             # was sent before the ZooKeeper lease was dropped, and must not restore it (rule 7.3).
             is_bump = self.state is LeaseState.SETTLING and generation > self.generation
             if self.state is LeaseState.ZK_LEASE or is_bump:
-                self.state, self._unconfirmed_serial = LeaseState.ZK_LEASE, 0
+                self.state = LeaseState.ZK_LEASE
+                self._unconfirmed_serial = 0
                 self.lease.extend_zk_lease(valid_until)
         elif generation != self.generation:
             return
@@ -506,7 +514,8 @@ class LeaseManager:
         extra_op: Op | None = None,
         reason: str = "",
     ) -> list[Effect]:
-        view, before = self._view, self.record
+        view = self._view
+        before = self.record
         is_same_boot = before is not None and before.boot == view.boot
         if before is not None and kind is not WriteKind.RESTORE:
             is_clean = _is_same_machine(before, view) or before.state is MemberState.LEFT

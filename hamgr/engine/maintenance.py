@@ -152,7 +152,8 @@ class LocalMaintenance:
         """Finish entering or leaving maintenance once its on-disk marker is written or erased."""
         if not self.is_changing:
             return []
-        local, group = self._local, self._local.spec.name
+        local = self._local
+        group = self._local.spec.name
         if not event.on:
             was_on = self.is_on
             self._change_state(MaintenanceEvent.ERASED)

@@ -31,7 +31,9 @@ class Preparation:
     """Runs `prepare` on one group's services in stop order, and `unprepare` if the group stays."""
 
     def __init__(self, local: LocalGroup, node: NodeName, next_id: Callable[[], int]) -> None:
-        self._local, self._node, self._next_id = local, node, next_id
+        self._local = local
+        self._node = node
+        self._next_id = next_id
         self.order: PreparationOrder | None = None
         self.refusal: Reason | None = None
         """Why the last attempt failed. It is kept during the next attempt."""
@@ -69,7 +71,9 @@ class Preparation:
         effects: list[Effect] = []
         if order != self.order:
             effects += self._end_attempt()
-            self.order, self.refusal, self.wake = order, None, NEVER
+            self.order = order
+            self.refusal = None
+            self.wake = NEVER
         is_prepared = self._is_ready or self.awaits_quiescing
         has_result = is_prepared or self.wake != NEVER
         if order is None or self._run is not None or (has_result and now < self.wake):
@@ -88,7 +92,8 @@ class Preparation:
                 log = self._log(Code.PREPARING(service=service.name, target=order.target))
                 return [*effects, log, action]
         self.awaits_quiescing = self._local.spec.quiesce_timeout > 0 and order != self._quiesced_for
-        self._is_ready, self.refusal = not self.awaits_quiescing, None
+        self._is_ready = not self.awaits_quiescing
+        self.refusal = None
         if order.revision != SHUTDOWN_REVISION:
             self.wake = now + RETRY_PAUSE
         return effects
@@ -96,9 +101,11 @@ class Preparation:
     def quiesce(self) -> list[Effect]:
         """Begin the last step, which holds back the group's clients (rule 33.7)."""
         self._begun.append(CLIENTS)
-        self._quiesced_for, self.wake = self.order, NEVER
+        self._quiesced_for = self.order
+        self.wake = NEVER
         action = self._action(CLIENTS, self._local.spec.quiesce_timeout, ServiceAction.PREPARE)
-        self._run, self.awaits_quiescing = action.run, False
+        self._run = action.run
+        self.awaits_quiescing = False
         return [self._log(Code.QUIESCING(target=action.target)), action]
 
     def answered(self, event: ServiceAnswered, now: Instant) -> list[Effect]:
@@ -108,7 +115,8 @@ class Preparation:
         self._run = None
         if event.ok or CLIENTS in self._begun:
             return []
-        self.refusal, self.wake = Code.UNPREPARED(detail=event.reason), now + RETRY_PAUSE
+        self.refusal = Code.UNPREPARED(detail=event.reason)
+        self.wake = now + RETRY_PAUSE
         return [self._log(self.refusal), *self._end_attempt()]
 
     def _end_attempt(self) -> list[Effect]:
@@ -122,7 +130,9 @@ class Preparation:
                 for service in self._local.spec.services
                 if service.name in self._begun
             ]
-        self._begun, self._run, self._is_ready = [], None, False
+        self._begun = []
+        self._run = None
+        self._is_ready = False
         self.awaits_quiescing = False
         return effects
 

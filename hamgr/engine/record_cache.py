@@ -75,7 +75,8 @@ class RecordCache:
 
     def supersede(self, node: NodeName, revision: int) -> None:
         """Accept no plan before `revision`, because of a heartbeat from `node` (rule 28.4)."""
-        self._recovering, self.revision = node, max(self.revision, revision)
+        self._recovering = node
+        self.revision = max(self.revision, revision)
 
     def set_connected(self, connected: bool) -> None:
         """Record whether the ZooKeeper connection is up."""
@@ -140,7 +141,9 @@ class RecordCache:
 
         The plan is kept until another is read.
         """
-        self.leader, self.leader_version, self.plan_version = None, -1, -1
+        self.leader = None
+        self.leader_version = -1
+        self.plan_version = -1
         self._leader_read = self._plan_read = False
         self.members.clear()
         self.requests.clear()
@@ -209,7 +212,8 @@ class RecordCache:
         assert record is None or isinstance(record, rec.Root)
         changed = not self.root_read or self.root != record
         was_foreign = bool(self.foreign_reason())
-        self.root, self.root_read = record, True
+        self.root = record
+        self.root_read = True
         if record is not None and not self.foreign_reason():
             if was_foreign or self.cluster_id in record.follows:
                 self.invalidate()
@@ -221,7 +225,9 @@ class RecordCache:
         if self._leader_read and record is not None and version < self.leader_version:
             return Applied()
         changed = not self._leader_read or self.leader != record
-        self.leader, self.leader_version, self._leader_read = record, version, True
+        self.leader = record
+        self.leader_version = version
+        self._leader_read = True
         return Applied(changed, record)
 
     def _apply_plan(self, record: rec.Record | None, version: int) -> Applied:
@@ -236,7 +242,8 @@ class RecordCache:
         changed = not self._plan_read or (record is not None and record != self.plan)
         self._plan_read = True
         if record is not None:
-            self.plan, self.plan_version = record, version
+            self.plan = record
+            self.plan_version = version
             self._recovering = self.superseded_by
             self.revision = max(self.revision, record.revision)
         return Applied(changed, record)

@@ -85,7 +85,8 @@ def initial_records(
     `maintenance` has the epoch of each group that is in maintenance on this node. After a reboot,
     the node knows only the plan's revision, so that also serves as the bound of all epochs.
     """
-    known, revision = view.plan, view.records.revision + rec.EPOCHS_SKIPPED
+    known = view.plan
+    revision = view.records.revision + rec.EPOCHS_SKIPPED
     groups = {}
     for spec in view.spec.groups:
         before = view.planned.get(spec.name, rec.UNPLANNED)

@@ -38,7 +38,8 @@ class RejoinPolicy:
             return False
         self._suspected_since = min(self._suspected_since, now)
         view = self._view
-        timeout, voters = view.timing.failure_timeout, view.voters.names
+        timeout = view.timing.failure_timeout
+        voters = view.voters.names
         predecessors = voters[: voters.index(view.node)] if view.node in voters else ()
         is_own_turn = now >= self._suspected_since + len(predecessors) * timeout or not any(
             self._needs_to_refute(name, now) for name in predecessors
@@ -136,11 +137,13 @@ class PriorityDelay:
         """
         other = self._other_voter() if joining else ""
         if not other or self._needs_no_delay(other, now) or not self._has_higher_priority(other):
-            self.peer, self.until = "", NEVER
+            self.peer = ""
+            self.until = NEVER
             return []
         if self.until == NEVER:
             delay = self._view.spec.priority_delay
-            self.peer, self.until = other, now + delay
+            self.peer = other
+            self.until = now + delay
             return [
                 Log(
                     reason=Code.PRIORITY_DELAY(peer=other, wait_ms=delay // MILLISECOND),
@@ -153,14 +156,16 @@ class PriorityDelay:
 
     def _other_voter(self) -> NodeName:
         """Return the other of exactly two voters if `priority_delay` is set, otherwise ""."""
-        view, voters = self._view, self._view.voters.names
+        view = self._view
+        voters = self._view.voters.names
         if not view.spec.priority_delay or len(voters) != 2 or view.node not in voters:
             return ""
         return next(name for name in voters if name != view.node)
 
     def _needs_no_delay(self, node: NodeName, now: Instant) -> bool:
         """Return whether a peer already has a lease or is known to be down."""
-        view, peer = self._view, self._view.detector.peers.get(node)
+        view = self._view
+        peer = self._view.detector.peers.get(node)
         if peer is None or is_confirmed_down(node, peer.known, view):
             return True
         member = view.members.get(node)

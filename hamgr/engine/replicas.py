@@ -26,7 +26,8 @@ class ReplicaNotifier:
 
         They are held back until all of the group's local replicas run.
         """
-        local, group = self._local, self._local.spec.name
+        local = self._local
+        group = self._local.spec.name
         if group not in view.planned or not local.hosting or local.mode.is_frozen:
             return []
         if local.is_active:

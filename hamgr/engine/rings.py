@@ -29,7 +29,8 @@ class RingMonitor:
 
     def update(self, now: Instant) -> None:
         """Examine the peers' latest reports. A cut ends only when the ring works here again."""
-        view, detector = self._view, self._view.detector
+        view = self._view
+        detector = self._view.detector
         self.wake = NEVER
         unreachable = view.spec.vip_rings & ~detector.working_rings(view.spec.vip_rings, now)
         self._lost &= unreachable

@@ -57,7 +57,8 @@ def is_awaited(view: ClusterView, now: Instant) -> bool:
     A clean shutdown waits for that (protocol rule 21.6).
     """
     for name, group in view.planned.items():
-        holder, successor = group.holder, group.successor
+        holder = group.holder
+        successor = group.successor
         if holder is None or successor is None or holder not in own_grants(view, group):
             continue
         report = view.report(successor, name)
@@ -75,7 +76,8 @@ def needs_every_acker(view: ClusterView, peer: Heartbeat, now: Instant) -> bool:
     from this node (protocol rule 1.6). The report alone lags too much: at a 20 ms interval, leases
     expired needlessly.
     """
-    names, ackers = view.quorum.names, (peer.sender, *peer.ackers)
+    names = view.quorum.names
+    ackers = (peer.sender, *peer.ackers)
     reachable = sum(view.detector.is_reachable(name, now) for name in names)
     return min(reachable, sum(name in ackers for name in names)) <= view.quorum.majority
 
@@ -117,7 +119,8 @@ class HeartbeatTimer:
         """Record that a regular heartbeat is being sent, and schedule the next one."""
         late = now - self.next
         self.next += interval * (1 + late // interval) + self._offset
-        self._last, self._offset = now, 0
+        self._last = now
+        self._offset = 0
 
 
 def needs_reply(heartbeat: Heartbeat, plan: Plan | None, own: NodeName) -> bool:
@@ -159,7 +162,8 @@ class HeartbeatBuilder:
     ) -> None:
         self._view = view
         self._lease_manager = lease_manager
-        self._groups, self._fencing = controller.groups, controller.fencing
+        self._groups = controller.groups
+        self._fencing = controller.fencing
         self._version = version
         self._sequences: dict[NodeName, int] = {}
         self.shutting_down = False
@@ -224,7 +228,8 @@ class HeartbeatBuilder:
         Each heartbeat carries an echo of the last one from that peer. A reply only needs to deliver
         this echo, so it consists of the first fragment.
         """
-        ackers, detector = self._lease_manager.lease.ackers(now), self._view.detector
+        ackers = self._lease_manager.lease.ackers(now)
+        detector = self._view.detector
         if not self._for_voters or self._for_voters[0].ackers != ackers:
             if self._sized_for is not detector.peers:
                 self._sized_for = detector.peers
@@ -238,7 +243,8 @@ class HeartbeatBuilder:
         for node in to:
             peer = detector.peers[node]
             self._sequences[node] = sequence = self._sequences.get(node, 0) + 1
-            echo, misses = peer.echo, detector.misses(peer, now)
+            echo = peer.echo
+            misses = detector.misses(peer, now)
             received_rings = detector.received_rings(peer, now) if vip_rings else 0
             other_rings = detector.working_rings(vip_rings, now, node) if vip_rings else 0
             if echo is not None:
@@ -273,7 +279,8 @@ class HeartbeatBuilder:
 
         The leader uses it to assess this node in the same way as its peers.
         """
-        view, lease_manager = self._view, self._lease_manager
+        view = self._view
+        lease_manager = self._lease_manager
         return Heartbeat(
             cluster=view.records.cluster_id,
             sender=view.node,

@@ -628,7 +628,8 @@ class LocalService:
 
     def record_error(self, error: str, now: Instant) -> None:
         """Keep the description of a failure for display."""
-        self.last_error, self.last_error_at = error, now
+        self.last_error = error
+        self.last_error_at = now
 
     def tolerate_failed_monitor(self, timed_out: bool) -> bool:
         """Count a failed monitor, and return whether too few have failed in a row to act."""
@@ -656,7 +657,8 @@ class LocalService:
         self.failure_times = [*earlier, now]
         if self.has_worked:
             self.crash_times = [*self.crash_times[-CRASHES_MAX:], now]
-        self.has_worked, self._was_primary = False, is_primary
+        self.has_worked = False
+        self._was_primary = is_primary
         return len(self.failure_times)
 
     def mark_failed(self, reason: str, found: ObservedState) -> None:
@@ -711,7 +713,9 @@ class LocalService:
 
     def clear(self, now: Instant) -> None:
         """Forget all failures and delays, and unblock the service (`hamgr clear`)."""
-        self.failure_times, self.crash_times, self.cleared_at = [], [], now
+        self.failure_times = []
+        self.crash_times = []
+        self.cleared_at = now
         self.blocked = False
         self.reason = self.last_error = ""
         self.retry_at = self.start_at = 0

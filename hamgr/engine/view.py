@@ -126,7 +126,10 @@ class ClusterView:
 
     def configure(self, spec: ClusterSpec, digest: str, refused: str, now: Instant) -> None:
         """Switch to a configuration. The arguments are the fields of `ConfigurationApplied`."""
-        self.spec, self.digest, self.configured_at, self.refused = spec, digest, now, refused
+        self.spec = spec
+        self.digest = digest
+        self.configured_at = now
+        self.refused = refused
         self.groups.add_groups(group.name for group in spec.groups)
         self._update_peers(now)
 
@@ -155,7 +158,8 @@ class ClusterView:
     def _drop_superseded_strays(self) -> None:
         """Forget the reports of stray instances that the leader has dealt with (rule 31.6)."""
         for (group, node), lease_id in tuple(self.unrecorded_strays.items()):
-            peer, member = self.detector.peers.get(node), self.members.get(node)
+            peer = self.detector.peers.get(node)
+            member = self.members.get(node)
             report = peer.heartbeat.report(group) if peer and peer.heartbeat else None
             # A node is online only if the voters receive its reports. A ZooKeeper lease needs none.
             has_rejoined = (
@@ -179,7 +183,8 @@ class ClusterView:
 
     def receive(self, heartbeat: Heartbeat, ring: int, now: Instant) -> bool:
         """Process a peer's heartbeat. Return False if it is ignored (rules 3, 26.6)."""
-        records, detector = self.records, self.detector
+        records = self.records
+        detector = self.detector
         peer = detector.peers.get(heartbeat.sender)
         if peer is None:
             return False
@@ -191,7 +196,9 @@ class ClusterView:
             return False
         if not detector.receive(heartbeat, ring, now):
             return False
-        sender, incarnation, groups = heartbeat.sender, heartbeat.incarnation, self.groups
+        sender = heartbeat.sender
+        incarnation = heartbeat.incarnation
+        groups = self.groups
         unconfirmed = peer.joined.unconfirmed if peer.joined is not None else incarnation - 1
         for report in heartbeat.groups:
             groups.add_report(sender, incarnation, report, unconfirmed)

@@ -153,7 +153,8 @@ class DatagramCodec:
             return DropReason.CLUSTER
         if key not in self._macs:
             return DropReason.KEY
-        header, body = datagram[: _HEADER.size], datagram[_BODY_AT:]
+        header = datagram[: _HEADER.size]
+        body = datagram[_BODY_AT:]
         if not hmac.compare_digest(
             self._mac(key, header, to, body), datagram[_HEADER.size : _BODY_AT]
         ):

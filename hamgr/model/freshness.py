@@ -82,7 +82,8 @@ class Session:
 
     def accept(self, packet: Packet, now: Instant) -> Freshness:
         """Check a packet, and remember its stamp if it is fresh."""
-        echo, newest = packet.echo, self._newest
+        echo = packet.echo
+        newest = self._newest
         if echo is None or not self._is_recent(echo, now):
             return Freshness.STALE
         if packet.is_challenge and echo.time <= self._challenged_at:

@@ -319,9 +319,11 @@ class Reassembler:
         if fragment.incarnation != self._key[0]:
             self._last_complete = ()
         if self._key != _key(fragment):
-            self._key, self._fragments = _key(fragment), {}
+            self._key = _key(fragment)
+            self._fragments = {}
         if fragment.fragment_count == 1:
-            self._last_complete, self.is_complete = fragment.groups, True
+            self._last_complete = fragment.groups
+            self.is_complete = True
             return fragment
         self._fragments[fragment.fragment] = fragment.groups
         self.is_complete = len(self._fragments) == fragment.fragment_count
@@ -458,7 +460,8 @@ def _chunks(entries: Iterable[Entry], capacity: int) -> Iterable[list[Entry]]:
         needed = size(entry)
         if needed > remaining and chunk:
             yield chunk
-            chunk, remaining = [], capacity
+            chunk = []
+            remaining = capacity
         chunk.append(entry)
         remaining -= needed
     yield chunk

@@ -98,7 +98,8 @@ class JobHistory(Struct, frozen=True, kw_only=True):
         success = failure = None
         for run in (each for each in runs if not each.is_variant):
             if run.state is RunState.SUCCEEDED:
-                success, failure = run, None
+                success = run
+                failure = None
             elif run.state is RunState.FAILED:
                 failure = run
         return JobHistory(

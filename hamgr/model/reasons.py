@@ -31,7 +31,9 @@ class Severity(IntEnum):
     ERROR = 40
 
 
-INFO, WARNING, ERROR = Severity.INFO, Severity.WARNING, Severity.ERROR
+INFO = Severity.INFO
+WARNING = Severity.WARNING
+ERROR = Severity.ERROR
 
 
 class Reason(Struct, frozen=True, array_like=True):

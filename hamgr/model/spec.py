@@ -318,7 +318,8 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
 
     def colocation_set(self, name: GroupName) -> list[GroupSpec]:
         """Return a group and all that must share its node. A clone connects no other groups."""
-        names, specs = [name], []
+        names = [name]
+        specs = []
         for each in names:
             if (spec := self.group(each)) is not None:
                 specs.append(spec)

@@ -52,12 +52,11 @@ def min_failure_timeout(lease: Duration) -> Duration:
 
 def timing_violations(timing: Timing) -> list[tuple[str, str]]:
     """Return (setting name, message) for each timing constraint that is violated."""
-    lease, failure_timeout, lease_ttl = (
-        _ms(timing.lease),
-        _ms(timing.failure_timeout),
-        _ms(timing.lease_ttl),
-    )
-    shortest, shortest_ttl = min_failure_timeout(timing.lease), 5 * timing.failure_timeout
+    lease = _ms(timing.lease)
+    failure_timeout = _ms(timing.failure_timeout)
+    lease_ttl = _ms(timing.lease_ttl)
+    shortest = min_failure_timeout(timing.lease)
+    shortest_ttl = 5 * timing.failure_timeout
     constraints = (
         ("interval", timing.interval >= 5 * MILLISECOND, "interval must be at least 5ms"),
         (

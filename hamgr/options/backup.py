@@ -110,7 +110,8 @@ def validate(backup: BackupSettings, path: KeyPath, issues: Issues) -> None:
 
 
 def _validate_access(backup: BackupSettings, path: KeyPath, issues: Issues) -> None:
-    tls, keys = ("ca_file", "cert_file", "key_file"), ("s3_key_file", "s3_secret_file")
+    tls = ("ca_file", "cert_file", "key_file")
+    keys = ("s3_key_file", "s3_secret_file")
     required: tuple[str, ...] = tls if backup.url.scheme == "tls" else ()
     allowed = required
     if backup.url.scheme == "s3":

@@ -77,7 +77,8 @@ class Issues:
         """The drivers that `reject_driver` reported: the error message of each, by name."""
         self.origins: dict[KeyPath, KeyPath] = {}
         """For a generated or merged value, the path in the file whose line its issues get."""
-        self._tree, self._lines = tree, lines
+        self._tree = tree
+        self._lines = lines
         self._agent = agent
         self._rejected: set[KeyPath] = set()
         self._indexes: dict[KeyPath, tuple[int, ...]] = {}

@@ -49,7 +49,8 @@ def key_lines(text: str) -> dict[KeyPath, int]:
     lengths: dict[KeyPath, int] = {}
     table: KeyPath = ()
     for statement in _statements(text):
-        number, tree = statement.line, tomllib.loads(statement.text)
+        number = statement.line
+        tree = tomllib.loads(statement.text)
         if statement.text.startswith("["):
             table = _header(tree, lengths)
             for length in range(1, len(table) + 1):
@@ -74,17 +75,23 @@ def syntax_issue(text: str, error: tomllib.TOMLDecodeError) -> ConfigIssue:
 
 def _statements(text: str) -> Iterator[_Statement]:
     """Yield the statements of a text that is valid TOML, except that the last may be incomplete."""
-    line, first, start, depth, previous = 1, 0, 0, 0, ""
+    line = 1
+    first = 0
+    start = 0
+    depth = 0
+    previous = ""
     element_lines: list[int] = []
     for match in _TOKEN.finditer(text):
         token = match[0]
         if token == "\n":
             if first and not depth:
                 yield _Statement(first, text[start : match.end()], element_lines)
-                first, element_lines = 0, []
+                first = 0
+                element_lines = []
         elif not token.startswith("#"):
             if not first:
-                first, start = line, match.start()
+                first = line
+                start = match.start()
             if depth == 1 and previous in ("[", ",") and token != "]":
                 element_lines.append(line)
             depth += (token in ("[", "{")) - (token in ("]", "}"))

@@ -85,7 +85,8 @@ def unsafe_arguments(argv: Sequence[str]) -> str:
 def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:
     """Yield every directory, symbolic link and file that the kernel visits to resolve `path`."""
     pending = os.path.join(os.getcwd() if not path.startswith("/") else "", path).split("/")
-    directory, links = "/", 0
+    directory = "/"
+    links = 0
     while pending and links <= _SYMLINKS_MAX:
         component = os.path.normpath(os.path.join(directory, pending.pop(0)))
         try:

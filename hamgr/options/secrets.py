@@ -40,7 +40,8 @@ def resolve_path(path: str | Path) -> Path:
             return credential
     if not text.startswith(CREDENTIAL_PREFIX):
         return Path(text)
-    name, folder = text.removeprefix(CREDENTIAL_PREFIX), os.environ.get("CREDENTIALS_DIRECTORY")
+    name = text.removeprefix(CREDENTIAL_PREFIX)
+    folder = os.environ.get("CREDENTIALS_DIRECTORY")
     if not folder and not AGENT_CREDENTIALS.is_dir():
         raise CredentialError(
             f"{text}: this systemd credential is available only while the agent runs; "
@@ -176,7 +177,9 @@ KEY_REMEDY = (
 )
 _PEM = "provide a certificate in PEM format (-----BEGIN CERTIFICATE-----)"
 _CERTIFICATE = re.compile("-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----", re.DOTALL)
-_SEQUENCE, _VERSION, _UTC_TIME = 0x30, 0xA0, 0x17
+_SEQUENCE = 0x30
+_VERSION = 0xA0
+_UTC_TIME = 0x17
 
 
 def client_context(ca_file: str, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
@@ -282,7 +285,8 @@ def _not_after(der: bytes) -> datetime:
 
 def _element(der: bytes) -> tuple[int, bytes, bytes]:
     """Return the tag and content of the first DER element, and the bytes after it."""
-    length, start = der[1], 2
+    length = der[1]
+    start = 2
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])

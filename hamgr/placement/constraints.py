@@ -261,7 +261,8 @@ class PlacementContext:
 
     def own_ban(self, spec: GroupSpec, node: NodeName) -> Ban | None:
         """Return why the group must avoid the node regardless of other groups, or None."""
-        state, node_state = self.state(spec.name), self.nodes.get(node)
+        state = self.state(spec.name)
+        node_state = self.nodes.get(node)
         node_ban = node_state.ban if node_state is not None else None
         if node_ban is not None and node_ban.transient and node in state.up:
             node_ban = None  # A transient ban does not move a running group.
@@ -342,7 +343,8 @@ class PlacementContext:
 
         Only `start_after` and mandatory colocations with non-clone groups count.
         """
-        reached, queue = {spec.name}, [spec]
+        reached = {spec.name}
+        queue = [spec]
         while queue:
             group = queue.pop()
             for other in (*group.start_after, *self.targets(group, clone=False)):

@@ -49,7 +49,8 @@ def why_not(decision: Decision, node: NodeName, problem: str = "") -> str:
 
     `problem` is the reason that the node itself reports for not having started the group.
     """
-    group, assignment = decision.group, decision.assignment
+    group = decision.group
+    assignment = decision.assignment
     if node not in assignment.nodes:
         return f"{group} is not placed on {node}: {_reason_against(decision, node)}"
     if node in decision.up:
@@ -66,7 +67,8 @@ def _candidate(decision: Decision, node: NodeName) -> Candidate | None:
 
 
 def _outcome(decision: Decision) -> str:
-    holder, nodes = decision.holder, decision.assignment.nodes
+    holder = decision.holder
+    nodes = decision.assignment.nodes
     if not nodes:
         return f"must stop on {holder}" if holder else "is not placed"
     ban = decision.candidates[0].ban if decision.candidates else None
@@ -87,7 +89,8 @@ def _outcome(decision: Decision) -> str:
 def _reason(decision: Decision) -> str:
     if decision.immovable:
         return _IMMOVABLE[decision.immovable]
-    holder, node = decision.holder, decision.assignment.node
+    holder = decision.holder
+    node = decision.assignment.node
     if not node:
         return decision.reason or "no node is eligible"
     if holder and holder != node:
@@ -151,10 +154,12 @@ def _higher_score(higher: Candidate, lower: Candidate) -> str:
 def _row(decision: Decision, candidate: Candidate, width: int) -> str:
     ban = candidate.ban
     if ban is not None and not ban.last_resort:
-        score, details = "-", ban.reason
+        score = "-"
+        details = ban.reason
     else:
         terms = ", ".join(f"{label} {value:+}" for label, value in candidate.score_parts)
         remark = candidate.rejection if ban is None else f"{ban.reason} (last resort)"
-        score, details = str(candidate.score), "; ".join(filter(None, (terms, remark)))
+        score = str(candidate.score)
+        details = "; ".join(filter(None, (terms, remark)))
     mark = "*" if candidate.node in decision.assignment.nodes else " "
     return f"{mark} {candidate.node:{width}} {score:>7}  {details}".rstrip()

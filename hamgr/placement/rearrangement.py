@@ -37,7 +37,8 @@ class Rearrangement:
         pending = [name for name in pending if name not in moves]
         if not pending:
             return moves
-        context, spec = self._context, self._context.specs[pending[0]]
+        context = self._context
+        spec = self._context.specs[pending[0]]
         if len(moves) == MOVES_MAX:
             return {}
         conflicts = {
@@ -59,7 +60,8 @@ class Rearrangement:
 
     def _may_use(self, spec: GroupSpec, node: NodeName) -> bool:
         """Return whether the group can stay or start on the node, and may be moved there."""
-        context, state = self._context, self._context.state(spec.name)
+        context = self._context
+        state = self._context.state(spec.name)
         if spec.clone or state.maintenance or state.immovable or state.unfenced[0]:
             return False
         if context.own_ban(spec, node) is not None or context.is_reserved_against(spec, node):

@@ -172,7 +172,8 @@ def _wait_reason(context: PlacementContext, spec: GroupSpec) -> str:
     """
     if not spec.start_after and not spec.colocate_with:
         return ""
-    up, nodes = context.state(spec.name).up, context.placed[spec.name]
+    up = context.state(spec.name).up
+    nodes = context.placed[spec.name]
     return "" if all(node in up for node in nodes) else context.wait_reason(spec, nodes)
 
 

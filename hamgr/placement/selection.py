@@ -176,7 +176,8 @@ class NodeSelection:
 
         This applies only while another node is about to become eligible, so the group can wait.
         """
-        context, name = self._context, self._spec.name
+        context = self._context
+        name = self._spec.name
         soon_eligible = [
             node for node in self._spec.nodes if context.has_transient_ban(self._spec, node)
         ]
@@ -217,7 +218,8 @@ class NodeSelection:
         An anti-colocated group that has a node keeps it. If it has none, all its eligible nodes
         stay free (protocol rule 18).
         """
-        context, name = self._context, self._spec.name
+        context = self._context
+        name = self._spec.name
         obstacle = "" if context.state(name).up else self._start_obstacle()
         if not obstacle:
             return
@@ -235,7 +237,8 @@ class NodeSelection:
 
     def _start_obstacle(self) -> str:
         """Return why the group cannot be expected to start soon on any node, or ""."""
-        spec, context = self._spec, self._context
+        spec = self._spec
+        context = self._context
         for name in (spec.name, *spec.start_after, *context.targets(spec, clone=False)):
             node, since = context.state(name).unfenced
             if not node:
@@ -289,7 +292,8 @@ class NodeSelection:
 
         Only anti-colocated groups with at least the priority of `dependent` count.
         """
-        context, priority = self._context, self._context.specs[dependent].priority
+        context = self._context
+        priority = self._context.specs[dependent].priority
         return node != self._holder and any(
             [
                 other not in context.placed and context.keeps_node(other, node, name, priority)
@@ -303,7 +307,8 @@ class NodeSelection:
 
         If B must run with both this group and C, then C is added.
         """
-        context, included = self._context, set(self._member_names())
+        context = self._context
+        included = set(self._member_names())
         for member in self._members[1:]:
             for constraint in member.colocate_with:
                 target = constraint.group

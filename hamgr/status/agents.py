@@ -37,7 +37,8 @@ _PROTECTIONS = {
 
 def agent_findings(inputs: StatusInputs, nodes: Sequence[NodeRow]) -> Iterator[Requirement]:
     """Yield the findings about each agent that should be running."""
-    local, agents = inputs.agent, inputs.agents
+    local = inputs.agent
+    agents = inputs.agents
     if local is None or local.snapshot is None:
         return
     if local.expected is None:
@@ -79,7 +80,9 @@ def agent_notes(inputs: StatusInputs) -> Iterator[str]:
 
 
 def _process_problems(agent: AgentStatus) -> Iterator[Problem]:
-    node, process, snapshot = agent.node, agent.process, agent.snapshot
+    node = agent.node
+    process = agent.process
+    snapshot = agent.snapshot
     if snapshot is None or snapshot.stopping or process.reason:
         text = f"the agent on {node} is {process.phase}: {process.reason}".removesuffix(": ")
         yield degraded(ProblemCode.NODE_NOT_READY, node, text)
@@ -125,7 +128,8 @@ def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
     for path, expiry in (_service_certificates(agent) | agent.certificates).items():
         if not expiry:
             continue
-        now, end = datetime.fromisoformat(agent.wall_clock), datetime.fromisoformat(expiry)
+        now = datetime.fromisoformat(agent.wall_clock)
+        end = datetime.fromisoformat(expiry)
         when = expiry_notice(end, now)
         text = f"the certificate {path} on {agent.node} {when}"
         if when and path in agent.certificates:
@@ -140,7 +144,8 @@ def _certificate_problems(agent: AgentStatus) -> Iterator[Problem]:
 
 
 def _web_findings(agent: AgentStatus) -> Iterator[Requirement]:
-    node, web = agent.node, agent.web
+    node = agent.node
+    web = agent.web
     if not web.is_running:
         text = f"`hamgr web` does not run on {node}, so that node serves no alerts or roles"
         yield degraded(ProblemCode.WEB_UNAVAILABLE, node, text)

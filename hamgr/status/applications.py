@@ -124,9 +124,11 @@ def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: Grou
         text += f"; {listed(missing)} down" if missing and nodes else ""
         health = Health.DEGRADED if missing and health is Health.HEALTHY else health
     if not can_judge(status):
-        health, text = Health.UNKNOWN, "no contact"
+        health = Health.UNKNOWN
+        text = "no contact"
     elif group.is_unmonitored and not any(each.is_outage for each in problems):
-        health, text = Health.UNKNOWN, "in maintenance, and not monitored"
+        health = Health.UNKNOWN
+        text = "in maintenance, and not monitored"
     return PartRow(name=name, group=group.name, health=health, text=text)
 
 

@@ -56,7 +56,10 @@ ACKING_STATES = (NodeState.ONLINE, NodeState.ZK_LEASE)
 
 def build_status(inputs: StatusInputs) -> ClusterStatus:
     """Return the status of the cluster, including its problems and health."""
-    spec, agent, records, local = inputs.spec, inputs.agent, inputs.records, inputs.local
+    spec = inputs.spec
+    agent = inputs.agent
+    records = inputs.records
+    local = inputs.local
     nodes: tuple[NodeRow, ...] = ()
     groups: tuple[GroupRow, ...] = ()
     if spec is not None and records is not None:

@@ -106,7 +106,8 @@ class RootCause(NamedTuple):
 
     def is_repetition(self, other: Problem) -> bool:
         """Return whether it is the same kind of problem elsewhere, which may have its own cause."""
-        first, second = self.problem.about, other.about
+        first = self.problem.about
+        second = other.about
         is_same_service = (first.group, first.service) == (second.group, second.service)
         return other.code is self.problem.code and is_same_service
 
@@ -182,7 +183,8 @@ def groups_of(problem: Problem, inputs: StatusInputs) -> set[GroupName]:
 
 
 def _is_related(scope: Scope, cause: Problem, effect: Problem, inputs: StatusInputs) -> bool:
-    origin, target = cause.about, effect.about
+    origin = cause.about
+    target = effect.about
     spec = inputs.spec.group(target.group) if inputs.spec else None
     is_member = spec is not None and origin.node in spec.nodes
     match scope:

@@ -110,7 +110,8 @@ def database_findings(inputs: StatusInputs, group: GroupRow) -> Iterator[Require
             yield from _recoverable(inputs, group.name, row)
         if not is_database or row.node not in (group.active or ()):
             continue
-        subject, agent = f"{group.name}/{row.name}", inputs.agents.get(row.node)
+        subject = f"{group.name}/{row.name}"
+        agent = inputs.agents.get(row.node)
         if agent and (summary := agent.databases.get(group.name, {}).get(row.name)):
             commits = _commits(subject, agent, row, is_only_primary=len(group.active or ()) == 1)
             yield _in_maintenance(commits, agent, group, row) if group.in_maintenance else commits
@@ -142,7 +143,8 @@ def _recoverable(inputs: StatusInputs, group: GroupName, row: ServiceRow) -> Ite
 def _commits(
     subject: str, agent: AgentStatus, row: ServiceRow, *, is_only_primary: bool
 ) -> Requirement:
-    code, flushed_at = ProblemCode.NOT_COMMITTING, row.details.get(LAST_FLUSH)
+    code = ProblemCode.NOT_COMMITTING
+    flushed_at = row.details.get(LAST_FLUSH)
     if error := row.details.get(WRITE_ERROR):
         text = f"the primary of {subject} on {row.node} refuses writes: {error}"
         return failed(code, subject, text)

@@ -35,7 +35,8 @@ def file_backup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
 
 def _defect(application: ExpectedApplication, job: JobStatus, now: float) -> tuple[str, str] | None:
     """Return a text and its remedy."""
-    last, interval_s = job.last_success, application.backup_interval_s
+    last = job.last_success
+    interval_s = application.backup_interval_s
     if job.failure:
         return "the last one has failed", "remove the cause, and run `hamgr app backup`"
     if last is None:

@@ -103,7 +103,8 @@ def _operating_problems(inputs: StatusInputs, group: GroupRow) -> Iterator[Probl
 
 def group_notes(inputs: StatusInputs, group: GroupRow) -> Iterator[str]:
     """Yield notes on intended limits to failover, such as an attribute rule."""
-    agent, local = inputs.agent, inputs.group_view(group.name)
+    agent = inputs.agent
+    local = inputs.group_view(group.name)
     if agent is not None and local is not None and _is_locally_spare(agent.node, group, local):
         yield f"{agent.node} cannot be the successor for {group.name}: {local.ineligible_reason}"
     spec = inputs.spec.group(group.name) if inputs.spec is not None else None
@@ -155,8 +156,10 @@ def _placement_problems(
     agent: AgentStatus, plan: Plan | None, group: GroupRow, local: GroupView | None
 ) -> Iterator[Problem]:
     """Report a group that runs on no node, on several nodes, or on the wrong node."""
-    name, holder = group.name, group.holder
-    active, moving = group.active or (), group.moving or ()
+    name = group.name
+    holder = group.holder
+    active = group.active or ()
+    moving = group.moving or ()
     leased = {agent.node, *(peer.node for peer in peers.leased_peers(agent))}
     if group.clone:
         if not active:
@@ -261,7 +264,8 @@ def _probe_problems(node: NodeName, group: GroupRow, vip: VipRow) -> Iterator[Pr
     """Report a mismatch between the hosts that answer an ARP/ND probe for a VIP, sent from `node`,
     and the nodes on which the group is active.
     """
-    address, active = vip.address, group.active or ()
+    address = vip.address
+    active = group.active or ()
     if not vip.probe.sent:
         if vip.interface and not vip.probe.needs_root:
             yield degraded(

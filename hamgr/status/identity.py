@@ -45,7 +45,8 @@ def _unconfirmed_boots(records: ClusterRecords, spec: ClusterSpec) -> Iterator[P
     for name, group in plan.groups.items():
         configured = spec.group(name)
         for grant in group.unclean if configured is not None else ():
-            member, fence = records.members.get(grant.node), plan.fences.get(grant.node)
+            member = records.members.get(grant.node)
+            fence = plan.fences.get(grant.node)
             if (
                 member is not None
                 and grant.incarnation <= member.unconfirmed

@@ -153,7 +153,8 @@ def _judge_behind_queue(
 
 
 def _judge(inputs: StatusInputs, target: Target, group: GroupRow | None) -> Iterator[Requirement]:
-    code, subject = CODES[target.kind], subject_of(target)
+    code = CODES[target.kind]
+    subject = subject_of(target)
     spec = inputs.spec.group(target.group) if inputs.spec else None
     members = spec.nodes if spec else ()
     results = _recent(inputs, target, group)
@@ -206,7 +207,8 @@ def _unreachable_host(inputs: StatusInputs, target: Target) -> NodeName:
 
 
 def _describe(target: Target, failing: Results) -> str:
-    nodes, error = ", ".join(sorted(failing)), failing[min(failing)].error
+    nodes = ", ".join(sorted(failing))
+    error = failing[min(failing)].error
     return _FAILURES[target.kind].format(endpoint=target.endpoint, nodes=nodes, error=error)
 
 

@@ -112,7 +112,8 @@ def find_notes(
 
 
 def _source_problems(inputs: StatusInputs) -> Iterator[Problem]:
-    agent, records = inputs.agent, inputs.records
+    agent = inputs.agent
+    records = inputs.records
     if agent is not None:
         if agent.snapshot is None:
             text = agent.process.reason or f"the agent on {agent.node} is {agent.process.phase}"
@@ -327,7 +328,8 @@ def _overdue_fence_tests(
     If `required` is true, only nodes that can run a group that requires fencing are considered.
     Otherwise, only the other nodes are.
     """
-    spec, interval_s = inputs.spec, inputs.fence_tests.interval_s
+    spec = inputs.spec
+    interval_s = inputs.fence_tests.interval_s
     if spec is None or not interval_s:
         return
     selected = [node for node in nodes if required == bool(_fenced_groups(spec, [node.name]))]

@@ -66,7 +66,8 @@ def _required(
     """
     if inputs.agent is None or inputs.agent.snapshot is None:
         return
-    expected, agents = inputs.expected, inputs.agents
+    expected = inputs.expected
+    agents = inputs.agents
     for node in nodes:
         if node.alive:
             yield ProblemCode.NODE_STATUS_MISSING, node.name
@@ -84,7 +85,8 @@ def _required(
 def _required_of_services(
     inputs: StatusInputs, spec: GroupSpec, group: GroupRow, standby: set[NodeName]
 ) -> Iterator[Key]:
-    expected, agents = inputs.expected, inputs.agents
+    expected = inputs.expected
+    agents = inputs.agents
     holders = [node for node in group.active or () if node in agents]
     replicas = [node for node in spec.nodes if node in agents and node not in standby]
     for service in spec.services:

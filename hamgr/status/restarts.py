@@ -46,7 +46,8 @@ def pending_restarts(inputs: StatusInputs) -> list[Pending]:
 
 def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
     """Yield what the nodes have found among their processes, and the failure of a restart."""
-    code, failure = ProblemCode.PENDING_RESTART, last_failure(inputs)
+    code = ProblemCode.PENDING_RESTART
+    failure = last_failure(inputs)
     if failure:
         text = f"automatic restarts are suspended, because the last one has ended early: {failure}"
         yield degraded(ProblemCode.RESTART_FAILED, "", text)
@@ -64,12 +65,14 @@ def restart_problems(inputs: StatusInputs) -> Iterator[Problem]:
     alike: dict[tuple[str, str], list[Pending]] = {}
     for each in pending_restarts(inputs):
         if each.found.cause is not Change.SETTINGS:
-            facts, remedy = inputs.agents[each.node].restarts, exclusion(inputs, each)
+            facts = inputs.agents[each.node].restarts
+            remedy = exclusion(inputs, each)
             if not remedy and (failure or not (facts and facts.is_allowed)):
                 remedy = "run `hamgr cluster restart`"
             alike.setdefault((each.name, remedy), []).append(each)
     for (name, remedy), several in alike.items():
-        nodes, file = ", ".join(each.node for each in several), several[0].found.file
+        nodes = ", ".join(each.node for each in several)
+        file = several[0].found.file
         text = f"{name} on {nodes} was started before {file} was replaced"
         yield replace(degraded(code, name, text, remedy), is_planned=not remedy)
 

@@ -49,7 +49,9 @@ class WhatIf:
     """Answers questions about one status. `status` is the evaluation of `agent`."""
 
     def __init__(self, agent: AgentStatus, status: ClusterStatus) -> None:
-        self._agent, self._status, self._spec = agent, status, agent.spec
+        self._agent = agent
+        self._status = status
+        self._spec = agent.spec
         self._specs = {each.name: each for each in agent.spec.groups}
         self._groups = {each.name: each for each in status.groups}
         self._alive = {each.name for each in status.nodes if each.alive}
@@ -93,7 +95,8 @@ class WhatIf:
 
     def service_fails(self, group: GroupName, node: NodeName) -> list[PredictedOutcome]:
         """Return what follows if a service of a group exceeds its restart limit on a node."""
-        row, spec = self._groups[group], self._specs[group]
+        row = self._groups[group]
+        spec = self._specs[group]
         is_active = node in (row.active or ())
         if is_active and any(each.on_failure is OnFailure.FENCE for each in spec.services):
             return self.node_fails(node)
@@ -214,7 +217,8 @@ class WhatIf:
 
     def _keeps_zookeeper(self, node: NodeName) -> bool:
         lost = {node, *(each.name for each in self._status.nodes if not each.alive)}
-        servers, expected = self._spec.servers, self._agent.expected
+        servers = self._spec.servers
+        expected = self._agent.expected
         targets = expected.targets if expected else ()
         endpoints = [each.endpoint for each in targets if each.kind is ProbeKind.ZOOKEEPER]
         # If a probe is disabled, the hosts are unknown, and each stopped server is a further loss.
@@ -231,7 +235,8 @@ class WhatIf:
 
 def stopping_risks(status: AgentStatus) -> Iterator[str]:
     """Yield the risks of stopping the agent that has reported `status`, and its services."""
-    node, plan = status.node, status.snapshot.plan if status.snapshot else None
+    node = status.node
+    plan = status.snapshot.plan if status.snapshot else None
     names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
     running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)
     if absent := loses_majority(node, running, len(names), nodes_in_standby(status)):

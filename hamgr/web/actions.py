@@ -79,7 +79,8 @@ class Cancel(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 def action_router(source: AgentSource) -> Router:
     """Return the endpoints below /api/v1/actions."""
-    queue, refusals = RequestQueue(4), RefusalLog("token")
+    queue = RequestQueue(4)
+    refusals = RefusalLog("token")
 
     async def forward(request: HttpRequest, **fields: Any) -> records.Request | None:
         if not _is_same_origin(request):
@@ -166,7 +167,8 @@ def _response(answer: records.Request | None) -> Response[OperationResult]:
 
 
 def _is_same_origin(request: HttpRequest) -> bool:
-    origin, host = request.headers.get("origin"), request.headers.get("host", "")
+    origin = request.headers.get("origin")
+    host = request.headers.get("host", "")
     # A proxy may change Host. No page can set Sec-Fetch-Site, but browsers send it only over HTTPS
     # and to loopback.
     if origin is None or request.headers.get("sec-fetch-site") == "same-origin":

@@ -77,8 +77,10 @@ class _Connection(HttpToolsProtocol):
 
     def __init__(self, owner: Connections, sock: socket.socket, host: str) -> None:
         super().__init__(owner.server.config, owner.server.server_state, {})
-        self.host, self.app = host, self._run_in_turn
-        self._owner, self._socket = owner, sock
+        self.host = host
+        self.app = self._run_in_turn
+        self._owner = owner
+        self._socket = sock
         self._bytes = self._parts = 0
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: asyncio.Task[Any] | None = None

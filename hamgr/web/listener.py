@@ -83,7 +83,8 @@ class HttpListener:
         """The ASGI application. It can be replaced without closing any connection."""
         self.endpoint: ListenerSettings | None = None
         """None while the listener is closed."""
-        self._tasks, self._is_public = tasks, is_public
+        self._tasks = tasks
+        self._is_public = is_public
         self._running: tuple[_Server, asyncio.Task[None]] | None = None
 
     async def move_to(self, endpoint: ListenerSettings | None) -> None:

@@ -25,7 +25,9 @@ class RefusalLog:
     """Logs wrong credentials of one kind, at a rate that cannot fill the journal."""
 
     def __init__(self, kind: str) -> None:
-        self._kind, self._count, self._quiet_until = kind, 0, 0.0
+        self._kind = kind
+        self._count = 0
+        self._quiet_until = 0.0
 
     def add(self, connection: _Connection) -> None:
         """Count a refused request, and log it unless another has just been logged."""
@@ -41,7 +43,8 @@ def password_guard(password_file: str) -> Guard:
 
     If the file is unusable, the cause is logged and the guard admits no one.
     """
-    password, refusals = _read_password(password_file), RefusalLog("password")
+    password = _read_password(password_file)
+    refusals = RefusalLog("password")
 
     async def guard(connection: _Connection, _: BaseRouteHandler) -> None:
         if password is None:

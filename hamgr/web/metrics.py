@@ -15,7 +15,8 @@ class Exporter(PrometheusCollector):
     """Converts the collector's latest observation. A scrape puts no load on the agent."""
 
     def __init__(self, cluster: str, collector: Collector) -> None:
-        self._cluster, self._collector = cluster, collector
+        self._cluster = cluster
+        self._collector = collector
 
     def collect(self) -> Iterable[Metric]:
         """Return the metrics, each with the labels `cluster` and `node`."""

@@ -85,7 +85,8 @@ def operation_handlers(
     endpoint: dict[str, Any] = {"status_code": 200, "raises": raises, "responses": responses}
 
     async def begin(request: HttpRequest, procedure: Procedure, limits: _Limits) -> Reply:
-        name, operation = new_request_id(), procedure.as_operation(limits.timeout_s)
+        name = new_request_id()
+        operation = procedure.as_operation(limits.timeout_s)
         answer = await forward(
             request,
             id=name,

@@ -55,7 +55,8 @@ class Queries:
 
     def __init__(self, source: AgentSource) -> None:
         self._source = source
-        self._placements, self._reports = RequestQueue(2), RequestQueue(1)
+        self._placements = RequestQueue(2)
+        self._reports = RequestQueue(1)
 
     async def explain(self, group: str, node: str = "") -> Explanation:
         """Return the agent's explanation of a group's placement."""

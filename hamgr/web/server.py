@@ -40,8 +40,10 @@ class WebServer:
     """
 
     def __init__(self, tasks: asyncio.TaskGroup, source: AgentSource, collector: Collector) -> None:
-        self._source, self._collector = source, collector
-        self._probe, self._main = HttpListener(tasks, is_public=True), HttpListener(tasks)
+        self._source = source
+        self._collector = collector
+        self._probe = HttpListener(tasks, is_public=True)
+        self._main = HttpListener(tasks)
         self._endpoints: dict[HttpListener, ListenerSettings | None] = {}
         self._integrations = IntegrationTasks(tasks, source, collector)
         self._app_settings: object = None
@@ -111,7 +113,8 @@ class WebServer:
         if self._ecs_handler is not None:
             logging.getLogger().removeHandler(self._ecs_handler)
             self._ecs_handler.close()
-        self._ecs_address, self._ecs_handler = address, None
+        self._ecs_address = address
+        self._ecs_handler = None
         if address:
             target = parse_listener(address)
             self._ecs_handler = add_ecs_handler(target, config.cluster.name, "", "hamgr.web")

@@ -64,7 +64,8 @@ class AttributeGossip:
     """Adds attribute updates to outgoing heartbeats and applies those in incoming ones."""
 
     def __init__(self, node: NodeName, attributes: SharedAttributes) -> None:
-        self._node, self._attributes = node, attributes
+        self._node = node
+        self._attributes = attributes
         self._peers = defaultdict[NodeName, _Peer](_Peer)
 
         # The local node's state, taken from its last outgoing heartbeat.
@@ -74,7 +75,8 @@ class AttributeGossip:
 
     def add(self, to: NodeName, heartbeat: Heartbeat) -> Heartbeat:
         """Return the heartbeat with the boot ID, the logical time, and the updates that fit."""
-        self._incarnation, self._now = heartbeat.incarnation, heartbeat.sent
+        self._incarnation = heartbeat.incarnation
+        self._now = heartbeat.sent
         time = self._attributes.time(heartbeat.sent)
         heartbeat = replace(heartbeat, boot=self._attributes.boot, time=time)
         if heartbeat.expired and not self._expired:  # scores given to peers are now unreliable
@@ -150,7 +152,8 @@ class AttributeGossip:
         return wrapper
 
     def _on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        sender, echo = heartbeat.sender, heartbeat.echo
+        sender = heartbeat.sender
+        echo = heartbeat.echo
         self._attributes.observe_time(heartbeat.time)
         # a restarted peer may have lost updates
         if heartbeat.incarnation > self._peers[sender].incarnation:

@@ -72,7 +72,8 @@ class AttributeFile:
 
     def __init__(self, state_dir: Path, copy: FileCopy | None = None) -> None:
         """`copy` always has the newest content, because a cleanup changes only the copy."""
-        self._path, self._copy = state_dir / FILE, copy
+        self._path = state_dir / FILE
+        self._copy = copy
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="hamgr-attributes")
         self._timer: asyncio.TimerHandle | None = None
         self._collect: Callable[[], SavedAttributes] | None = None

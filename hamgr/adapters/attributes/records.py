@@ -71,7 +71,8 @@ class AttributeRecord(Struct, frozen=True, kw_only=True):
         """Return all values and recent deletions, by lifetime and name."""
         entries = {}
         for lifetime in Lifetime:
-            values, stamps = self.of(lifetime), self.by.get(lifetime, {})
+            values = self.of(lifetime)
+            stamps = self.by.get(lifetime, {})
             for name in {**values, **stamps}:
                 stamp = stamps.get(name, UpdateStamp(0, ""))
                 entries[lifetime, name] = StampedValue(values.get(name), stamp)
@@ -107,7 +108,8 @@ def apply_updates(record: AttributeRecord, updates: Updates) -> AttributeRecord:
 def is_newer(record: AttributeRecord, key: tuple[Lifetime, str], entry: StampedValue) -> bool:
     """Return whether an update is newer than the record's value or deletion for that key."""
     lifetime, name = key
-    values, stamps = record.of(lifetime), record.by.get(lifetime, {})
+    values = record.of(lifetime)
+    stamps = record.by.get(lifetime, {})
     if name in stamps or name in values:
         return entry.stamp > stamps.get(name, UpdateStamp(0, ""))
     # The attribute may have been deleted so long ago that the stamp has been dropped.

@@ -57,7 +57,9 @@ class SharedAttributes:
         self, node: NodeName, configured: ConfiguredAttributes, boot: str, file: AttributeFile
     ) -> None:
         """`boot` is the local boot ID, which must not change when only the agent restarts."""
-        self._node, self._configured, self.boot = node, configured, boot
+        self._node = node
+        self._configured = configured
+        self.boot = boot
         self._is_admitted = True
         self._file = file
         self._listeners: list[Listener] = []
@@ -281,7 +283,8 @@ class SharedAttributes:
         values = _decode_or_log(name, data) if data else EMPTY
         if values is None:
             return
-        before, known = self._snapshot(), self._records.get(name, EMPTY)
+        before = self._snapshot()
+        known = self._records.get(name, EMPTY)
         self._records[name] = values
         if name not in (self._node, *self.reachable()):
             self.observe_boot(name, values.boot)

@@ -38,7 +38,9 @@ class Calls(Generic[RequestT, ReplyT]):
         execute: Callable[[NodeName, RequestT], Coroutine[Any, Any, ReplyT]],
     ) -> None:
         """`execute` returns the reply to a peer's request. Neither of them may be None."""
-        self._channel, self._topic, self._execute = channel, topic, execute
+        self._channel = channel
+        self._topic = topic
+        self._execute = execute
         self._awaited: dict[tuple[NodeName, int], tuple[RequestT, asyncio.Future[ReplyT]]] = {}
         self._served: defaultdict[NodeName, dict[int, asyncio.Task[ReplyT]]] = defaultdict(dict)
         channel.subscribe(topic, call_type, self._receive, self._resend)

@@ -61,7 +61,9 @@ class Channel:
     ) -> None:
         self.codec = codec
         """The owner replaces it when the keys change."""
-        self._endpoint, self._kind, self._clock = endpoint, kind, clock
+        self._endpoint = endpoint
+        self._kind = kind
+        self._clock = clock
         self._peers: defaultdict[NodeName, _Peer] = defaultdict(_Peer)
         self._topics: dict[int, tuple[msgpack.Decoder[Any], Callable[[NodeName, Any], None]]] = {}
         self._resenders: list[Callable[[NodeName], None]] = []
@@ -106,7 +108,8 @@ class Channel:
         if isinstance(packet, DropReason):
             self._endpoint.count_drop(packet, sender)
             return
-        peer, now = self._peers[sender], self._clock()
+        peer = self._peers[sender]
+        now = self._clock()
         freshness = peer.session.accept(packet, now)
         if freshness is Freshness.STALE:
             self._refuse(packet, ring, sender)
@@ -137,7 +140,8 @@ class Channel:
         return unpack(_PACKETS, body) or DropReason.MALFORMED
 
     def _refuse(self, packet: Packet, ring: int, sender: NodeName) -> None:
-        peer, now = self._peers[sender], self._clock()
+        peer = self._peers[sender]
+        now = self._clock()
         if packet.message:
             self._endpoint.count_drop(DropReason.STALE, sender)
         if packet.is_challenge:
@@ -157,7 +161,8 @@ class Channel:
             deliver(sender, message)
 
     def _send(self, to: NodeName, packet: Packet, only_ring: int | None = None) -> None:
-        body, names = msgpack.encode(packet), route(self._endpoint.node, to)
+        body = msgpack.encode(packet)
+        names = route(self._endpoint.node, to)
         self._endpoint.send_datagram(to, self.codec.sign(body, names, self._kind), only_ring)
 
 

@@ -57,7 +57,9 @@ class Endpoint:
         Raises KeyError if this node has no entry, and ValueError if an address is not numeric.
         """
         self.node = node
-        self._port, self._size_max, self._receive = port, size_max, receive
+        self._port = port
+        self._size_max = size_max
+        self._receive = receive
         self._route(addresses)
         self._sockets: list[socket.socket | None] = [None] * len(self._own)
         self._bind_errors: dict[int, str] = {}

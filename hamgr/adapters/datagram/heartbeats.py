@@ -80,7 +80,8 @@ class UdpTransport(Endpoint):
         The transit time is that of the newest heartbeat, if it is recent. It includes the
         difference between the monotonic clocks of the two nodes.
         """
-        statistics, now = {}, time.monotonic_ns()
+        statistics = {}
+        now = time.monotonic_ns()
         for (peer, ring), (count, sent, arrived) in self._arrivals.items():
             if peer in self.peers:
                 statistics[f"received.{peer}.{ring}"] = count

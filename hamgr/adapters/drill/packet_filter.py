@@ -27,7 +27,8 @@ def drop_script(
 def _body(
     peers: Collection[Address], servers: Collection[tuple[Address, int]], seconds: int
 ) -> Iterator[str]:
-    inbound, outbound = [], []
+    inbound = []
+    outbound = []
     for version, family in ((4, "ip"), (6, "ip6")):
         kind = f"ipv{version}_addr"
         hosts = [_unscoped(peer) for peer in peers if peer.version == version]

@@ -56,7 +56,9 @@ class DrillParticipant:
     def __init__(
         self, node: NodeName, channel: Channel, faults: LocalFaults, results: DrillResults
     ) -> None:
-        self._node, self._faults, self._results = node, faults, results
+        self._node = node
+        self._faults = faults
+        self._results = results
         self._reservation: _Reservation | None = None
         self._calls = Calls(
             channel,

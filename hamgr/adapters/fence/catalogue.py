@@ -24,7 +24,8 @@ class Catalogue:
     """The fence agents that are installed in one directory."""
 
     def __init__(self, folder: Path = AGENTS, within_s: float = WITHIN_S) -> None:
-        self._folder, self._within_s = folder, within_s
+        self._folder = folder
+        self._within_s = within_s
 
     def names(self) -> tuple[str, ...]:
         """Return the names of all agents that are installed, sorted."""

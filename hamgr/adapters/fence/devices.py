@@ -188,7 +188,8 @@ class Devices:
     def _ended(self, request: _Request, secrets: tuple[str, ...], ended: CommandResult) -> None:
         effect, device = request
         self._command_ids.pop(effect.run, None)
-        power, ok = Power.UNKNOWN, ended.ok
+        power = Power.UNKNOWN
+        ok = ended.ok
         if effect.action == DeviceAction.STATUS:
             power = _power(ended)
             ok = power is not Power.UNKNOWN

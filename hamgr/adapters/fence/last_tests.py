@@ -80,7 +80,8 @@ class FenceTestRecords:
         except msgspec.MsgspecError as error:
             log.error("cannot read the fence test record of %s: %s", name, error)
             return
-        known, pending = self._known.get(name), self._pending.get(name)
+        known = self._known.get(name)
+        pending = self._pending.get(name)
         if found is None and known is not None:
             # hamgr never deletes these records, so this one was lost. Restore it.
             self._pending.setdefault(name, known)

@@ -30,7 +30,8 @@ class Secrets:
                     errors[device.name] = (*errors.get(device.name, ()), message)
                     if source in self._known:
                         found[source] = self._known[source]
-        self._known, self.errors = found, errors
+        self._known = found
+        self.errors = errors
         return tuple(message for messages in errors.values() for message in messages)
 
     def of(self, device: Device) -> dict[str, str] | None:

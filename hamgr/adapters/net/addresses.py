@@ -44,7 +44,8 @@ class KernelAddresses:
         is_managed: Callable[[GroupName], bool] = lambda group: False,
     ) -> None:
         self._groups = {name: VipGroup(name, network) for name, network in groups.items()}
-        self._post, self._interfaces_changed = post, interfaces_changed
+        self._post = post
+        self._interfaces_changed = interfaces_changed
         self._is_managed = is_managed
         self._published: object = None
         self._macs: tuple[str, ...] = ()
@@ -85,7 +86,8 @@ class KernelAddresses:
             self._reconciler.conditions.forget(name)
         for name, network in groups.items():
             self._groups.setdefault(name, VipGroup(name, network)).network = network
-        self._reconciler.lifetime_s, self.renewal.every_s = lifetime_s, renew_interval_s
+        self._reconciler.lifetime_s = lifetime_s
+        self.renewal.every_s = renew_interval_s
         self._published = None
         self._reconciler.reconcile()
         await asyncio.sleep(0)  # Let the engine learn the conditions before it learns the groups.
@@ -116,7 +118,8 @@ class KernelAddresses:
         bound = {(vip.packed, binding.nic.index) for vip, binding in self._model.bindings.items()}
         local = {(address.packed, address.ifindex) for address in state.vip_addresses}
         probed: dict[GroupVip, Nic] = {}
-        skipped, conflicts = [], []
+        skipped = []
+        conflicts = []
         for vip in vips:
             choice = state.choose(vip)
             nic = None if isinstance(choice, str) else choice[0]

@@ -5,8 +5,12 @@ import socket
 import struct
 from collections.abc import Iterable
 
-LOAD_32, LOAD_16, LOAD_8 = 0x20, 0x28, 0x30
-IF_EQUAL, IF_ABOVE, IF_AT_LEAST = 0x15, 0x25, 0x35
+LOAD_32 = 0x20
+LOAD_16 = 0x28
+LOAD_8 = 0x30
+IF_EQUAL = 0x15
+IF_ABOVE = 0x25
+IF_AT_LEAST = 0x35
 _RETURN = 0x06
 _SO_ATTACH_FILTER = 26
 RANGES_MAX = 64
@@ -18,7 +22,8 @@ def instruction(operation: int, value: int, if_true: int = 0, if_false: int = 0)
     return struct.pack("=HBBI", operation, if_true, if_false, value)
 
 
-ACCEPT, DROP = instruction(_RETURN, 0xFFFFFFFF), instruction(_RETURN, 0)
+ACCEPT = instruction(_RETURN, 0xFFFFFFFF)
+DROP = instruction(_RETURN, 0)
 
 
 def accept_any_of(values: Iterable[int]) -> bytes:

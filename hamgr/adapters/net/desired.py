@@ -205,7 +205,8 @@ def _subnet_routes(
         if not state.is_connected(binding.nic.index, vip.packed):
             # The kernel deletes an IPv4 route when its source address expires.
             source = vip.packed if vip.version == 4 else b""
-            metric, table = subnet_metric(group), binding.nic.table
+            metric = subnet_metric(group)
+            table = binding.nic.table
             yield (
                 GroupRoute(binding.subnet, source=source, metric=metric, table=table),
                 binding.device,

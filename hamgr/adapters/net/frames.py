@@ -22,15 +22,23 @@ PLACEHOLDER_ADDRESSES = {4: ip_address("192.0.2.177"), 6: ip_address("2001:db8::
 Templates = Mapping[str, bytes]
 """The templates of one IP version, by name."""
 
-ETH_P_ARP, ETH_P_IPV6 = 0x0806, 0x86DD
+ETH_P_ARP = 0x0806
+ETH_P_IPV6 = 0x86DD
 
 # Positions in an Ethernet frame without a VLAN tag or IPv6 extension headers.
-_SOURCE_MAC, _ETHERTYPE = slice(6, 12), slice(12, 14)
-_ARP_SENDER_MAC, _ARP_SENDER = slice(22, 28), slice(28, 32)
-_ARP_TARGET_MAC, _ARP_TARGET = slice(32, 38), slice(38, 42)
+_SOURCE_MAC = slice(6, 12)
+_ETHERTYPE = slice(12, 14)
+_ARP_SENDER_MAC = slice(22, 28)
+_ARP_SENDER = slice(28, 32)
+_ARP_TARGET_MAC = slice(32, 38)
+_ARP_TARGET = slice(38, 42)
 _REFRESH_MARK = b"\xff" * 6
-_IPV6_ADDRESSES, _ICMPV6, _ICMPV6_CHECKSUM = slice(22, 54), slice(54, None), slice(56, 58)
-_NA_TARGET, _NA_OPTION, _NA_MAC = slice(62, 78), slice(78, 80), slice(80, 86)
+_IPV6_ADDRESSES = slice(22, 54)
+_ICMPV6 = slice(54, None)
+_ICMPV6_CHECKSUM = slice(56, 58)
+_NA_TARGET = slice(62, 78)
+_NA_OPTION = slice(78, 80)
+_NA_MAC = slice(80, 86)
 TARGET_MAC_OPTION = b"\x02\x01"
 """Type and length of the Target Link-Layer Address option (RFC 4861, section 4.6.1)."""
 

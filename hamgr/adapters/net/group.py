@@ -27,7 +27,8 @@ class VipGroup:
     """The settings of one group, what they require on this node, and whether it is held."""
 
     def __init__(self, name: GroupName, network: GroupNetwork) -> None:
-        self.name, self.network = name, network
+        self.name = name
+        self.network = network
         self.state = VipState.IDLE
         self.epoch: Epoch = 0
         self.desired = DesiredNetwork()

@@ -30,7 +30,9 @@ class VipGuard:
     def __init__(
         self, lan: Lan, post: Post, holding_group: Callable[[GroupVip], GroupName | None]
     ) -> None:
-        self._lan, self._post, self._holding_group = lan, post, holding_group
+        self._lan = lan
+        self._post = post
+        self._holding_group = holding_group
         self._defend = RateLimiter(self._defend_now, DEFEND_INTERVAL_S)
         self._report = RateLimiter(self._report_now, REPORT_INTERVAL_S)
         self._latest_macs: dict[GroupVip, bytes] = {}
@@ -61,7 +63,8 @@ class VipGuard:
             self._lan.announce(vip)
 
     def _report_now(self, vip: GroupVip) -> None:
-        group, mac = self._holding_group(vip), self._latest_macs.pop(vip, None)
+        group = self._holding_group(vip)
+        mac = self._latest_macs.pop(vip, None)
         if group is not None and mac is not None:
             detail = describe_conflict(vip, mac)
             self._post(AddressesDisturbed(group=group, what="conflict", detail=detail))

@@ -15,7 +15,8 @@ class IcmpEcho:
 
     def __init__(self, target: str) -> None:
         family, _, _, _, address = socket.getaddrinfo(target, None, flags=socket.AI_NUMERICHOST)[0]
-        self._family, self._address = family, address
+        self._family = family
+        self._address = address
         self._is_ipv4 = self._family == socket.AF_INET
         self._token = os.urandom(_TOKEN_BYTES)
 

@@ -55,8 +55,10 @@ class PacketSockets:
     def __init__(
         self, nic: Nic, addresses: Sequence[bytes], received: Callable[[Announcement], None]
     ) -> None:
-        self.nic, self.addresses = nic, frozenset(addresses)
-        self._received, self._loop = received, asyncio.get_running_loop()
+        self.nic = nic
+        self.addresses = frozenset(addresses)
+        self._received = received
+        self._loop = asyncio.get_running_loop()
         self._sockets: dict[int, socket.socket] = {}
         ipv4 = [address for address in addresses if len(address) == 4]
         ipv6 = [address for address in addresses if len(address) == 16]
@@ -150,7 +152,8 @@ class Lan:
         conflict: Callable[[GroupVip, bytes], None],
         refresh_requested: Callable[[GroupVip], None],
     ) -> None:
-        self._conflict, self._refresh_requested = conflict, refresh_requested
+        self._conflict = conflict
+        self._refresh_requested = refresh_requested
         self._bindings: dict[GroupVip, Binding] = {}
         self._templates: dict[int, Templates] = {}
         """By IP version."""

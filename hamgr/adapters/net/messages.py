@@ -31,7 +31,9 @@ from pyroute2.netlink.rtnl.rtmsg import rtmsg
 from hamgr.adapters.net.rtnetlink import PROTOCOL, RTN_UNICAST, InterfaceAddress
 from hamgr.adapters.net.vip import GroupRoute, GroupRule, Nic, family_of, text_of
 
-_SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_ANY = 0, 253, 255
+_SCOPE_UNIVERSE = 0
+_SCOPE_LINK = 253
+_SCOPE_ANY = 255
 _Attributes = Sequence[tuple[str, object]]
 _PLACEHOLDERS = {b"local": 0xA1, b"peer": 0xA2, b"index": 0xA3, b"prefix": 0xA4, b"lifetime": 0xA5}
 """The byte that fills each variable field of a template. No constant field contains one."""

@@ -32,7 +32,9 @@ class NetworkModel:
         self, groups: Mapping[GroupName, VipGroup], netlink: Rtnetlink, kernel: Kernel
     ) -> None:
         """Follow `groups`, which the caller may change before each call of `refresh`."""
-        self._groups, self._netlink, self._kernel = groups, netlink, kernel
+        self._groups = groups
+        self._netlink = netlink
+        self._kernel = kernel
         self.nics: dict[int, Nic] = {}
         self.node_addresses: list[InterfaceAddress] = []
         self.vip_addresses: list[InterfaceAddress] = []
@@ -73,8 +75,10 @@ class NetworkModel:
             or (address.packed not in self.by_packed and state.is_only_address(address))
         }
         changed = [group for group in groups if self._resolve(group, state, lifetime_s)]
-        self._lifetime_s, self.by_packed = lifetime_s, by_packed
-        self.nics, self.node_addresses = state.nics, state.node_addresses
+        self._lifetime_s = lifetime_s
+        self.by_packed = by_packed
+        self.nics = state.nics
+        self.node_addresses = state.node_addresses
         self.vip_addresses = state.vip_addresses
         self._index(groups)
         return changed
@@ -203,7 +207,8 @@ class NetworkModel:
         desired = resolve(group.name, group.network, state, in_use)
         if desired == group.desired and lifetime_s == self._lifetime_s:
             return False
-        steps, group.desired = encode(desired, lifetime_s), desired
+        steps = encode(desired, lifetime_s)
+        group.desired = desired
         if steps == group.steps:
             return False
         if group.is_in_use:
@@ -213,12 +218,17 @@ class NetworkModel:
         return True
 
     def _index(self, groups: list[VipGroup]) -> None:
-        self.bindings, self.group_of, self._places = {}, {}, {}
-        self._used, self._subnets, self._names = set(), set(), set()
+        self.bindings = {}
+        self.group_of = {}
+        self._places = {}
+        self._used = set()
+        self._subnets = set()
+        self._names = set()
         trials: dict[tuple[int, int], str] = {}
         for group in groups:
             for vip, binding in group.desired.bindings.items():
-                self.bindings[vip], self.group_of[vip] = binding, group
+                self.bindings[vip] = binding
+                self.group_of[vip] = group
                 for index in (binding.nic.index, binding.device):
                     self._places[vip.packed, index] = group, binding
                     self._used.add(index)
@@ -259,7 +269,8 @@ class NetworkModel:
         }
         obsolete = filter(None, map(state.named, self._macvlans - wanted.keys()))
         results = self._netlink.apply([messages.remove_link(nic.index) for nic in obsolete])
-        self._macvlans, self.macvlan_errors = set(wanted), {}
+        self._macvlans = set(wanted)
+        self.macvlan_errors = {}
         for name, (group, parent) in wanted.items():
             requests = _macvlan_requests(name, group.network.virtual_mac, parent, state)
             own_results = self._netlink.apply(requests)

@@ -66,8 +66,10 @@ class ChangeMonitor:
         route_changed: Callable[[KernelRoute], None],
         overflowed: Callable[[], None],
     ) -> None:
-        self._address_changed, self._link_changed = address_changed, link_changed
-        self._route_changed, self._overflowed = route_changed, overflowed
+        self._address_changed = address_changed
+        self._link_changed = link_changed
+        self._route_changed = route_changed
+        self._overflowed = overflowed
         self._socket: socket.socket | None = None
 
     def start(self) -> None:

@@ -15,7 +15,8 @@ from hamgr.model.types import NodeName
 INTERFACES = Path("/sys/class/net")
 RTM_GETNEIGH = 30
 _NDMSG_SIZE = 12
-_NDA_DST, _NDA_LLADDR = 1, 2
+_NDA_DST = 1
+_NDA_LLADDR = 2
 _MAC_SIZE = 6
 
 

@@ -13,8 +13,12 @@ HEADER = struct.Struct("=IHHII")
 """struct nlmsghdr: length, type, flags, sequence number and port."""
 ATTRIBUTE_HEADER = struct.Struct("=HH")
 """struct nlattr: length and type."""
-NLMSG_ERROR, NLMSG_DONE = 2, 3
-NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP_INTR, NLM_F_DUMP = 0x1, 0x4, 0x10, 0x300
+NLMSG_ERROR = 2
+NLMSG_DONE = 3
+NLM_F_REQUEST = 0x1
+NLM_F_ACK = 0x4
+NLM_F_DUMP_INTR = 0x10
+NLM_F_DUMP = 0x300
 RECEIVE_SIZE = 1 << 17
 """Buffer size for one recv(2) call. The kernel returns at most 32 KiB."""
 SOCKET_BUFFER_SIZE = 4 << 20

@@ -42,7 +42,8 @@ class NeighborSocket:
     """
 
     def __init__(self, interface: str, *, is_ipv4: bool) -> None:
-        self._index, self._is_ipv4 = socket.if_nametoindex(interface), is_ipv4
+        self._index = socket.if_nametoindex(interface)
+        self._is_ipv4 = is_ipv4
         with ExitStack() as opened:
             sock = opened.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0))
             sock.bind((interface, ETH_P_ARP))
@@ -81,7 +82,8 @@ def probe_address(address: str, interface: str, timeout_s: float = 0.2) -> Itera
     Requires CAP_NET_RAW. Raises OSError if the probe cannot be sent, and ValueError if `address` is
     not an IP address.
     """
-    target, seen = ipaddress.ip_address(address), set()
+    target = ipaddress.ip_address(address)
+    seen = set()
     neighbors = NeighborSocket(interface, is_ipv4=target.version == 4)
     with neighbors.socket:
         poll = select.poll()

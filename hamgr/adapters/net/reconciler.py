@@ -66,7 +66,10 @@ class NetworkReconciler:
         post: Post,
         listener: ReconcilerListener,
     ) -> None:
-        self._groups, self._lan, self._post, self._listener = groups, lan, post, listener
+        self._groups = groups
+        self._lan = lan
+        self._post = post
+        self._listener = listener
         self.deadline: Instant = NEVER
         """The lease deadline."""
         self.lifetime_s = 2
@@ -284,7 +287,8 @@ class NetworkReconciler:
             # An IPv6 route stays, but loses its source address.
             self.kernel.remove(Steps(routes=group.steps.routes))
         link_problems = {group.name for group in self._held() if self._has_link_problem(group)}
-        recovered, self._link_problems = self._link_problems - link_problems, link_problems
+        recovered = self._link_problems - link_problems
+        self._link_problems = link_problems
         repaired = self._maintain(
             [
                 group
@@ -384,7 +388,8 @@ class NetworkReconciler:
 
     def _remove_strays(self) -> None:
         """Remove VIPs, and set macvlans down, that are on this node but should not be."""
-        model, self._postponed = self.model, set()
+        model = self.model
+        self._postponed = set()
         for address in model.vip_addresses:
             group = model.owner(address)
             if group is None or (group.is_in_use and model.is_as_bound(address)):

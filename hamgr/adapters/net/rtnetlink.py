@@ -40,7 +40,10 @@ UNLIMITED = 0xFFFFFFFF
 """The lifetime of an address that does not expire."""
 PROTOCOL = 104
 """Marks hamgr's addresses, routes and rules. No other program has registered this number."""
-RTPROT_KERNEL, RTPROT_BOOT, RTPROT_STATIC, RTPROT_DHCP = 2, 3, 4, 16
+RTPROT_KERNEL = 2
+RTPROT_BOOT = 3
+RTPROT_STATIC = 4
+RTPROT_DHCP = 16
 RTN_UNICAST = 1
 BATCH_SIZE = 64
 """Requests per send(2). Each reply takes about 1 KiB of the receive buffer until it is read."""
@@ -52,12 +55,29 @@ RTMSG = struct.Struct("=BBBBBBBBI")
 _IFINFOMSG = struct.Struct("=BxHiII")
 """struct ifinfomsg: family, hardware type, index, flags and change mask."""
 
-IFA_ADDRESS, IFA_LOCAL, IFA_CACHEINFO, IFA_PROTO = 1, 2, 6, 11
-RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_PREFSRC, RTA_TABLE = 1, 4, 5, 6, 7, 15
-_IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_MASTER = 1, 3, 4, 5, 10
-_IFLA_LINKINFO, _IFLA_LINK_NETNSID, _IFLA_PROP_LIST = 18, 37, 52
-_IFLA_INFO_SLAVE_KIND, _IFLA_INFO_SLAVE_DATA, _IFLA_VRF_PORT_TABLE = 4, 5, 1
-_SOL_NETLINK, _NETLINK_GET_STRICT_CHK = 270, 12
+IFA_ADDRESS = 1
+IFA_LOCAL = 2
+IFA_CACHEINFO = 6
+IFA_PROTO = 11
+RTA_DST = 1
+RTA_OIF = 4
+RTA_GATEWAY = 5
+RTA_PRIORITY = 6
+RTA_PREFSRC = 7
+RTA_TABLE = 15
+_IFLA_ADDRESS = 1
+_IFLA_IFNAME = 3
+_IFLA_MTU = 4
+_IFLA_LINK = 5
+_IFLA_MASTER = 10
+_IFLA_LINKINFO = 18
+_IFLA_LINK_NETNSID = 37
+_IFLA_PROP_LIST = 52
+_IFLA_INFO_SLAVE_KIND = 4
+_IFLA_INFO_SLAVE_DATA = 5
+_IFLA_VRF_PORT_TABLE = 1
+_SOL_NETLINK = 270
+_NETLINK_GET_STRICT_CHK = 12
 _MAC_SIZE = 6
 
 
@@ -142,7 +162,8 @@ def parse_link(message: bytes) -> Nic:
     """Decode an RTM_NEWLINK or RTM_DELLINK message."""
     _, hardware, index, flags, _ = _IFINFOMSG.unpack_from(message, HEADER.size)
     attributes = split_attributes(message, _IFINFOMSG.size)
-    name, mac = _name(attributes.get(_IFLA_IFNAME, b"")), attributes.get(_IFLA_ADDRESS, b"")
+    name = _name(attributes.get(_IFLA_IFNAME, b""))
+    mac = attributes.get(_IFLA_ADDRESS, b"")
     if not flags & IFF_UP:
         problem = f"{name} is down"
     elif not flags & IFF_LOWER_UP:

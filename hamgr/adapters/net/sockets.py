@@ -25,8 +25,11 @@ from hamgr.adapters.net.netlink import HEADER, NLMSG_DONE, NLMSG_ERROR, error_nu
 logger = logging.getLogger(__name__)
 
 _NETLINK_SOCK_DIAG = 4
-_TCPDIAG_GETSOCK, _SOCK_DESTROY = 18, 21
-_NLM_F_REQUEST, _NLM_F_ACK, _NLM_F_DUMP = 0x1, 0x4, 0x300
+_TCPDIAG_GETSOCK = 18
+_SOCK_DESTROY = 21
+_NLM_F_REQUEST = 0x1
+_NLM_F_ACK = 0x4
+_NLM_F_DUMP = 0x300
 _STATES = 0xFFF & ~(1 << 6 | 1 << 7 | 1 << 10)
 """Bit mask of all TCP states except TIME_WAIT, CLOSE and LISTEN."""
 _BYTECODE = 1
@@ -146,7 +149,8 @@ class SocketDestroyer:
 
 
 def _is_on_another_link(socket_id: bytes, addresses: Collection[tuple[bytes, int]]) -> bool:
-    source, index = socket_id[_SOURCE], int.from_bytes(socket_id[_INTERFACE], sys.byteorder)
+    source = socket_id[_SOURCE]
+    index = int.from_bytes(socket_id[_INTERFACE], sys.byteorder)
     return IPv6Address(source).is_link_local and (source, index) not in addresses
 
 

@@ -12,7 +12,8 @@ from ipaddress import ip_address
 
 from hamgr.adapters.net import bpf
 
-_SO_DETACH_FILTER, _SO_MEMINFO = 27, 55
+_SO_DETACH_FILTER = 27
+_SO_MEMINFO = 55
 _MEMINFO = struct.Struct("9I")
 """The counters of SO_MEMINFO. The last is SK_MEMINFO_DROPS (sock_diag(7))."""
 _NETWORK_HEADER = -0x100000 & 0xFFFFFFFF

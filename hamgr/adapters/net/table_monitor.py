@@ -8,8 +8,10 @@ from contextlib import suppress
 
 from hamgr.adapters.net import netlink
 
-_NETLINK_NETFILTER, _NFNLGRP_NFTABLES = 12, 7
-_NFT_MSG_GETTABLE, _NFTA_TABLE_NAME = 10 << 8 | 1, 1
+_NETLINK_NETFILTER = 12
+_NFNLGRP_NFTABLES = 7
+_NFT_MSG_GETTABLE = 10 << 8 | 1
+_NFTA_TABLE_NAME = 1
 _INET = struct.pack("=BBH", 1, 0, 0)
 """struct nfgenmsg for the family NFPROTO_INET."""
 

@@ -22,7 +22,8 @@ class RateLimiter(Generic[Key]):
     """
 
     def __init__(self, action: Callable[[Key], None], interval_s: float) -> None:
-        self._action, self._interval_s = action, interval_s
+        self._action = action
+        self._interval_s = interval_s
         self._timers: dict[Key, asyncio.TimerHandle] = {}
         self._deferred: set[Key] = set()
 

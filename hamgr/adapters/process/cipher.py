@@ -34,7 +34,8 @@ class Cipher:
     """Encrypts with the first of the current cluster keys, and decrypts with any of them."""
 
     def __init__(self, keys: Callable[[], tuple[bytes, ...]], purpose: bytes) -> None:
-        self._keys, self._purpose = keys, purpose
+        self._keys = keys
+        self._purpose = purpose
         self._runner = CommandRunner()
         self._worker = Worker(self._runner, "encryption", HANDLER)
         self._lock = asyncio.Lock()

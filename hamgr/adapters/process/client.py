@@ -199,7 +199,8 @@ class CommandRunner:
         timeout_s *= self.slowness if is_patient else 1
         longest_s = timeout_s * (progress.PATIENCE if is_patient else 1)
         number = self._last_number = self._last_number + 1
-        loop, parent = asyncio.get_running_loop(), self.cgroup_parent
+        loop = asyncio.get_running_loop()
+        parent = self.cgroup_parent
         is_marked = group and parent and parent.name == AGENT_UNIT
         request = {
             "run": number,
@@ -231,7 +232,8 @@ class CommandRunner:
     def cancel(self, number: int) -> None:
         """Kill a command and its process group, if it is still running."""
         if command := self._running.get(number):
-            loop, command.repeat = asyncio.get_running_loop(), None
+            loop = asyncio.get_running_loop()
+            command.repeat = None
             # A worker has no timeout, so nothing else would reveal that its runner hangs.
             if command.overdue.when() > loop.time() + REPLY_TIMEOUT_S:
                 command.overdue.cancel()
@@ -271,7 +273,8 @@ class CommandRunner:
     def _attach(self, link: socket.socket, process: "subprocess.Popen[bytes]") -> None:
         if self.process is not None:
             self.process.poll()  # reap the previous runner
-        self._socket, self.process = link, process
+        self._socket = link
+        self.process = process
         asyncio.get_running_loop().add_reader(link.fileno(), self._read_reply)
 
     def _read_reply(self) -> None:

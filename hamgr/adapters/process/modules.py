@@ -45,7 +45,8 @@ async def run_program(
     argv: Sequence[str], *, timeout_s: float, stdin_socket: socket.socket | None = None
 ) -> CommandResult:
     """Like `run_module`, for any program."""
-    runner, results = CommandRunner(), asyncio.Queue[CommandResult]()
+    runner = CommandRunner()
+    results = asyncio.Queue[CommandResult]()
     try:
         await runner.open()
         command = runner.start(

@@ -73,7 +73,8 @@ class SearchResult(Struct, frozen=True):
 def examine(query: Query) -> SearchResult:
     """Examine all processes. Raises OSError."""
     system = platform.freedesktop_os_release().get("VERSION_ID", "").partition(".")[0]
-    outdated, escaped = {}, {}
+    outdated = {}
+    escaped = {}
     slacks = {_link(each) for each in Path(MARKS).glob("*")}
     for name, watched in query.watched.items():
         if watched.unit and (process := _escaped(watched, slacks)):

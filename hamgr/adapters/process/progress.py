@@ -40,7 +40,8 @@ class ProgressMeter:
 
     def reset(self) -> None:
         """Begin the count again, because the caller knows that the work advances or is queued."""
-        self._stalled_s, self._sampled_at = 0.0, time.monotonic()
+        self._stalled_s = 0.0
+        self._sampled_at = time.monotonic()
 
     def stalled_s(self) -> float:
         """Return the seconds without progress. Call this at least once per second."""
@@ -48,14 +49,20 @@ class ProgressMeter:
         if now - self._sampled_at < SAMPLE_S:
             return self._stalled_s
         # A pause of the caller or its machine does not count against the work.
-        elapsed_s, self._sampled_at = min(now - self._sampled_at, 4 * SAMPLE_S), now
+        elapsed_s = min(now - self._sampled_at, 4 * SAMPLE_S)
+        self._sampled_at = now
         pids = list(self._processes())
-        cpu_s, traffic = sum(map(_cpu_s, pids)), sum(map(_disk_bytes, pids))
+        cpu_s = sum(map(_cpu_s, pids))
+        traffic = sum(map(_disk_bytes, pids))
         if self._cpu_s is None:
-            self._cpu_s, self._bytes = cpu_s, traffic
-        counted_s, is_queued = elapsed_s, self._is_queued(pids)
+            self._cpu_s = cpu_s
+            self._bytes = traffic
+        counted_s = elapsed_s
+        is_queued = self._is_queued(pids)
         if traffic >= self._bytes + PROGRESS_BYTES:
-            self._bytes, self._stalled_s, counted_s = traffic, 0.0, 0.0
+            self._bytes = traffic
+            self._stalled_s = 0.0
+            counted_s = 0.0
         elif is_queued:
             counted_s = min(max(cpu_s - self._cpu_s, 0.0), elapsed_s)
         self._cpu_s = cpu_s
@@ -87,7 +94,8 @@ class CommandLimit:
     """The time limit of a command and its descendants."""
 
     def __init__(self, pid: int, limit_s: float) -> None:
-        self._meter, self._limit_s = ProgressMeter(lambda: _tree(pid)), limit_s
+        self._meter = ProgressMeter(lambda: _tree(pid))
+        self._limit_s = limit_s
         self._end = time.monotonic() + PATIENCE * limit_s
 
     def is_exceeded(self) -> bool:
@@ -103,7 +111,8 @@ def run(argv: Iterable[object], limit_s: float, **options: Any) -> "CompletedPro
     """
     import subprocess  # The command runner does not need it.
 
-    command, pipe = list(map(str, argv)), subprocess.PIPE
+    command = list(map(str, argv))
+    pipe = subprocess.PIPE
     options = {"stdin": subprocess.DEVNULL, "stdout": pipe, "stderr": pipe} | options
     process = subprocess.Popen(command, errors="replace", **options)
     limit = CommandLimit(process.pid, limit_s)

@@ -173,7 +173,8 @@ class RunnerProcess:
         try:
             packet, descriptors, _, _ = socket.recv_fds(self._agent, PACKET_MAX, 1)
         except ConnectionResetError:  # the agent was killed with replies unread
-            packet, descriptors = b"", []
+            packet = b""
+            descriptors = []
         if not packet:
             self._serving = False
             return

@@ -87,9 +87,13 @@ class Worker:
         that the handler pushes, decoded as `event_type`. `on_started` is called whenever a process
         has become ready, and `on_lost` whenever one has failed: all of its state is then gone.
         """
-        self._runner, self._name, self._handler = runner, name, handler
-        self._event_type, self._on_event = event_type, on_event
-        self._on_started, self._on_lost = on_started, on_lost
+        self._runner = runner
+        self._name = name
+        self._handler = handler
+        self._event_type = event_type
+        self._on_event = on_event
+        self._on_started = on_started
+        self._on_lost = on_lost
         self._hang_timeout_s = hang_timeout_s
         self._supervisor: asyncio.Task[None] | None = None
         self._writer: asyncio.StreamWriter | None = None
@@ -211,7 +215,8 @@ class Worker:
     async def _supervise(self) -> None:
         failures = 0
         while True:
-            began, self._was_ready = time.monotonic(), False
+            began = time.monotonic()
+            self._was_ready = False
             try:
                 cause = await self._run_process()
             except OSError as error:

@@ -49,7 +49,8 @@ class PeriodicTask:
         """Cancel future runs."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._from = None, NEVER
+        self._timer = None
+        self._from = NEVER
 
     def _run(self) -> None:
         self.start()

@@ -41,7 +41,8 @@ Only the main thread may decode untrusted data: with Python 3.13, deeply nested 
 2 MiB of stack before the decoder raises RecursionError.
 """
 
-_MCL_CURRENT, _MCL_FUTURE = 1, 2
+_MCL_CURRENT = 1
+_MCL_FUTURE = 2
 _M_ARENA_MAX = -8
 _CAP_IPC_LOCK = 14
 

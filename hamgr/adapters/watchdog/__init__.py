@@ -82,7 +82,8 @@ class KernelWatchdog:
     @property
     def status(self) -> WatchdogStatus:
         """The current state of the watchdog, for `hamgr status`."""
-        settings, facts = self._settings, self._feeder.facts
+        settings = self._settings
+        facts = self._feeder.facts
         if settings is None:
             return WatchdogStatus()
         return (

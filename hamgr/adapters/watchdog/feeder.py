@@ -37,7 +37,9 @@ class Feeder:
     """A worker thread for the device. `open`, `feed` and `close` must run through `submit`."""
 
     def __init__(self, run_dir: Path, opens: Opener, clock: Callable[[], Instant]) -> None:
-        self._run_dir, self._opens, self._clock = run_dir, opens, clock
+        self._run_dir = run_dir
+        self._opens = opens
+        self._clock = clock
         self._held: tuple[OpenWatchdog, MarkerFile] | None = None
         self._settings: FeederSettings | None = None
         """The settings with which the device was opened."""
@@ -120,7 +122,8 @@ class Feeder:
         except OSError:
             mark.erase()
             raise
-        self._held, self._settings = (device, mark), settings
+        self._held = (device, mark)
+        self._settings = settings
         self.facts = WatchdogStatus(
             device=settings.device, identity=device.identity, timeout_s=granted, held=True
         )

@@ -53,10 +53,12 @@ class Leftover:
     """
 
     def __init__(self, run_dir: Path, opens: Opener = KernelDevice) -> None:
-        self._path, self._opens = run_dir / MARKER, opens
+        self._path = run_dir / MARKER
+        self._opens = opens
         self._device: OpenWatchdog | None = None
         self._fed: Instant = 0
-        self.name, self._until = "", 0
+        self.name = ""
+        self._until = 0
         with suppress(OSError, ValueError):
             until, self.name = self._path.read_text().split("\n", 1)
             self._until = int(until)
@@ -89,6 +91,7 @@ class Leftover:
         self._forget()
 
     def _forget(self) -> None:
-        self.name, self._device = "", None
+        self.name = ""
+        self._device = None
         with suppress(OSError):
             self._path.unlink()

@@ -129,7 +129,9 @@ class Permission:
 
     async def _protect(self) -> None:
         """Set the cluster's ACL on every znode. An interrupted pass is repeated later."""
-        acl, count, denied = self._access.acl(), 0, []
+        acl = self._access.acl()
+        count = 0
+        denied = []
         assert acl is not None, "set_acls is enabled"
         try:
             async for path in self._nodes():

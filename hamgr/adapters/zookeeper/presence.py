@@ -32,7 +32,8 @@ class SessionRecord:
     def __init__(self, node: NodeName, tree: Tree, macs: Callable[[], Sequence[str]]) -> None:
         """`macs` returns the MAC addresses with which this node answers for VIPs."""
         self._node = node
-        self._tree, self._path = tree, f"{SESSIONS}/{node}"
+        self._tree = tree
+        self._path = f"{SESSIONS}/{node}"
         self._macs = macs
         self._task: asyncio.Task[None] | None = None
 
@@ -54,7 +55,8 @@ class SessionRecord:
 
     async def _announce(self, session: ZooKeeperSession) -> None:
         """Write this session's record, replacing one that an earlier session left."""
-        tree, path = self._tree, self._path
+        tree = self._tree
+        path = self._path
         body = msgspec.json.encode(
             AgentSession(
                 node=self._node,

@@ -112,7 +112,8 @@ class RecordCodec:
         `cluster` is the cluster's name. `saved_id` returns the cluster ID in the node's state
         directory, or "" if the ID must be taken from the root record.
         """
-        self._name, self._saved_id = cluster, saved_id
+        self._name = cluster
+        self._saved_id = saved_id
         self._root_ids: tuple[str, ...] = ()
         self.use_keys(keys)
 
@@ -128,7 +129,8 @@ class RecordCodec:
 
     def adopt(self, root: Root) -> bool:
         """Take the IDs from an authentic root record. Return False if it is another cluster's."""
-        ids, saved = (root.cluster_id, *root.follows), self._saved_id()
+        ids = (root.cluster_id, *root.follows)
+        saved = self._saved_id()
         if saved and not {saved, *self._root_ids} & {*ids}:
             return False
         self._root_ids = ids
@@ -228,7 +230,8 @@ def _content(path: str, envelope: _Envelope) -> Verified | None:
 def _decode(path: str, body: bytes) -> Any:
     if record_type(path) is not None:
         return decode(path, body)
-    fields, folder = parse_json(body), path.partition("/")[0]
+    fields = parse_json(body)
+    folder = path.partition("/")[0]
     if folder == ATTRIBUTES:
         return decode_record(body)
     if folder == FENCE_TESTS:

@@ -55,7 +55,8 @@ class Rejections:
 
     def __init__(self, tree: Tree, is_member: Callable[[str], bool]) -> None:
         """`is_member` returns whether a path is the member record of a configured node."""
-        self._tree, self._is_member = tree, is_member
+        self._tree = tree
+        self._is_member = is_member
         self._current: dict[str, RecordRejectedError] = {}
         self._repaired: deque[_Repaired] = deque(maxlen=REPORTED_MAX)
         self._logged_at: deque[float] = deque(maxlen=REPORTED_MAX)

@@ -56,7 +56,8 @@ class ServerList:
         servers: list[tuple[str, int]] = collect_hosts(list(hosts))[0]
         random.shuffle(servers)
         with self._lock:
-            self.hosts, self._servers = tuple(hosts), servers
+            self.hosts = tuple(hosts)
+            self._servers = servers
             self._ips |= {host: (host,) for host, _ in servers if is_ip_address(host)}
             self._names = {host for host, _ in servers if not is_ip_address(host)}
 
@@ -135,7 +136,8 @@ class DialRound:
 
     def __init__(self, servers: ServerList, dial: Callable[[Address], socket.socket]) -> None:
         """`dial` opens a connection, including TLS, and must have a timeout."""
-        self._servers, self._dial = servers, dial
+        self._servers = servers
+        self._dial = dial
         self._finished: queue.SimpleQueue[Dialed] = queue.SimpleQueue()
         self._unused: dict[Address, Future[socket.socket]] = {}
         self._closed = False

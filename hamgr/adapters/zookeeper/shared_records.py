@@ -51,7 +51,9 @@ class SharedRecords:
     """Watches and writes one set of shared records while there is a connection."""
 
     def __init__(self, tree: Tree, folder: str, owner: Owner) -> None:
-        self._tree, self._folder, self._owner = tree, folder, owner
+        self._tree = tree
+        self._folder = folder
+        self._owner = owner
         self._session: ZooKeeperSession | None = None
         self._connection = 0
         """A connection counter, used to ignore responses from earlier connections."""
@@ -107,7 +109,8 @@ class SharedRecords:
         """Submit a call, and pass its future to `then` unless the connection has changed."""
         if self._session is None:
             return
-        connection, future = self._connection, self._session.submit(call)
+        connection = self._connection
+        future = self._session.submit(call)
 
         def done(answered: "asyncio.Future[Any]") -> None:
             answered.exception()  # Retrieve the exception so that asyncio does not log it.

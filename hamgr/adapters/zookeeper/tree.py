@@ -304,7 +304,8 @@ def record_read(path: str, found: Verified | None, stat: Any) -> RecordRead:
     """Return the event for a result of `Tree.verify`. An unwritten record counts as missing."""
     if found is None:
         return RecordRead(path=path, record=None, version=-1)
-    record, submitted_at = found.value, None
+    record = found.value
+    submitted_at = None
     if isinstance(record, Request) and record.submitted_at and record.state == RequestState.OPEN:
         submitted_at = record.submitted_at * SECOND - time.time_ns() + time.monotonic_ns()
     return RecordRead(path=path, record=record, version=stat.version, submitted_at=submitted_at)

@@ -105,7 +105,8 @@ class AppAdoption(AppChanges):
 
     def take_over(self, draft: AppDraft) -> AppDraft:
         """Do all steps up to the revision that opens the new installation, and return that."""
-        app, password = draft.app, draft.secrets.value(DATABASE_PASSWORD)
+        app = draft.app
+        password = draft.secrets.value(DATABASE_PASSWORD)
         server = old.database_server(app)
         if app.state.stage not in (COPYING, TESTING):
             draft = self._restart_old_database(draft, server)
@@ -150,10 +151,12 @@ class AppAdoption(AppChanges):
 
     def _copy(self, mirrors: list[Mirror]) -> float:
         """Copy until the passes no longer get shorter, and return the seconds of the last one."""
-        before, seconds = math.inf, math.inf if mirrors else 0.0
+        before = math.inf
+        seconds = math.inf if mirrors else 0.0
         while QUICK_PASS_S < seconds <= 0.8 * before:
             self.progress("copying the files")
-            before, began = seconds, time.monotonic()
+            before = seconds
+            began = time.monotonic()
             for mirror in mirrors:
                 mirror.update()
             seconds = time.monotonic() - began
@@ -237,7 +240,8 @@ def _missing_replica(app: Application, inputs: StatusInputs) -> str:
 
 def _health_error(app: Application) -> str:
     """Request the profile's `health` from each new server as the proxy would."""
-    health, port = app.profile.health, app.ports[MAIN_SERVER]
+    health = app.profile.health
+    port = app.ports[MAIN_SERVER]
     headers = {"Host": app.url.removeprefix("https://"), "X-Forwarded-Proto": "https"}
     for node, addresses in app.server_nodes.items():
         with closing(http.client.HTTPConnection(str(addresses[0]), port, timeout=10)) as server:

@@ -104,10 +104,14 @@ class AppBackupRun:
 
     def __init__(self, app: Application, secrets: AppSecrets) -> None:
         assert app.backup is not None
-        self._app, self._secrets, self._settings = app, secrets, app.backup
+        self._app = app
+        self._secrets = secrets
+        self._settings = app.backup
         self._repository = AppRepository(app.backup, secrets.copies, app)
-        self._restic, self._interval_s = self._repository.restic, app.backup.files_interval / SECOND
-        self._growth_file, self._growth = stored.CACHE / app.name / "growth.json", _Growth()
+        self._restic = self._repository.restic
+        self._interval_s = app.backup.files_interval / SECOND
+        self._growth_file = stored.CACHE / app.name / "growth.json"
+        self._growth = _Growth()
         with suppress(OSError, DecodeError):
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
 
@@ -212,7 +216,8 @@ class AppBackupRun:
         if not app.saved_directories:
             yield "the configuration is saved"
             return
-        last, used = self._last(), self._used_directories()
+        last = self._last()
+        used = self._used_directories()
         if last and ALLOW_EMPTY not in arguments and ACCEPT_DELETION not in arguments:
             for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
                 raise AppError(
@@ -236,7 +241,8 @@ class AppBackupRun:
 
     def _continue_period(self, used: set[str]) -> list[str]:
         """Take a snapshot if it can end in time. Return the job's output, or else nothing."""
-        last, began = self._last(), time.time()
+        last = self._last()
+        began = time.time()
         if last is None or not 0 <= began - last.began < self._interval_s:
             return []
         # End the period if a restore has replaced the files since the last snapshot: the files that
@@ -244,7 +250,8 @@ class AppBackupRun:
         replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
         if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
             return []
-        since, deadline = last.value("since") or str(int(began)), last.began + self._interval_s
+        since = last.value("since") or str(int(began))
+        deadline = last.began + self._interval_s
         try:
             result = self._scan(used, since, deadline - time.time())
         except ResticError:
@@ -260,7 +267,8 @@ class AppBackupRun:
 
     def _scan(self, used: set[str], since: str, timeout_s: float | None) -> str:
         """Take a snapshot, and describe it. `since` identifies its period, and is "" for none."""
-        app, last = self._app, self._last()
+        app = self._app
+        last = self._last()
         output = self._restic.run(
             *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
             *([f"--parent={last.id}"] if last else []),
@@ -278,7 +286,8 @@ class AppBackupRun:
 
     def _used_directories(self) -> set[str]:
         """Return the directories that are not empty."""
-        mount, used = self._app.files, set[str]()
+        mount = self._app.files
+        used = set[str]()
         if not os.path.ismount(mount):
             raise AppError(f"{mount} is not mounted; see `hamgr status`")
         if not os.access(mount, os.W_OK):
@@ -383,7 +392,8 @@ def saved_configuration(
     """Collect from this node what a recovery of the site needs."""
     paths = bundle.shared_files(config).keys() - {*bundle.required_files(config), KEY_FILE}
     paths |= {config.alerts.urls_file} - {""}
-    texts, version = {}, ""
+    texts = {}
+    version = ""
     for path in paths:
         # Skip a secret that this node cannot read: only the nodes of its group need to have it.
         with suppress(OSError, UnicodeError):

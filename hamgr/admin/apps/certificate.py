@@ -22,7 +22,8 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
 
     Unless `renew` is set, a usable one is kept if the operator's file is not on this node.
     """
-    host, table = app.hostname.strip("[]"), app.table
+    host = app.hostname.strip("[]")
+    table = app.table
     is_usable = bool(secrets.certificate) and not _defect(secrets.certificate, host)
     if is_usable and not renew and not (table.certificate and Path(table.certificate).exists()):
         return secrets
@@ -40,7 +41,8 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
 
 def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets:
     """Browsers trust the CA, so whoever steals its key must not be able to pose as other sites."""
-    key, authority = secrets.authority_key, secrets.authority
+    key = secrets.authority_key
+    authority = secrets.authority
     names = [*dict.fromkeys(filter(None, (host, app.vip)))]
     if not certificates.is_constrained_to(authority, host):
         key, authority = certificates.authority(certificates.new_key(), only_for=names)

@@ -182,11 +182,10 @@ class AppCopy:
     def restore_database(self, target: float | None, backup: str = "") -> None:
         """Restore the database, and start it on the port at which the application expects it."""
         self.progress("restoring the database")
-        app, directory = self.app, self._make_directory("db", self._settings.user)
-        database, port = (
-            DatabaseClient.find(restore.RUN_DIR, app.group("db")),
-            app.port(POOLER_OFFSET),
-        )
+        app = self.app
+        directory = self._make_directory("db", self._settings.user)
+        database = DatabaseClient.find(restore.RUN_DIR, app.group("db"))
+        port = app.port(POOLER_OFFSET)
         # Listing the backups makes the primary archive its last commits, which the copy may need.
         latest = backups.new_task(TaskKind.LIST, target=target)
         backups.complete(database, backups.acting_member(database), latest)
@@ -208,7 +207,8 @@ class AppCopy:
 
     def start(self, steps: Sequence[ProfileStep] = ()) -> None:
         """Start the services, run `neutralize` and `steps`, start the servers, and check them."""
-        app, profile = self.app, self.app.profile
+        app = self.app
+        profile = self.app.profile
         if refusal := obstacle(app):
             raise AppError(refusal)
         self.progress("starting the application")
@@ -240,7 +240,8 @@ class AppCopy:
 
     def _write_files(self) -> None:
         """Generate the application's files with the copy's URL."""
-        app, root = self.app, self.directory / "root"
+        app = self.app
+        root = self.directory / "root"
         # Fail if the directory exists: in a sticky parent, another user may have created it.
         self.directory.mkdir(0o700)
         self.directory.chmod(0o711)
@@ -292,19 +293,22 @@ class AppCopy:
         return [*_OWN_PROCESSES, *argv], [*common, *temporary, *_READ_ONLY, *_NO_UNIX_SOCKETS]
 
     def _start_proxy(self) -> None:
-        file, options = self.directory / "haproxy.cfg", list[str]()
+        file = self.directory / "haproxy.cfg"
+        options = list[str]()
         write_file(file, "\n".join((*self._proxy_lines(), "")).encode(), durable=False)
         # Let systemd open the listening socket: it does so outside the copy's network namespace,
         # where users can reach it.
         if self.listener:
             listen = f"ListenStream={bracketed(self.listener[0])}:{self.listener[1]}"
             options = [f"--socket-property={each}" for each in (listen, f"BindsTo={self._unit}")]
-        argv, unit = ("/usr/sbin/haproxy", "-db", "-f", str(file)), self._part("proxy")
+        argv = ("/usr/sbin/haproxy", "-db", "-f", str(file))
+        unit = self._part("proxy")
         _run(_systemd_run((f"--unit={unit}", *options), (*self._membership, *_READ_ONLY), argv))
         _run(("systemctl", "start", unit))
 
     def _proxy_lines(self) -> Iterator[str]:
-        app, proxy = self.app, self.app.profile.proxy
+        app = self.app
+        proxy = self.app.profile.proxy
         yield from ("global", "user haproxy", "group haproxy", "maxconn 200", "nbthread 1")
         yield from ("defaults", "timeout connect 5s", "timeout client 1h", "timeout server 1h")
         for name, port in app.local_ports.items():
@@ -345,7 +349,8 @@ class AppCopy:
 
     def _await(self, error: Callable[[], str], parts: Sequence[str], within_s: float) -> None:
         """Wait until `error` returns "" in the copy's network, while the parts' units run."""
-        deadline, pause_s = time.monotonic() + within_s, 0.1
+        deadline = time.monotonic() + within_s
+        pause_s = 0.1
         while True:
             with self.network():
                 if not (cause := error()):

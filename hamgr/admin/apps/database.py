@@ -53,7 +53,8 @@ class LocalServer:
 
     def __init__(self, app: Application, settings: Any) -> None:
         """`settings` are those of the database's service."""
-        self._app, self._settings = app, settings
+        self._app = app
+        self._settings = settings
         self._is_postgresql = app.product == POSTGRESQL
         self._name = app.database_name
         self.marker = f"hamgr_initializing_{self._name}"
@@ -84,9 +85,11 @@ class LocalServer:
 
         `password` is that of the application's database user, or "" if that does not exist yet.
         """
-        app, statement = self._app, statement.rstrip("; \n")
+        app = self._app
+        statement = statement.rstrip("; \n")
         if not self._is_postgresql:
-            account, password = f"{_READER}@localhost", os.urandom(16).hex()
+            account = f"{_READER}@localhost"
+            password = os.urandom(16).hex()
             try:
                 self.sql(
                     f"CREATE OR REPLACE USER {account} IDENTIFIED BY '{password}'; "
@@ -154,7 +157,8 @@ class LocalServer:
 
     def set_owner(self, password: str) -> None:
         """Create the application's role or account if necessary, and set its password."""
-        user, quoted = self._app.database_user, password.replace("'", "''")
+        user = self._app.database_user
+        quoted = password.replace("'", "''")
         if self._is_postgresql:
             verb = "ALTER" if self.has_role(user) else "CREATE"
             # Ask for SCRAM explicitly, because an adopted server may default to MD5.
@@ -174,7 +178,8 @@ class LocalServer:
 
     def create_database(self) -> None:
         """Create the database anew, as unfinished."""
-        needs, name = self._app.profile.database, self._name
+        needs = self._app.profile.database
+        name = self._name
         if not self.has_role(self.marker):
             self.sql(f"CREATE ROLE {self.marker};")
         if not self._is_postgresql:
@@ -277,7 +282,8 @@ def run_step(
 
     `confined` returns the command line that runs another one within a copy.
     """
-    argv, last = app.argv(command), ""
+    argv = app.argv(command)
+    last = ""
     # Unlike a pipe of root, a file in memory can be opened as /dev/stdin by another user.
     with open(os.memfd_create("stdin"), "w+b") as text:
         text.write(app.render(stdin, "", secrets).encode())

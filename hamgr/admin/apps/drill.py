@@ -36,7 +36,8 @@ FIRST_BACKUP_S = 600
 
 def drill(copy: AppCopy) -> str:
     """Restore the present moment into a created copy, test it, and describe the result."""
-    app, target = copy.app, math.ceil(time.time())
+    app = copy.app
+    target = math.ceil(time.time())
     time.sleep(max(0.0, target - time.time()))
     files_s = _duration(lambda: copy.restore_files(target, accepts_version=True))
     database_s = _duration(lambda: copy.restore_database(target))

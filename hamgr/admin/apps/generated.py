@@ -206,7 +206,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
 
 
 def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
-    process, is_server = app.processes[name], name in app.profile.server
+    process = app.processes[name]
+    is_server = name in app.profile.server
     yield from (_NOTICE, "[Unit]")
     if not process.unit:
         yield f"Description=Application {app.name}: {name}"

@@ -62,7 +62,10 @@ from hamgr.status.model import ProblemCode
 ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 FIRST_USER_ID = 60800
 """Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
-NODES_WAIT_S, SETTLE_S, POLL_S, PROGRESS_S = 120.0, 60.0, 1.0, 5.0
+NODES_WAIT_S = 120.0
+SETTLE_S = 60.0
+POLL_S = 1.0
+PROGRESS_S = 5.0
 FAILURES_MAX = 3
 FIRST_INSTALLATION_S = 6 * 3600.0
 """An installation or adoption that takes longer raises an alert. It may have to copy all data."""
@@ -97,7 +100,8 @@ class AppDraft:
 
     def at_stage(self, stage: str) -> str:
         """Return the text in which the application has this stage."""
-        stored, state = self.config.stored, structs.replace(self.app.state, stage=stage)
+        stored = self.config.stored
+        state = structs.replace(self.app.state, stage=stage)
         if stage == RUNNING:
             state = structs.replace(state, profile=self.app.table.profile)
         return with_stored(self.text, structs.replace(stored, app=stored.app | {self.name: state}))
@@ -164,7 +168,8 @@ class AppChanges:
             if name in errors:
                 raise AppError(errors[name])
         config = validated(text)
-        app, key = config.application(name), secrets_key(old)
+        app = config.application(name)
+        key = secrets_key(old)
         if app.state.stage == REMOVED and app.state.profile not in ("", app.table.profile):
             raise AppError(
                 f"the data of {name} belongs to {app.state.profile}; choose another name"
@@ -285,12 +290,15 @@ class AppChanges:
         if not draft.app.state.profile:
             _require_same_shipped_files(draft.app, self._client().inputs())
         self.progress("initializing the application")
-        group, shown, shown_at = draft.app.group("db"), "", time.monotonic()
+        group = draft.app.group("db")
+        shown = ""
+        shown_at = time.monotonic()
 
         def progress(line: str) -> None:
             nonlocal shown, shown_at
             if time.monotonic() >= shown_at + PROGRESS_S:
-                shown, shown_at = line, time.monotonic()
+                shown = line
+                shown_at = time.monotonic()
                 self.progress(f"  {line}")
 
         run = jobs.run(self.run_dir, group, SETUP, (), progress)
@@ -386,7 +394,8 @@ class AppChanges:
 
     def _await(self, app: Application, suffixes: tuple[str, ...]) -> None:
         """Wait until these groups run, and users are served if that includes the proxies."""
-        groups, client = [*map(app.group, suffixes)], self._client()
+        groups = [*map(app.group, suffixes)]
+        client = self._client()
         for row in build_status(client.inputs()).groups:
             if row.name in groups and any(each.last_error for each in row.services):
                 # Clear the failure of an earlier attempt, so that the group starts again: the
@@ -405,7 +414,8 @@ class AppChanges:
         self, obstacle: Callable[[StatusInputs], str], within_s: float, *, quiet: bool = False
     ) -> str:
         """Wait until `obstacle` returns "". Return its last result."""
-        deadline, shown = time.monotonic() + within_s, {""}
+        deadline = time.monotonic() + within_s
+        shown = {""}
         while True:
             try:
                 cause = obstacle(self._client().inputs())

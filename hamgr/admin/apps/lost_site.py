@@ -87,7 +87,8 @@ class LostSite:
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
         """Return the tables that the new cluster takes over, by path. No fence device is."""
-        name, tree = self.saved.app, self.tree
+        name = self.saved.app
+        tree = self.tree
         app = self.config.application(name)
         own = {key: value for key, value in tree["app"][name].items() if key != "nodes"}
         policy = {
@@ -154,7 +155,8 @@ class AppRecovery(AppChanges):
         If it is installed already, the draft changes nothing.
         """
         text, old, revision = self.applied()
-        name, key = lost.saved.app, secrets_key(old)
+        name = lost.saved.app
+        key = secrets_key(old)
         state = lost.state()
         if present := old.stored.app.get(name):
             known = unseal(present.secrets, key, name)

@@ -37,7 +37,9 @@ class Mirror:
     def __init__(self, source: Path, target: Path, owner: pwd.struct_passwd, token: str) -> None:
         """`token` is the same in all attempts of one adoption, and in no other."""
         self._claim = target.with_name(f".{target.name}.copy-{token}")
-        self._source, self._target, self._owner = source, target, owner
+        self._source = source
+        self._target = target
+        self._owner = owner
         self._copied: dict[str, _Entry] = {}
 
     def update(self, *, is_final: bool = False) -> None:
@@ -56,7 +58,8 @@ class Mirror:
                     raise AppError(f"{self._target} has files that no copy has made; move them")
                 self._claim.touch()
                 self._copied = {name: _entry(each) for name, each in scan(self._target)}
-        began, found = time.time_ns(), dict(scan(self._source))
+        began = time.time_ns()
+        found = dict(scan(self._source))
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
             raise AppError(f"{self._source} is empty now; mount it, or else empty {self._target}")
         with as_user(self._owner):
@@ -74,7 +77,8 @@ class Mirror:
                 self._copied[name] = entry._replace(size=-1) if is_recent else entry
 
     def _copy(self, name: str, status: os.stat_result) -> None:
-        source, target = self._source / name, self._target / name
+        source = self._source / name
+        target = self._target / name
         if stat.S_ISDIR(status.st_mode):
             with as_user(self._owner):
                 target.mkdir(status.st_mode & 0o777 | 0o700, exist_ok=True)
@@ -112,7 +116,9 @@ class Mirror:
 @contextmanager
 def as_user(owner: pwd.struct_passwd) -> Iterator[None]:
     """Access files as another user, whose symbolic links then give no privileges."""
-    user, group, groups = os.geteuid(), os.getegid(), os.getgroups()
+    user = os.geteuid()
+    group = os.getegid()
+    groups = os.getgroups()
     if not user:
         os.setgroups([])
     os.setegid(owner.pw_gid)

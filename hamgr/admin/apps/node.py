@@ -64,7 +64,8 @@ class NodeFiles:
     """The generated files of one application. Methods raise OSError and AppError."""
 
     def __init__(self, name: str, root: Path = Path("/")) -> None:
-        self._root, self._file = root, root / f"{ROOT[1:]}/{name}/{_MANIFEST}"
+        self._root = root
+        self._file = root / f"{ROOT[1:]}/{name}/{_MANIFEST}"
         try:
             self._saved = self._file.read_bytes()
             self.manifest = json.decode(self._saved, type=Manifest)
@@ -77,7 +78,8 @@ class NodeFiles:
     def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[str]:
         """Create or update the files. Yield a problem for each that has been edited."""
         for name, file in wanted.items():
-            path, content = self._root / name[1:], file.text.encode()
+            path = self._root / name[1:]
+            content = file.text.encode()
             found = _file_hash(path)
             if found not in ("", _hash(content), self.manifest.hashes.get(name)):
                 # Leave an edited file alone, and report it. The receivers of alerts are the
@@ -133,7 +135,8 @@ class NodeFiles:
             if manifest.hashes.pop(name) == _file_hash(path) and name not in manifest.copies:
                 _delete(path)
         for name in [each for each in manifest.links if each not in paths]:
-            path, target = self._root / name[1:], manifest.links.pop(name)
+            path = self._root / name[1:]
+            target = manifest.links.pop(name)
             if path.is_symlink() and os.readlink(path) == target:
                 _delete(path)
 
@@ -277,12 +280,14 @@ def _set_up_member(
         NodeSoftware(releases=app.stored_releases).save(app)
     if app.product == MARIADB:
         _create_mariadb_directories(config, app)
-    own, units = NodeFiles(app.name), {*prerequisites.unprivileged_units(app)}
+    own = NodeFiles(app.name)
+    units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
     is_free = node in app.server_nodes
     if not is_free:  # The old installation still needs its files and units.
-        links, prefix = {}, f"{app.directory}/"
+        links = {}
+        prefix = f"{app.directory}/"
         wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])

@@ -99,7 +99,8 @@ def database_names(app: Application, server: LocalServer) -> list[str]:
 
 def with_facts(app: Application, given: OldFacts) -> StoredApp:
     """Return the application's state with all that the profile and the options lead to."""
-    adoption, server = app.adoption, database_server(app)
+    adoption = app.adoption
+    server = database_server(app)
     if not adoption.database or given.database_name not in ("", adoption.database):
         wanted = given.database_name or app.table.database.name
         names = [name for name in database_names(app, server) if wanted in ("", name)]
@@ -195,7 +196,8 @@ def verify_directories(app: Application, server: LocalServer, password: str) -> 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:
     """Give the new servers a login of their own, so that the old one can be locked."""
-    new, old = app.database_user, app.adoption.login
+    new = app.database_user
+    old = app.adoption.login
     if new != old:
         server.set_owner(password)
     if new != old and app.product == POSTGRESQL:

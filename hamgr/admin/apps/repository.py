@@ -40,7 +40,8 @@ from hamgr.options.times import format_period, format_time
 
 SUBDIRECTORY = "application"
 CACHE = Path("/var/cache/hamgr")
-FILES, CONFIGURATION = "files", "configuration"
+FILES = "files"
+CONFIGURATION = "configuration"
 COUNTS = "counts"
 """The values of the tag `part`. A snapshot of COUNTS has a `ContentCount` in its tag `content`."""
 CONFIGURATION_FILE = "configuration.json"
@@ -166,7 +167,8 @@ class AppRepository:
             raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app configure`")
         secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
         cache = CACHE / app.name / "restic" if app else None
-        self.restic, self.app = Restic(backup, secrets, SUBDIRECTORY, cache), app
+        self.restic = Restic(backup, secrets, SUBDIRECTORY, cache)
+        self.app = app
 
     @classmethod
     def open(cls, config: Config, app: Application) -> "AppRepository":
@@ -257,14 +259,16 @@ class AppRepository:
 
     def version(self, target: float | None) -> str:
         """Return `AppReport.version` at a Unix time, or the latest. It is "" if it was unknown."""
-        at, saved = math.inf if target is None else target, self.part(CONFIGURATION)
+        at = math.inf if target is None else target
+        saved = self.part(CONFIGURATION)
         versions = [each.value("version") for each in saved if each.began <= at or each is saved[0]]
         return next(filter(None, reversed(versions)), "")
 
     def point(self, target: float | None) -> RestorePoint:
         """Return the backups for a Unix time, or the latest ones for None."""
         assert self.app is not None
-        at, files = math.inf if target is None else target, self.part(FILES)
+        at = math.inf if target is None else target
+        files = self.part(FILES)
         if not self.app.saved_directories:
             return RestorePoint(at)
         assert self.app.backup is not None

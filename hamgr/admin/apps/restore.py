@@ -94,7 +94,8 @@ class StagedFiles:
     """
 
     def __init__(self, app: Application, label: str) -> None:
-        self._app, self._user = app, pwd.getpwnam(app.user)
+        self._app = app
+        self._user = pwd.getpwnam(app.user)
         self._root = Path(app.files)
         self._directory = self._root / f"{RESTORE_PREFIX}{label}"
         self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
@@ -153,7 +154,9 @@ class StagedFiles:
         with as_user(self._user):
             self._old.mkdir(exist_ok=True)
             for name in self._app.profile.directory:
-                new, present, old = self._new / name, self._root / name, self._old / name
+                new = self._new / name
+                present = self._root / name
+                old = self._old / name
                 if os.path.lexists(new):
                     if os.path.lexists(present) and not os.path.lexists(old):
                         present.rename(old)

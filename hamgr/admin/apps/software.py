@@ -25,7 +25,8 @@ from hamgr.config.apps.table import StoredRelease
 from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_path
 from hamgr.status.inputs import StatusInputs
 
-DRAIN_S, COMMAND_S = 300, 3600
+DRAIN_S = 300
+COMMAND_S = 3600
 _SOFTWARE_DIRECTORIES = ("/", "/usr", "/usr/local", "/opt", "/srv", "/var/lib")
 
 
@@ -85,7 +86,8 @@ class SoftwareSwitch:
 
     def drain(self) -> None:
         """Have the agent stop the application's processes here, and wait until it has."""
-        app, deadline = self._app, time.monotonic() + DRAIN_S
+        app = self._app
+        deadline = time.monotonic() + DRAIN_S
         self.state.is_ready = False
         self.state.save(app)
         while True:
@@ -148,7 +150,8 @@ def main(name: str) -> None:
         switch.drain()
         switch.switch_to(app.stored_releases)
         switch.verify()
-        state.is_ready, state.error = True, ""
+        state.is_ready = True
+        state.error = ""
     except (AppError, OSError, AgentDown, AgentRefused) as error:
         state.error = (
             f"its software cannot be changed: {str(error).replace('; ', ': ')}; remove the cause, "

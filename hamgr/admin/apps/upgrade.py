@@ -45,11 +45,13 @@ def rehearse(old: AppCopy, request: UpgradeApp) -> None:
 
     If this fails, the agent has the node's software reverted.
     """
-    app, release = old.app, request.release
+    app = old.app
+    release = request.release
     for command in (release.install, release.revert):
         require_trusted(command)
     table = structs.replace(app.table, settings=app.table.settings | release.settings)
-    new, switch = replace(old, app=replace(app, table=table)), SoftwareSwitch(app)
+    new = replace(old, app=replace(app, table=table))
+    switch = SoftwareSwitch(app)
     unit = job_unit_name(os.environ["HAMGR_GROUP"], os.environ["HAMGR_JOB"])
     copies.remove(app, old.kind)
     with ExitStack() as held:
@@ -58,7 +60,8 @@ def rehearse(old: AppCopy, request: UpgradeApp) -> None:
             time.sleep(max(0.0, target - time.time()))
             new.restore_files(target, accepts_version=True)
             new.restore_database(target)
-            columns, began = _columns(new), time.monotonic()
+            columns = _columns(new)
+            began = time.monotonic()
             if release.install:
                 show("draining this node, and installing the new version")
                 fcntl.flock(held.enter_context(lock_file(app).open("a")), fcntl.LOCK_EX)
@@ -104,7 +107,8 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
 
 def _serve_once(app: Application) -> None:
     """Start one server alone, because some applications migrate when they start."""
-    server, origin = app.profile.server[MAIN_SERVER], f"http://127.0.0.1:{app.ports[MAIN_SERVER]}"
+    server = app.profile.server[MAIN_SERVER]
+    origin = f"http://127.0.0.1:{app.ports[MAIN_SERVER]}"
     if server.before:
         subprocess.call(app.argv(server.before, MAIN_SERVER))
     deadline = time.monotonic() + server.start_timeout / SECOND

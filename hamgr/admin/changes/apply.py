@@ -108,7 +108,8 @@ def compare(
         text = with_state_of(proposed.text, applied.parsed.config.stored)
         proposed = proposed if text == proposed.text else parse(text)
     proposed = proposed.as_proposal(applied.parsed)
-    new, old = proposed.config, applied.parsed.config
+    new = proposed.config
+    old = applied.parsed.config
     errors = [issue.located(str(file)) for issue in proposed.errors]
     errors += [issue.located("applied configuration") for issue in applied.parsed.errors]
     changes: tuple[Difference, ...] = ()
@@ -248,8 +249,10 @@ class _Rollout:
 
         Raises ChangeRefused, AgentRefused or StateUnknown.
         """
-        new, applied = self._new, self._diff.applied
-        record, remarks = applied.record, []
+        new = self._new
+        applied = self._diff.applied
+        record = applied.record
+        remarks = []
         if applied.rejection or not self._diff.is_stored:
             record = self._commit()
         else:
@@ -272,8 +275,11 @@ class _Rollout:
 
     def _commit(self) -> ConfigRecord:
         """Test and store the next revision, and return its record."""
-        options, document, applied = self._options, self._diff.document, self._client.read()
-        stored, trial = applied.record, None
+        options = self._options
+        document = self._diff.document
+        applied = self._client.read()
+        stored = applied.record
+        trial = None
         self._require_unchanged(applied)
         if stored.trial is not None and options.rollback:
             if stored.trial.is_rollback or stored.history[0].text_hash != text_hash(document):

@@ -217,7 +217,8 @@ class ConfigClient:
     def _read_from_agent(self) -> AppliedConfig:
         status = agent.status(self._run_dir)
         response = agent.configuration(self._run_dir)
-        record, snapshot = response.applied, status.snapshot
+        record = response.applied
+        snapshot = status.snapshot
         if record is None and CONFIG in status.rejected_records:
             raise StateUnknown(describe_rejection(CONFIG, status.rejected_records[CONFIG]))
         if snapshot is None or snapshot.plan is None or record is None:

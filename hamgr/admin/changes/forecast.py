@@ -75,7 +75,8 @@ def _groups(
         for item in (old, new)
     )
     for name in dict.fromkeys((*old.group, *new.group)):
-        before, after = old.group.get(name), new.group.get(name)
+        before = old.group.get(name)
+        after = new.group.get(name)
         planned = plan.groups.get(name) or GroupPlan()
         violations = _attribute_violations(new, name, attributes) if after is not None else {}
         if before is None and after is not None:

@@ -61,10 +61,12 @@ def propose(
 def _results(
     client: ConfigClient, proposal: Proposal, nodes: Collection[NodeName], revision: int
 ) -> dict[NodeName, ChangeStatus]:
-    began, seen_at = time.monotonic(), dict[NodeName, float]()
+    began = time.monotonic()
+    seen_at = dict[NodeName, float]()
     results: dict[NodeName, ChangeStatus] = {}
     while True:
-        applied, agents = client.read_from_agent(), client.inputs().agents
+        applied = client.read_from_agent()
+        agents = client.inputs().agents
         if (stored := applied.record.proposal) != proposal:
             if stored is None and applied.record.revision == revision:
                 raise ChangeRefused("the test was withdrawn before it had a result; apply again")

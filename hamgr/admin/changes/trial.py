@@ -35,7 +35,8 @@ ADOPTION_S = 30.0
 UNAVAILABLE_S = 60.0
 """How long the agent or ZooKeeper may be unavailable, or a rollback be refused."""
 CLEAR_INTERVAL_S = 10.0
-FAILURES_SHOWN, FAILURE_CHARS_MAX = 3, 1000
+FAILURES_SHOWN = 3
+FAILURE_CHARS_MAX = 1000
 AUTHOR = "hamgr"
 
 
@@ -71,14 +72,16 @@ def conclude(client: ConfigClient, revision: int, progress: Progress) -> str:
 
 def _watch(client: ConfigClient, revision: int, progress: Progress) -> tuple[ConfigRecord, str]:
     """Return the first record in which the revision is not on trial, and what was not verified."""
-    watcher, worked_at = None, time.monotonic()
+    watcher = None
+    worked_at = time.monotonic()
     while True:
         try:
             applied = client.read_from_agent()
             if applied.record.revision != revision or applied.record.trial is None:
                 return applied.record, watcher.remark if watcher else ""
             if watcher is None:
-                old, new = _previous(applied.record), applied.parsed.config
+                old = _previous(applied.record)
+                new = applied.parsed.config
                 if old is None or new is None:
                     client.amend(applied.record, trial=None, failure="a revision cannot be parsed")
                     continue
@@ -112,7 +115,10 @@ class _Watcher:
         progress: Progress,
     ) -> None:
         assert record.trial is not None
-        self._client, self._old, self._new, self._progress = client, old, new, progress
+        self._client = client
+        self._old = old
+        self._new = new
+        self._progress = progress
         self._trial = record.trial
         self._assessment = TrialAssessment(old, new, record.trial)
         self._began = time.monotonic()
@@ -131,7 +137,8 @@ class _Watcher:
         """Examine the cluster once. Return whether the trial has ended."""
         if self._failure:
             return self._fail(applied)
-        status, now = build_status(self._client.inputs()), time.monotonic()
+        status = build_status(self._client.inputs())
+        now = time.monotonic()
         if not status.zookeeper_connected or any(
             each.code.has(Trait.NO_CONTACT) for each in status.problems
         ):
@@ -191,7 +198,8 @@ class _Watcher:
     def _roll_back(self, applied: AppliedConfig) -> None:
         for error in applied.forbidden_changes(self._old):
             raise ChangeRefused(error)
-        failed, previous = replace(applied.record, failure=self._failure), applied.record.history[0]
+        failed = replace(applied.record, failure=self._failure)
+        previous = applied.record.history[0]
         record = replace(
             next_record(failed, unpack(previous.packed), digest(self._old), AUTHOR),
             note=f"automatic rollback to revision {previous.revision}",

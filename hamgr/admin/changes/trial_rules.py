@@ -65,7 +65,9 @@ class TrialAssessment:
     """The evidence about one change. Times are seconds since the nodes adopted it."""
 
     def __init__(self, old: Config, new: Config, trial: Trial) -> None:
-        self._old, self._new, self._trial = old, new, trial
+        self._old = old
+        self._new = new
+        self._trial = trial
         self._changed = changed_groups(old, new)
         is_watched = self._changed or old.watchdog != new.watchdog or trial.is_rollback
         self._quiet_s = min(max(self._detection_times()), QUIET_MAX_S) if is_watched else 0.0
@@ -106,7 +108,8 @@ class TrialAssessment:
 
     def observe(self, status: ClusterStatus, now: float, change_age_s: float) -> None:
         """Add a status. Errors that are older than `change_age_s` precede the change."""
-        step, self._now = min(now - self._now, STEP_MAX_S), now
+        step = min(now - self._now, STEP_MAX_S)
+        self._now = now
         alive = {node.name: node.incarnation for node in status.nodes if node.alive}
         self._lost |= {name for name, run in self._trial.nodes.items() if alive.get(name) != run}
         busy = [
@@ -167,7 +170,9 @@ class TrialAssessment:
         return {group, f"{group}/{node}"}.isdisjoint(self._trial.broken)
 
     def _is_attributable(self, problem: Problem) -> bool:
-        code, group, node = problem.code, problem.about.group, problem.about.node
+        code = problem.code
+        group = problem.about.group
+        node = problem.about.node
         is_of_node = node in self._new.node and not problem.is_outage
         was_unknown = problem.state is RequirementState.UNKNOWN and problem.key in self._trial.known
         is_ordered = code is ProblemCode.GROUP_STOPPED

@@ -170,7 +170,8 @@ def units_enabled(units: Units) -> Iterator[Finding]:
         if state in ("enabled", "static", "alias", "indirect"):
             yield ok(unit, state)
             continue
-        known, remedy = state not in ("", "not-found"), f"`systemctl enable {unit}`"
+        known = state not in ("", "not-found")
+        remedy = f"`systemctl enable {unit}`"
         if not known:
             remedy = f"install it (docs/reference/systemd-units.md), then {remedy}"
         elif state.startswith("masked"):

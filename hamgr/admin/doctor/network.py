@@ -22,7 +22,8 @@ STRICT = 1
 def ring_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
     """Check that each ring address is on a working interface with a sufficient MTU."""
     for ring, address in enumerate(_own(here), 1):
-        where, link = f"ring {ring}, {address}", network.link_of(address)
+        where = f"ring {ring}, {address}"
+        link = network.link_of(address)
         if link is None:
             yield fault(
                 where,

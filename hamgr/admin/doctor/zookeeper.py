@@ -83,7 +83,8 @@ def servers(ensemble: EnsembleFacts) -> Iterator[Finding]:
 
 def access_control(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
     """Check that only the cluster can read or change its records, or join its managed servers."""
-    settings, findings = here.config.zookeeper, []
+    settings = here.config.zookeeper
+    findings = []
     guide = "see docs/how-to/secure-zookeeper.md"
     if settings.ca_file is None:
         text = "is used without TLS, so anyone on the network can take over the agents' sessions"

@@ -151,7 +151,8 @@ def _objections(
     fault: DrillFault, request: DrillOrder, observation: ObservedCluster
 ) -> Iterator[str]:
     """Yield the reasons why a fault would not undo itself, or could not be measured."""
-    spec, status = observation.agent.spec, observation.status
+    spec = observation.agent.spec
+    status = observation.status
     if fault.kind is DrillKind.SWITCHOVER:
         group = _group(fault.group, status)
         if fault.node != group.holder or not group.successor:
@@ -216,8 +217,11 @@ def warnings(plan: DrillPlan, later: Collection[DrillKind] = ()) -> Iterator[str
 
     `later` are the kinds of further drills, which can affect any node.
     """
-    fault, config, spec = plan.fault, plan.observation.config, plan.observation.agent.spec
-    kinds, target = {fault.kind, *later}, "A node" if later else fault.node
+    fault = plan.fault
+    config = plan.observation.config
+    spec = plan.observation.agent.spec
+    kinds = {fault.kind, *later}
+    target = "A node" if later else fault.node
     yield f"This injects a real fault: {fault}."
     if fault.is_timed:
         yield f"It ends after {fault.duration_s} s."

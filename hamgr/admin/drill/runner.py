@@ -83,8 +83,11 @@ class DrillRunner:
     """One execution of a drill."""
 
     def __init__(self, plan: DrillPlan, limits: Limits, run_dir: Path, progress: Progress) -> None:
-        self._plan, self._fault, self._limits = plan, plan.fault, limits
-        self._run_dir, self._progress = run_dir, progress
+        self._plan = plan
+        self._fault = plan.fault
+        self._limits = limits
+        self._run_dir = run_dir
+        self._progress = progress
         self._before = plan.observation.status
         self._tokens: dict[NodeName, str] = {}
         self._errors: list[str] = []
@@ -106,7 +109,8 @@ class DrillRunner:
 
     def run(self) -> DrillResult:
         """Run the drill and store its result. Raises DrillRefused before the injection only."""
-        endpoint, limits = self._plan.endpoint, self._limits
+        endpoint = self._plan.endpoint
+        limits = self._limits
         longest_s = 2 * limits.timeout_s + self._fault.duration_s + 4 * _STEP_TIMEOUT_S
         with contextlib.ExitStack() as stack:
             probe = stack.enter_context(sending(endpoint, endpoint.probe_rate, longest_s))
@@ -119,7 +123,8 @@ class DrillRunner:
             time.sleep(BASELINE_S)
             self._check_unchanged()
             self._call(self._result.observer, Save(self._result))
-            began, recovery_s = time.monotonic_ns(), None
+            began = time.monotonic_ns()
+            recovery_s = None
             try:
                 self._inject()
                 recovery_s = round((self._await_recovery(probe, began) - began) / SECOND, 1)
@@ -231,7 +236,9 @@ class DrillRunner:
         ends = time.monotonic_ns() + (fault.duration_s * SECOND if fault.is_timed else 0)
         deadline = ends + int(self._limits.timeout_s * SECOND)
         is_affected = fault.kind is DrillKind.SWITCHOVER
-        is_restored, healthy_since, reason = False, 0, "the local agent does not answer"
+        is_restored = False
+        healthy_since = 0
+        reason = "the local agent does not answer"
         while time.monotonic_ns() < deadline:
             time.sleep(POLL_S)
             now = time.monotonic_ns()
@@ -249,7 +256,8 @@ class DrillRunner:
             if not probe.is_served(now):
                 problems.append(f"{self._plan.endpoint} gets no answer")
             if problems or not is_restored:
-                healthy_since, reason = 0, next(iter(problems), "the target has not recovered")
+                healthy_since = 0
+                reason = next(iter(problems), "the target has not recovered")
             elif now - (healthy_since := healthy_since or now) >= STABLE_S * SECOND:
                 return healthy_since
         if not is_affected:
@@ -259,7 +267,8 @@ class DrillRunner:
     @contextlib.contextmanager
     def _cleanup_prepared(self) -> Iterator[None]:
         """Have the cluster undo its lasting reactions to the fault. Raises DrillRefused."""
-        fault, nodes = self._fault, self._plan.observation.config.node
+        fault = self._fault
+        nodes = self._plan.observation.config.node
         service = fault.service if fault.kind is DrillKind.KILL_SERVICE else ""
         resume = fault.kind is not DrillKind.SWITCHOVER and any(
             row.name == fault.node and not row.standby and nodes[row.name].standby_after_fencing

@@ -70,13 +70,16 @@ class DrillTraffic:
     """The requests of one thread. It ends after `limit_s`, or when `sending` stops it."""
 
     def __init__(self, endpoint: TrafficTarget, rate: int, limit_s: float) -> None:
-        self._endpoint, self._rate, self._limit_s = endpoint, min(rate, RATE_MAX), limit_s
+        self._endpoint = endpoint
+        self._rate = min(rate, RATE_MAX)
+        self._limit_s = limit_s
         self._sent = 0
         self._replies: list[_Reply] = []
         self.stopping = threading.Event()
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # A certificate rarely names the VIP, and the requests contain nothing secret.
-        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+        self._tls.check_hostname = False
+        self._tls.verify_mode = ssl.CERT_NONE
 
     @property
     def last_reply(self) -> Instant:
@@ -92,7 +95,8 @@ class DrillTraffic:
         replies = [reply for reply in self._replies if reply.at < until]
         if not replies:
             return (until - since) / SECOND
-        times, newest = [], 0
+        times = []
+        newest = 0
         for reply in replies:
             # A restored link can deliver old replies, which do not show that the VIP serves now.
             if reply.number >= newest:
@@ -175,7 +179,8 @@ def sending(endpoint: TrafficTarget, rate: int, limit_s: float) -> Iterator[Dril
 
 
 async def _ping(address: str) -> None:
-    echo, loop = IcmpEcho(address), asyncio.get_running_loop()
+    echo = IcmpEcho(address)
+    loop = asyncio.get_running_loop()
     with echo.open_socket() as sock:
         sock.setblocking(False)
         echo.send(sock)

@@ -98,7 +98,8 @@ class Directive:
     def discard(self, kind: Kind, text: str) -> None:
         """Record a note that covers this directive and its whole block."""
         self.note(kind, text)
-        self.handled, self.children = True, []
+        self.handled = True
+        self.children = []
 
 
 def report_unhandled(block: Directive, reasons: Mapping[str, tuple[Kind, str]]) -> None:

@@ -114,7 +114,8 @@ class ConfigDraft:
         self, owner: str, parameters: Mapping[str, str], location: Location
     ) -> tuple[dict[str, str], dict[str, str]]:
         """Return the plain parameters, and the file to which each secret one has been moved."""
-        plain, references = {}, {}
+        plain = {}
+        references = {}
         for key, value in parameters.items():
             if value == "lrm://":  # cibsecret(8) keeps the value outside the CIB.
                 references[key] = f"{SECRETS_DIRECTORY}/{_file_name(f'{owner}.{key}')}"
@@ -210,7 +211,8 @@ class ConfigDraft:
 def unique_name(original: str, taken: Container[str]) -> str:
     """Return a valid name that resembles `original` and is not in `taken`."""
     base = re.sub(r"[^a-z0-9_.-]+", "-", original.lower()).strip("_.-") or "unnamed"
-    name, number = base[:_NAME_LENGTH_MAX], 1
+    name = base[:_NAME_LENGTH_MAX]
+    number = 1
     while name in taken:
         number += 1
         suffix = f"-{number}"
@@ -228,7 +230,8 @@ def _lines(header: str, table: Table) -> Iterator[str]:
         yield f"# {printable(table.origin)}"
     yield header
     for key, value in table.values.items():
-        line, comment = f"{key} = {_value(value)}", printable(table.comments.get(key, ""))
+        line = f"{key} = {_value(value)}"
+        comment = printable(table.comments.get(key, ""))
         suffix = f"  # {comment}" if comment else ""
         if len(line) > _WIDTH and isinstance(value, list):
             yield from (f"{key} = [{suffix}", *(f"  {_value(item)}," for item in value), "]")

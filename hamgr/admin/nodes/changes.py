@@ -84,7 +84,8 @@ class NodeChanges:
             )
         for group in dict.fromkeys(groups):
             editor.add_to_group(name, group)
-        votes, servers = votes and has_room, [each.host for each in config.cluster.zookeeper]
+        votes = votes and has_room
+        servers = [each.host for each in config.cluster.zookeeper]
         lacks_server = zookeeper.is_managed(config) and {*servers}.isdisjoint(addresses)
         if votes and lacks_server and len(servers) < SERVERS_MAX:
             editor.set_server(name, addresses[0])
@@ -156,10 +157,13 @@ class NodeChanges:
         config = in_use(Changes(_ROOT))
         if host.is_active(host.AGENT_UNITS[-1]) and not self.force:
             status = agent.status(self.run_dir, peers=True)
-            name, found = status.node, [*stopping_risks(status)]
+            name = status.node
+            found = [*stopping_risks(status)]
             standby = nodes_in_standby(status)
         else:
-            name, found, standby = host.local_node(config, None), [], ()
+            name = host.local_node(config, None)
+            found = []
+            standby = ()
         if host.is_active(zookeeper.UNIT) and not self.force:
             found += risks.of_stopping_server(config, name, standby)
         self._refuse(found)
@@ -250,7 +254,8 @@ class NodeChanges:
     ) -> None:
         """Check and apply an edit. The servers that it drops leave the ensemble first."""
         diff = self._compare(applied, editor)
-        old, new = applied.parsed.config, diff.proposed.config
+        old = applied.parsed.config
+        new = diff.proposed.config
         assert old is not None and new is not None
         self._refuse(risks.of_change(self.run_dir, diff.applied, old, new))
         if old.cluster.servers != new.cluster.servers:

@@ -25,7 +25,8 @@ class NodeEditor:
 
     def __init__(self, text: str, config: Config, revision: int) -> None:
         self._tree: Any = tomlkit.parse(text)
-        self._config, self._revision = config, revision
+        self._config = config
+        self._revision = revision
 
     @property
     def text(self) -> str:

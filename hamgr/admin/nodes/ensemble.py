@@ -37,7 +37,8 @@ class Ensemble(NamedTuple):
 
 def read(config: Config) -> Ensemble:
     """Ask all servers of a managed ensemble. Raises ChangeRefused if the TLS files are unusable."""
-    access, servers = config.zookeeper, config.cluster.servers
+    access = config.zookeeper
+    servers = config.cluster.servers
     assert access.ca_file is not None, "a managed ensemble uses TLS"
     try:
         tls = client_context(access.ca_file, access.cert_file, access.key_file)
@@ -61,7 +62,8 @@ def check_change(config: Config, new: Config) -> None:
     if not ensemble.answers:
         raise ChangeRefused("ZooKeeper has no quorum; start its servers, then repeat this command")
     _require_reconfigurable(config, ensemble)
-    members, wanted = ensemble.newest.hosts, new.cluster.servers
+    members = ensemble.newest.hosts
+    wanted = new.cluster.servers
     staying = members.keys() & wanted.keys()
     if 2 * len(staying & ensemble.serving) <= len(staying):
         raise ChangeRefused(
@@ -84,7 +86,8 @@ def set_member(config: Config, number: int, *, is_member: bool, timeout_s: float
     """
     from hamgr.client.zookeeper import ZooKeeperUnavailable, reconfigure
 
-    server, deadline = config.cluster.servers[number], time.monotonic() + timeout_s
+    server = config.cluster.servers[number]
+    deadline = time.monotonic() + timeout_s
     while True:
         ensemble = read(config)
         # A server that has not joined may still show the members of its initial file.

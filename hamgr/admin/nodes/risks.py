@@ -53,7 +53,8 @@ def of_change(run_dir: Path, applied: AppliedConfig, old: Config, new: Config) -
             "majority; start the others first, and add new nodes with `hamgr node add`"
         )
     for name in sorted(old.group.keys() & new.group.keys()):
-        before, after = old.group[name], new.group[name]
+        before = old.group[name]
+        after = new.group[name]
         leaving = [node for node in before.nodes if node not in after.nodes]
         kept = {each.name for each in after.service}
         databases = [
@@ -70,7 +71,8 @@ def of_change(run_dir: Path, applied: AppliedConfig, old: Config, new: Config) -
 
 def checked(run_dir: Path, diff: ConfigDiff, *, force: bool) -> ConfigDiff:
     """Return the comparison of an edited file, as unusable if it changes the nodes unsafely."""
-    old, new = diff.applied.parsed.config, diff.proposed.config
+    old = diff.applied.parsed.config
+    new = diff.proposed.config
     if old is None or new is None or diff.errors:
         return diff
     try:

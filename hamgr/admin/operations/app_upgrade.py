@@ -120,7 +120,8 @@ class UpgradeApp(Procedure, frozen=True):
 
     def undo(self, run: OperationAttempt) -> str:
         """Return to the former version, unless users may have written to a migrated database."""
-        change, downtime = ReleaseChange(run, self.app), Downtime(run, self.app)
+        change = ReleaseChange(run, self.app)
+        downtime = Downtime(run, self.app)
         if run.result(_CHECKED) is not None:
             downtime.end()
             return "nothing was undone, as users may have worked; see `hamgr app downgrade`"
@@ -154,7 +155,8 @@ class UpgradeApp(Procedure, frozen=True):
 
     def _rehearse(self, change: ReleaseChange) -> str:
         """Return the predicted downtime in seconds, or "" if no rehearsal is possible."""
-        run, app = change.run, change.app
+        run = change.run
+        app = change.app
         if not app.backup:
             return ""
         with run.part("rehearsal"):
@@ -172,7 +174,9 @@ class UpgradeApp(Procedure, frozen=True):
 
     def _migrate(self, change: ReleaseChange, serving: list[str], planned_s: float) -> str:
         """Run the steps of the downtime, and describe their durations."""
-        run, downtime, app = change.run, Downtime(change.run, self.app), change.app
+        run = change.run
+        downtime = Downtime(change.run, self.app)
+        app = change.app
         downtime.begin(self.name, planned_s, keeps_backups=True)
         run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
         point = int(
@@ -253,7 +257,9 @@ class DowngradeApp(Procedure, frozen=True):
 
     def while_stopped(self, run: OperationAttempt) -> str:
         """Run the steps behind the maintenance page, which the caller may have begun."""
-        change, downtime, notes = ReleaseChange(run, self.app), Downtime(run, self.app), ""
+        change = ReleaseChange(run, self.app)
+        downtime = Downtime(run, self.app)
+        notes = ""
         if self.restore_point:
             self._restore.await_target(run)
             self._restore.prepare(run)

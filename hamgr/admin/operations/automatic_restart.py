@@ -16,7 +16,8 @@ TIMEOUT_S = 600.0
 
 def propose(run_dir: Path) -> None:
     """Submit the operation unless it would be refused. Raises AgentDown or AgentRefused."""
-    status, procedure = agent.status(run_dir, peers=True), RestartPending(automatic=True)
+    status = agent.status(run_dir, peers=True)
+    procedure = RestartPending(automatic=True)
     if not tracking.has_leader(status) or any(r.state.is_open for r in tracking.reports(status)):
         return
     inputs = StatusInputs.from_agent(status)

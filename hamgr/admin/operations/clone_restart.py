@@ -139,7 +139,8 @@ class CloneRestart:
         self, inputs: StatusInputs, node: NodeName, request: str, balancers: list[str], began: float
     ) -> str:
         assert inputs.records is not None
-        order, member = find_request(inputs, request), inputs.records.members.get(node)
+        order = find_request(inputs, request)
+        member = inputs.records.members.get(node)
         if is_down(inputs, node) or (order and member and member.incarnation > order.incarnation):
             raise _NodeLostError
         view = inputs.group_view(self.group, node)

@@ -41,7 +41,8 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         """Refuse unless a replica could take over, and the backups work."""
         started_group(inputs, self.group)
         require_no_trial(inputs)
-        primary, members = self._primary(inputs), self._members(inputs)
+        primary = self._primary(inputs)
+        members = self._members(inputs)
         if primary is None or primary.node != self.node:
             raise OperationError(f"{self.node} is not the primary; see `hamgr status`")
         if len(members) > 1 and not any(
@@ -65,10 +66,8 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
     def run(self, run: OperationAttempt) -> str:
         """Upgrade the database. One that has the version only gets its configuration corrected."""
         run.remember("unchanged", lambda: self._require_unchanged(run))
-        name, nodes = (
-            f"{self.group}/{self.service}",
-            run.remember("nodes", lambda: self._nodes(run)),
-        )
+        name = f"{self.group}/{self.service}"
+        nodes = run.remember("nodes", lambda: self._nodes(run))
         pause_s, *_ = (
             int(run.step(f"rehearsing on a copy on {node}", partial(self._rehearse, run, node)))
             for node in nodes.split()

@@ -68,7 +68,8 @@ class Downtime:
 
     def end(self) -> None:
         """Start what `begin` has stopped, and wait until users are served."""
-        run, text = self.run, "starting the application"
+        run = self.run
+        text = "starting the application"
         run.remember("open", lambda: run.save(closed=()))
         self._start(text, self._groups(*_STOPPED), self._groups("proxy", "address"))
 
@@ -83,7 +84,8 @@ class Downtime:
                 stop_groups(self.run, self._groups("app"), self._servers, until=until)
 
     def _start(self, text: str, names: list[GroupName], awaited: Sequence[GroupName] = ()) -> None:
-        run, inputs = self.run, self.run.inputs()
+        run = self.run
+        inputs = self.run.inputs()
         # A scheduler that an operator has stopped by its own name stays stopped.
         orders = ((name, inputs.group_plan(name).stop) for name in names)
         names = [name for name, order in orders if not order or order.scope == self._servers]
@@ -121,7 +123,8 @@ def run_job(
     at each poll. If it raises OperationError, the run is cancelled. A run that has failed raises
     OperationError with its last line.
     """
-    current, last_contact = only, time.monotonic()
+    current = only
+    last_contact = time.monotonic()
 
     def obstacle(inputs: StatusInputs) -> str:
         nonlocal current, last_contact

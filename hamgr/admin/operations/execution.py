@@ -47,11 +47,15 @@ class OperationAttempt:
 
     def __init__(self, run_dir: Path, request: Request) -> None:
         assert request.operation is not None
-        self.run_dir, self.timeout_s = run_dir, request.operation.timeout_s
+        self.run_dir = run_dir
+        self.timeout_s = request.operation.timeout_s
         self.checkpoint = request.operation.checkpoint
         self.cancelled_by = request.operation.cancelled_by
-        self.submitted_at, self._request = request.submitted_at, request
-        self.id, self.by, self.title = request.id, request.by, request.operation.title
+        self.submitted_at = request.submitted_at
+        self._request = request
+        self.id = request.id
+        self.by = request.by
+        self.title = request.operation.title
         self._prefix = ""
 
     @contextlib.contextmanager
@@ -123,7 +127,8 @@ class OperationAttempt:
         """
 
         def submit() -> str:
-            deadline, attempts = time.monotonic() + retry_s, itertools.count()
+            deadline = time.monotonic() + retry_s
+            attempts = itertools.count()
             own = self._request
             while True:
                 name = f"{own.id}-{text_hash(self._prefix + text)}-{next(attempts)}"

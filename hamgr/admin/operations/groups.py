@@ -343,7 +343,8 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
 
 def _zookeeper_risk(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
     """Return how one fault could keep running groups from starting again, or "" (rule 35.6)."""
-    status, expected = build_status(inputs), inputs.expected
+    status = build_status(inputs)
+    expected = inputs.expected
     if not any(row.active for row in status.groups if row.name in names):
         return ""
     if expected.has_external_zookeeper:
@@ -380,7 +381,8 @@ def _stop_obstacle(inputs: StatusInputs, names: Sequence[GroupName], must_confir
 
 def start_obstacle(inputs: StatusInputs, names: Sequence[GroupName]) -> str:
     """Return why one of these groups does not serve, or "". Raises OperationError if it cannot."""
-    cluster, status = cluster_of(inputs), build_status(inputs)
+    cluster = cluster_of(inputs)
+    status = build_status(inputs)
     stopped = [spec.name for spec in cluster.groups if inputs.group_plan(spec.name).stop]
     for row in status.groups:
         if row.name not in names:

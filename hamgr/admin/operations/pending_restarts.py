@@ -82,7 +82,8 @@ class RestartPending(Procedure, frozen=True):
             run.remember(f"{target}: restart", partial(_restart, run, target, groups))
             run.step(f"verifying {target}", partial(_verify, run, target, groups))
             done.append(str(target))
-        result, inputs = f"restarted {', '.join(done) or 'nothing'}", run.inputs()
+        result = f"restarted {', '.join(done) or 'nothing'}"
+        inputs = run.inputs()
         if remaining := [str(each) for each in pending_restarts(inputs)]:
             result += f"; still pending: {', '.join(remaining)}; "
             result += self._postponement(inputs) or "`hamgr status` shows why"
@@ -207,7 +208,8 @@ def _obstacle(inputs: StatusInputs, target: Pending, groups: Sequence[GroupName]
     """Return why the others could not carry the service during a restart, or ""."""
     if missing := _missing_reports(inputs):
         return missing
-    node, groups = target.node, groups or interrupted_groups(inputs, target)
+    node = target.node
+    groups = groups or interrupted_groups(inputs, target)
     if (state := _member_state(inputs, target)) is State.WAITING:
         summary = summary_of(inputs, target.name)
         if not (summary and any(each.state is State.PRIMARY for each in summary.members)):
@@ -243,8 +245,11 @@ def _risk(inputs: StatusInputs, group: GroupRow, node: NodeName) -> str:
 
 
 def _restart(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]) -> None:
-    node, name, inputs = target.node, target.name, run.inputs()
-    is_whole_node, summary = needs_agent_restart(inputs, target), summary_of(inputs, name)
+    node = target.node
+    name = target.name
+    inputs = run.inputs()
+    is_whole_node = needs_agent_restart(inputs, target)
+    summary = summary_of(inputs, name)
     subjects = [AGENT_SUBJECT] if is_whole_node or name == WEB else []
     subjects += [
         f"{group}/{each.name}" for group in groups for each in managed_group(inputs, group).services
@@ -310,7 +315,8 @@ def _old(target: Pending, inputs: StatusInputs) -> str:
 def _verify(run: OperationAttempt, target: Pending, groups: Sequence[GroupName]) -> None:
     """Wait until the target works again, as shown by probes that are newer than its restart."""
     run.require(partial(_old, target))
-    restarted_at, node = time.monotonic(), target.node
+    restarted_at = time.monotonic()
+    node = target.node
 
     def unfinished(inputs: StatusInputs) -> str:
         elapsed_s = time.monotonic() - restarted_at

@@ -71,7 +71,8 @@ def started_group(inputs: StatusInputs, name: GroupName) -> GroupSpec:
 def require_no_trial(inputs: StatusInputs) -> None:
     """Raise OperationError if a trial would blame its revision for a restart (rule 35.5)."""
     for status in inputs.agents.values():
-        change, snapshot = status.process.config_change, status.snapshot
+        change = status.process.config_change
+        snapshot = status.snapshot
         is_current = snapshot and snapshot.zookeeper and not status.process.config_refused
         if change is not None and change.is_on_trial and is_current:
             raise OperationError(

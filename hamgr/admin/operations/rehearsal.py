@@ -16,7 +16,8 @@ def require_start(run: OperationAttempt, node: NodeName, *subjects: str) -> None
 
     `subjects` are keys of `Rehearsal.start_errors`. Raises OperationError if one could not start.
     """
-    request, is_asked = secrets.token_hex(8), False
+    request = secrets.token_hex(8)
+    is_asked = False
 
     def ask(value: str | None) -> None:
         nonlocal is_asked

@@ -93,7 +93,8 @@ class ReleaseChange:
         """Within a step, wait until those of the nodes that run have the revision's software."""
 
         def obstacle(inputs: StatusInputs) -> str:
-            found, waiting = reports(inputs, self.name), []
+            found = reports(inputs, self.name)
+            waiting = []
             for node in (each for each in nodes if not is_down(inputs, each)):
                 if node not in found or found[node].is_outdated:
                     waiting.append(node)
@@ -107,7 +108,8 @@ class ReleaseChange:
 
     def await_servers(self, nodes: Sequence[NodeName]) -> None:
         """Within a step, wait until the servers of those nodes that can serve pass the check."""
-        run, began = self.run, time.monotonic()
+        run = self.run
+        began = time.monotonic()
 
         def expected(inputs: StatusInputs) -> list[NodeName]:
             return [n for n in nodes if not (is_down(inputs, n) or n in standby_nodes(inputs))]

@@ -174,7 +174,8 @@ class RestoreDatabase(Procedure, frozen=True):
 
     def primary_origin(self, run: OperationAttempt) -> Ballot | None:
         """Wait for a primary, and return the origin of its data."""
-        database, origin = DatabaseClient(run.run_dir, self.group, self.service), None
+        database = DatabaseClient(run.run_dir, self.group, self.service)
+        origin = None
 
         def obstacle(inputs: StatusInputs) -> str:
             nonlocal origin
@@ -199,13 +200,15 @@ class RestoreDatabase(Procedure, frozen=True):
     ) -> TaskState:
         """Send a task until it has ended. A restarted member thus begins it again."""
         database = DatabaseClient(run.run_dir, self.group, self.service)
-        state, last_contact = TaskState(), time.monotonic()
+        state = TaskState()
+        last_contact = time.monotonic()
 
         def obstacle(inputs: StatusInputs) -> str:
             nonlocal state, last_contact
             meanwhile(inputs)
             try:
-                state, last_contact = backups.send(database, self.node, task), time.monotonic()
+                state = backups.send(database, self.node, task)
+                last_contact = time.monotonic()
             except (DatabaseError, AgentDown, AgentRefused) as error:
                 is_replaced = (primary := self._primary(inputs)) and primary.node != self.node
                 if is_replaced or time.monotonic() - last_contact >= silence_s:

@@ -36,7 +36,8 @@ class OperationReport(Struct, frozen=True, kw_only=True):
 
 def report(request: Request) -> OperationReport:
     """Return the report for the request of an operation."""
-    operation, state = request.operation, request.operation_state
+    operation = request.operation
+    state = request.operation_state
     assert operation is not None and state is not None
     return OperationReport(
         id=request.id,
@@ -82,7 +83,8 @@ def _submit_again(run_dir: Path, request: Request) -> Request | None:
 
     ZooKeeper stores only one request with an ID, so the operation cannot run twice.
     """
-    deadline, answer = time.monotonic() + CONTACT_S, None
+    deadline = time.monotonic() + CONTACT_S
+    answer = None
     while answer is None and time.monotonic() < deadline:
         with contextlib.suppress(AgentDown, AgentRefused):
             status = agent.status(run_dir)
@@ -116,7 +118,8 @@ def follow(run_dir: Path, last: OperationReport) -> Iterator[OperationReport]:
         time.sleep(POLL_S)
         current = find(run_dir, last.id)
         if current is not None and current.state is not OperationState.PENDING:
-            last, seen_at = current, time.monotonic()
+            last = current
+            seen_at = time.monotonic()
         elif time.monotonic() > seen_at + CONTACT_S:
             reason = (
                 f"this node has had no contact with a leader for {CONTACT_S:g} s, and the "

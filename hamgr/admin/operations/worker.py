@@ -54,7 +54,8 @@ def _outcome(
     try:
         remainder = procedure.undo(run)
     except OperationError as error:
-        state, remainder = OperationState.FAILED, f"it could not be undone: {error}"
+        state = OperationState.FAILED
+        remainder = f"it could not be undone: {error}"
     return state, "; ".join(filter(None, (run.checkpoint.failure, remainder)))
 
 

@@ -224,7 +224,8 @@ def _insert(text: str, source: str, table: str, keys: Mapping[str, object], *, e
             f"{source}: cannot add {', '.join(keys)} to {table}; write that table with a "
             f"[{table}] header"
         )
-    before, after = (text + "\n")[: header.end()], text[header.end() :]
+    before = (text + "\n")[: header.end()]
+    after = text[header.end() :]
     return before + _assignments(keys) + after
 
 

@@ -23,7 +23,8 @@ EXTERNAL_CA = "/etc/hamgr/tls/zookeeper-ca.pem"
 EXTERNAL_CERTIFICATE = "/etc/hamgr/tls/zookeeper-client.pem"
 EXTERNAL_KEY = "/etc/hamgr/tls/zookeeper-client.key"
 
-PUBLIC, PRIVATE = 0o644, 0o600
+PUBLIC = 0o644
+PRIVATE = 0o600
 
 
 class ProvisionError(Exception):

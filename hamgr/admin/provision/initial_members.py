@@ -17,7 +17,8 @@ def update(node: Changes) -> None:
 
     Raises ProvisionError.
     """
-    config, settings = in_use(node), node.require(files.ZOO_CFG)
+    config = in_use(node)
+    settings = node.require(files.ZOO_CFG)
     own = node.require(files.MYID).strip(), zookeeper.server_hosts(settings)[0]
     for number, server in config.cluster.servers.items():
         if (str(number), server.host) == own:

@@ -97,7 +97,8 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
             f"{config.cluster.name}, so nothing was changed; {_START_OVER}"
         )
     key_file = config.cluster.key_file
-    offered, own = _keys(key_file, bundle.files[key_file]), node.read(key_file)
+    offered = _keys(key_file, bundle.files[key_file])
+    own = node.read(key_file)
     authority = bundle.files.get(files.CA_KEY)
     if authority is not None and node.read(files.CA_KEY) not in (None, authority):
         raise ProvisionError(
@@ -137,7 +138,8 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
 
 def _catch_up(node: Changes, revision: int, text: str, config: Config) -> Config:
     """Install a revision unless the node has applied it or a later one. Return the newer one."""
-    saved, own = _saved(node), node.read(files.CONFIG)
+    saved = _saved(node)
+    own = node.read(files.CONFIG)
     if saved.revision >= revision:
         return in_use(node)
     if own is not None and own != text:

@@ -17,7 +17,8 @@ from typing import Any
 from hamgr import __version__
 from hamgr.admin.provision.files import ProvisionError
 
-_SSH_FAILED, _NOT_FOUND = 255, 127
+_SSH_FAILED = 255
+_NOT_FOUND = 127
 _OPTIONS = ("ConnectTimeout=20", "ServerAliveInterval=15", "ControlMaster=auto")
 
 
@@ -41,7 +42,8 @@ class Remote:
             self._sudo = ("sudo", "-n")
             if self._attempt("true").returncode and (password := ask_password(self.name)):
                 # With -k, sudo always reads the first line, so that the command never gets it.
-                self._sudo, self._password = ("sudo", "-k", "-S", "-p", ""), f"{password}\n"
+                self._sudo = ("sudo", "-k", "-S", "-p", "")
+                self._password = f"{password}\n"
             if (result := self._attempt("true")).returncode:
                 raise self._error(
                     f"cannot become root: {result.stderr.strip()}; give --ssh-user root, or a "

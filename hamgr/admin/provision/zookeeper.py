@@ -12,7 +12,9 @@ from hamgr.config.schema import Config
 from hamgr.model.types import MILLISECOND, Duration, NodeName
 from hamgr.options.values import ZooKeeperAddress
 
-CLIENT_PORT, QUORUM_PORT, ELECTION_PORT = 2281, 2888, 3888
+CLIENT_PORT = 2281
+QUORUM_PORT = 2888
+ELECTION_PORT = 3888
 USER = "hamgr"
 JAR_DIRECTORY = Path("/usr/share/java")
 JARS = (

@@ -25,7 +25,8 @@ class JobCalls:
         keys: Callable[[], tuple[bytes, ...]],
         execute: Callable[[JobRequest], JobReply],
     ) -> None:
-        self._cipher, self._execute = Cipher(keys, b"hamgr job"), execute
+        self._cipher = Cipher(keys, b"hamgr job")
+        self._execute = execute
         self._calls = Calls(channel, Topic.JOB, DatagramCall[bytes, bytes], self._serve)
 
     async def call(self, peer: NodeName, request: JobRequest) -> JobReply | None:

@@ -34,7 +34,8 @@ class Launcher:
     """Starts runs on this node."""
 
     def __init__(self, cluster: str, directory: Path) -> None:
-        self._cluster, self._directory = cluster, directory
+        self._cluster = cluster
+        self._directory = directory
 
     def clean(self) -> None:
         """Withdraw the permits of an earlier agent process."""
@@ -69,7 +70,8 @@ class Launcher:
             "HAMGR_RUN": str(run.id),
             "HAMGR_TRIGGER": run.trigger.value,
         }
-        command, environment = (*job.command, *arguments), {**job.environment, **variables}
+        command = (*job.command, *arguments)
+        environment = {**job.environment, **variables}
         return JobExecution(replace(job, command=command, environment=environment), run, unit)
 
     @cached_property
@@ -85,7 +87,9 @@ class JobExecution:
     """A run in progress."""
 
     def __init__(self, job: JobConfig, run: Run, unit: Unit) -> None:
-        self._run, self._unit, self._directory = run, unit, Path(unit.run_dir)
+        self._run = run
+        self._unit = unit
+        self._directory = Path(unit.run_dir)
         self._stopped: tuple[RunState, str] | None = None
         self._is_output_public = job.is_from_driver
         self._kill_at = float("inf")
@@ -108,7 +112,8 @@ class JobExecution:
     def stop(self, state: RunState, reason: str) -> None:
         """End the run with this result, unless the command has already exited."""
         if self._stopped is None:
-            self._stopped, self._kill_at = (state, reason), time.monotonic() + STOP_S + _REPORT_S
+            self._stopped = (state, reason)
+            self._kill_at = time.monotonic() + STOP_S + _REPORT_S
             with suppress(OSError):  # The permit then expires.
                 (self._directory / PERMIT).unlink()
 

@@ -39,7 +39,9 @@ class LocalJob:
         self, config: JobConfig, node: NodeName, records: JobRecords, launcher: Launcher
     ) -> None:
         self.config = config
-        self._node, self._records, self._launcher = node, records, launcher
+        self._node = node
+        self._records = records
+        self._launcher = launcher
         self._epoch: Epoch = 0
         self._held_epoch: Epoch = 0
         """The last epoch other than 0. No other node holds the group until that changes."""
@@ -66,7 +68,8 @@ class LocalJob:
         """
         if epoch != self._epoch:
             self.stop(RunState.INTERRUPTED, f"the group stopped on {self._node}", now)
-            self._epoch, self._able_since = epoch, now.wall
+            self._epoch = epoch
+            self._able_since = now.wall
             if epoch not in (0, self._held_epoch):
                 self._held_epoch = epoch
                 self._held_since = float("inf")
@@ -75,7 +78,8 @@ class LocalJob:
             self._held_since = min(self._held_since, now.monotonic)
         schedule = self.config.schedule, self.config.time_zone
         if is_paused or schedule != self._schedule or now.wall < self._able_since:
-            self._able_since, self._schedule = now.wall, schedule
+            self._able_since = now.wall
+            self._schedule = schedule
         self._follow(now)
         if epoch and now.monotonic >= self._held_since + TAKEOVER_S:
             self._complete_history()
@@ -113,7 +117,8 @@ class LocalJob:
 
     def status(self, now: Now) -> JobStatus:
         """Return the job's history, with the progress of the current run."""
-        job, history = self.config, self._records.history(self.config)
+        job = self.config
+        history = self._records.history(self.config)
         if self._current is not None:
             history = history.merge(JobHistory(runs=(self._current[0].without_output(),)))
         next_at = None
@@ -149,12 +154,14 @@ class LocalJob:
         run = replace(self._queue.pop(arguments), state=RunState.RUNNING, started_at=now.wall)
         execution = self._launcher.launch(self.config, run, arguments, self._epoch)
         execution.permit(now.monotonic + PERMIT_S)
-        self._current, self._started_at = (self._record(run), execution), now.monotonic
+        self._current = (self._record(run), execution)
+        self._started_at = now.monotonic
 
     def _follow(self, now: Now) -> None:
         if self._current is None:
             return
-        execution, timeout = self._current[1], self.config.timeout
+        execution = self._current[1]
+        timeout = self.config.timeout
         if 0 < timeout / SECOND <= now.monotonic - self._started_at:
             execution.stop(RunState.FAILED, f"it exceeded its timeout of {LongTimeSpan(timeout)}")
         execution.permit(now.monotonic + PERMIT_S)

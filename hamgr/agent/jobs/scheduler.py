@@ -32,7 +32,9 @@ class JobScheduler:
         channel: Channel,
         keys: Callable[[], tuple[bytes, ...]],
     ) -> None:
-        self._node, self._records, self._launcher = node, records, launcher
+        self._node = node
+        self._records = records
+        self._launcher = launcher
         self.topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
         self._jobs: dict[tuple[GroupName, str], LocalJob] = {}
         self._removed: list[LocalJob] = []
@@ -127,7 +129,8 @@ class JobScheduler:
             await asyncio.sleep(until_next_period(FOLLOW_S))
 
     def _advance(self) -> None:
-        now, topology = _now(), self.topology()
+        now = _now()
+        topology = self.topology()
         for job in (*self._removed, *self._jobs.values()):
             group = job.config.group
             holder, epoch = _holder(topology, group)

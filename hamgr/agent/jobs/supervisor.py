@@ -25,7 +25,9 @@ from hamgr.adapters.process.masking import masked
 from hamgr.deadman import lock_memory, signal_marked
 from hamgr.options.permissions import unsafe_arguments
 
-SPEC, PERMIT, REPORT = "spec", "permit", "report"
+SPEC = "spec"
+PERMIT = "permit"
+REPORT = "report"
 STOP_S = 5.0
 """The time from SIGTERM, or from the end of the permit if that is earlier, until SIGKILL."""
 
@@ -75,7 +77,8 @@ class Supervisor:
         self._secrets = tuple(line for each in self._spec["secrets"] for line in each.splitlines())
         self._deadline = 0.0
         self._is_terminated = self._has_escaped = False
-        self._last_line, self._values = "", dict[str, str]()
+        self._last_line = ""
+        self._values = dict[str, str]()
         self._error: str | None = None
         """None while the command runs, and empty if it has succeeded."""
         self._reported: object = None
@@ -183,7 +186,8 @@ class Supervisor:
             line = masked(data.decode(errors="replace").rstrip("\n"), self._secrets)
             while len(data) == LINE_BYTES_MAX and not data.endswith(b"\n"):
                 # A secret could span two parts of the line.
-                line, data = "(a long line was omitted)", output.readline(LINE_BYTES_MAX)
+                line = "(a long line was omitted)"
+                data = output.readline(LINE_BYTES_MAX)
             if match := _VALUE.fullmatch(line):
                 values = self._values | {match[1]: match[2]}
                 if len(json.dumps(values)) <= VALUE_BYTES_MAX:

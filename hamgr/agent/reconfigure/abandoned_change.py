@@ -25,15 +25,18 @@ class AbandonedChange:
     def __init__(
         self, configurator: Configurator, write: Callable[[ConfigRecord], Awaitable[object]]
     ) -> None:
-        self._configurator, self._write = configurator, write
-        self._serial, self._since = -1, 0.0
+        self._configurator = configurator
+        self._write = write
+        self._serial = -1
+        self._since = 0.0
         self._task: asyncio.Task[None] | None = None
 
     async def update(self, record: ConfigRecord, *, is_leader: bool) -> None:
         """Act on the stored record. Call this regularly while it has a trial or a proposal."""
         now = time.monotonic()
         if record.serial != self._serial:
-            self._serial, self._since = record.serial, now
+            self._serial = record.serial
+            self._since = now
         if not is_leader or (self._task is not None and not self._task.done()):
             return
         if record.trial is not None and now - self._since >= TRIAL_DELAY_S:

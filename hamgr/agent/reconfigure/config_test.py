@@ -69,7 +69,8 @@ class Findings(NamedTuple):
 
 def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
-    all_errors, notes = list(_network_errors(old, new, node)), _release_notes(old, new, node)
+    all_errors = list(_network_errors(old, new, node))
+    notes = _release_notes(old, new, node)
     pending = _awaiting_files(new)
     before = {each.key: each for each in service_configs(old) if node in each.nodes}
     offers = (registry.resolve(each.driver).offer(each.settings) for each in before.values())
@@ -180,7 +181,8 @@ def job_errors(job: JobConfig) -> Iterator[str]:
 
 def examine_adoption(config: Config, node: NodeName) -> Findings:
     """Examine only the databases that a node's first configuration would adopt."""
-    errors, notes = list[str](), list[str]()
+    errors = list[str]()
+    notes = list[str]()
     for service in service_configs(config):
         driver = registry.resolve(service.driver)
         if node not in service.nodes or not driver.offer(service.settings).is_database:
@@ -212,7 +214,8 @@ def _tested(service: Service) -> object:
 
 
 def _network_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
-    before, after = group_networks(old, node), group_networks(new, node)
+    before = group_networks(old, node)
+    after = group_networks(new, node)
     vips = {vip.packed for each in (*before.values(), *after.values()) for vip in each.vips}
     with closing(Rtnetlink()) as netlink:
         state = NetworkState(netlink, vips)

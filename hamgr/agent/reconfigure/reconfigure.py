@@ -85,9 +85,13 @@ class ConfigManager:
         """The text in use and the proposed text, as of the last test that passed."""
         self._initial_revision = initial.record.revision
         self._abandoned = AbandonedChange(configurator, self._write)
-        self._engine, self._post = engine, post
-        self._configurator, self._coordinator = configurator, coordinator
-        self._disk, self._reader, self._calls = disk, reader, calls
+        self._engine = engine
+        self._post = post
+        self._configurator = configurator
+        self._coordinator = coordinator
+        self._disk = disk
+        self._reader = reader
+        self._calls = calls
         self._last_read: RecordRead | None = None
         self._wakeup = asyncio.Event()
         self._lock = asyncio.Lock()
@@ -152,7 +156,8 @@ class ConfigManager:
         stays. `sender` is the ID of the operation that stores it, if any. Raises CommandError if
         the record was not written or the outcome is unknown.
         """
-        applied, engine = self.applied, self._engine()
+        applied = self.applied
+        engine = self._engine()
         if applied is None or engine is None:
             raise CommandError(
                 ErrorCode.NOT_READY,
@@ -234,7 +239,9 @@ class ConfigManager:
         """Return whether this node has fully applied the configuration that it last read from
         ZooKeeper.
         """
-        applied, current, engine = self.applied, self.current.record, self._engine()
+        applied = self.applied
+        current = self.current.record
+        engine = self._engine()
         return (
             applied is not None
             and not (self.current.has_former or applied.trial or applied.proposal)
@@ -255,7 +262,8 @@ class ConfigManager:
             self.refusal = None
         elif not self._is_retry_pending(record):
             await self._switch_to(record, engine)
-        state, current = config_state(engine), self.current.record
+        state = config_state(engine)
+        current = self.current.record
         refused = record.digest if self.refusal is not None and record is not None else ""
         self._update_exclusion(state, refused)
         if must_notify_engine(state, refused):
@@ -308,7 +316,8 @@ class ConfigManager:
         return problem
 
     async def _test_proposal(self, proposal: Proposal) -> str:
-        configurator, self._passed = self._configurator, ("", "")
+        configurator = self._configurator
+        self._passed = ("", "")
         try:
             config = await self._in_reader(partial(configurator.check_proposal, proposal))
             self._report(test_notes=await configurator.test(config))
@@ -341,7 +350,9 @@ class ConfigManager:
             self._refuse(record, RefusalCode.SYSTEM_ERROR, str(error))
         else:
             configurator.commit(config)
-            self.current, self.refusal, self._passed = config, None, ("", "")
+            self.current = config
+            self.refusal = None
+            self._passed = ("", "")
             self._post(ConfigurationApplied(spec=config.spec, digest=record.digest))
 
     async def _prune(self) -> None:

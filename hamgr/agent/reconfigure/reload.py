@@ -105,7 +105,8 @@ def _checks(new: Config, state: ReloadState) -> Iterator[tuple[RefusalCode, Iter
     """Run each check of a proposed configuration, and yield its refusal code and the problems
     found.
     """
-    old, node = state.config, state.node
+    old = state.config
+    node = state.node
     if node not in new.node:
         message = (
             f"node {node} is missing from it; to remove this node from the cluster, run "
@@ -150,7 +151,8 @@ def _file_errors(config: Config, check: Callable[[Config, Issues], None]) -> Ite
 
 def _interface_errors(node: NodeName, old: Config, new: Config) -> Iterator[str]:
     """Yield an error for each VIP that is new in a group of `node` and has no interface here."""
-    before, after = group_networks(old, node), group_networks(new, node)
+    before = group_networks(old, node)
+    after = group_networks(new, node)
     all_vips = [vip for network in (*before.values(), *after.values()) for vip in network.vips]
     existing = {vip for network in before.values() for vip in network.vips}
     added = [

@@ -98,7 +98,8 @@ def rehearse(text: str, node: NodeName, directory: Path) -> dict[str, RehearsalO
     """Return the outcome for each "GROUP/SERVICE" and "GROUP/JOB" of a node, and for its agent."""
     config = parse(text, placeholders=True).config
     assert config is not None, "the agent has validated it"
-    began_ns, outcomes = time.time_ns(), {AGENT_SUBJECT: _agent(config)}
+    began_ns = time.time_ns()
+    outcomes = {AGENT_SUBJECT: _agent(config)}
     for index, service in enumerate(service_configs(config)):
         if node in service.nodes:
             outcomes["/".join(service.key)] = _service(service, config, directory / str(index))
@@ -113,8 +114,11 @@ def rehearse(text: str, node: NodeName, directory: Path) -> dict[str, RehearsalO
 
 def _agent(config: Config) -> RehearsalOutcome:
     """Read the keys that the running agent still has in memory. Only it can see its credentials."""
-    zookeeper, key_file, errors = config.zookeeper, config.cluster.key_file, []
-    ca_file, own = zookeeper.ca_file, (zookeeper.cert_file, zookeeper.key_file)
+    zookeeper = config.zookeeper
+    key_file = config.cluster.key_file
+    errors = []
+    ca_file = zookeeper.ca_file
+    own = (zookeeper.cert_file, zookeeper.key_file)
     try:
         if key_file.startswith("/"):
             read_keys(key_file)

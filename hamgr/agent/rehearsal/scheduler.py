@@ -28,7 +28,8 @@ from hamgr.ports import AGENT_SUBJECT, Post, Rehearsal
 log = logging.getLogger(__name__)
 
 POLL_S = 5.0
-INTERVAL_S, INTERVAL_AFTER_FAILURE_S = 300.0, 60.0
+INTERVAL_S = 300.0
+INTERVAL_AFTER_FAILURE_S = 60.0
 PAUSE_S = 15.0
 """The shortest time before a rehearsal for a changed file, which may be changing all the time."""
 TIMEOUT_S = 300.0
@@ -85,13 +86,17 @@ class RehearsalScheduler:
         run: Callable[[RehearsalOrder], Awaitable[dict[str, RehearsalOutcome]]] | None = None,
     ) -> None:
         """`request` returns the value of this node's attribute REHEARSAL_ATTRIBUTE."""
-        self._node, self._run_dir, self._post, self._request = node, run_dir, post, request
+        self._node = node
+        self._run_dir = run_dir
+        self._post = post
+        self._request = request
         self._run = run or _run_program
         self._text = ""
         self._groups: tuple[GroupName, ...] = ()
         self._results = RehearsalResults()
         self._answered = ""
-        self._rehearsed_text, self._rehearsed_at = "", 0.0
+        self._rehearsed_text = ""
+        self._rehearsed_at = 0.0
         self._rehearsed_files: dict[str, str] = {}
         """The signatures that the last rehearsal has seen. This is replaced, and never changed."""
         self._files: dict[str, str] = {}
@@ -104,7 +109,8 @@ class RehearsalScheduler:
 
     def configure(self, text: str, groups: tuple[GroupName, ...]) -> None:
         """Use a configuration, in which this node has services or jobs in `groups`."""
-        self._text, self._groups = text, groups
+        self._text = text
+        self._groups = groups
 
     def start(self) -> None:
         """Begin to poll. The first rehearsal waits, so that it does not delay the agent's start."""
@@ -151,7 +157,8 @@ class RehearsalScheduler:
         self._files = {path: program.signature(path) for path in self._rehearsed_files}
 
     def _is_due(self) -> bool:
-        result, age_s = self.result(), time.monotonic() - self._rehearsed_at
+        result = self.result()
+        age_s = time.monotonic() - self._rehearsed_at
         if not (self._results.is_settled and (self._groups or self._results.reported)):
             return False
         files = self._rehearsed_files
@@ -164,7 +171,10 @@ class RehearsalScheduler:
 
     async def _rehearse(self, niceness: int) -> None:
         # A file that changes during the rehearsal must cause another one.
-        text, request, files, before = self._text, self._request(), self._files, self.result()
+        text = self._text
+        request = self._request()
+        files = self._files
+        before = self.result()
         order = RehearsalOrder(self._node, text, str(self._run_dir / "rehearsal"), niceness)
         try:
             outcomes = await self._run(order)
@@ -175,7 +185,8 @@ class RehearsalScheduler:
         seen = {path: each for outcome in outcomes.values() for path, each in outcome.files.items()}
         # A failed rehearsal may end before it names the file whose return would repair it.
         self._rehearsed_files = seen | files if text == self._rehearsed_text else seen
-        self._rehearsed_text, self._rehearsed_at = text, time.monotonic()
+        self._rehearsed_text = text
+        self._rehearsed_at = time.monotonic()
         if self._results.is_settled:
             self._answered = request
         _log_changes(before, self.result())

@@ -36,12 +36,15 @@ class ArchiveExchange:
     """Implements the port `Archives`. A node serves one collection at a time."""
 
     def __init__(self, channel: Channel, paths: NodePaths, key_file: Callable[[], str]) -> None:
-        self._paths, self._key_file = paths, key_file
+        self._paths = paths
+        self._key_file = key_file
         self._file = Path(paths.run_dir, "diagnostic-archive", "part")
         self._calls = Calls(
             channel, Topic.ARCHIVE, DatagramCall[ArchiveRequest, ArchiveReply], self._serve
         )
-        self._number, self._error, self._wanted_until = 0, "", 0.0
+        self._number = 0
+        self._error = ""
+        self._wanted_until = 0.0
         self._task: asyncio.Task[None] | None = None
 
     async def call(self, node: NodeName, request: ArchiveRequest) -> ArchiveReply:
@@ -56,7 +59,8 @@ class ArchiveExchange:
     async def _serve(self, peer: NodeName, request: ArchiveRequest) -> ArchiveReply:
         if request.offset == 0 and (self._task is None or self._task.done()):
             shutil.rmtree(self._file.parent, ignore_errors=True)
-            self._number, self._error = request.number, ""
+            self._number = request.number
+            self._error = ""
             self._task = asyncio.create_task(self._provide(request.hours))
         if request.number != self._number:
             error = "the transfer was interrupted" if request.offset else ""

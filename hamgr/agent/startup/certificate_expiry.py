@@ -23,7 +23,8 @@ class CertificateExpiry:
 
     def configure(self, paths: tuple[str, ...]) -> None:
         """Replace the files, and read them in a thread."""
-        self._paths, self._read_at = paths, 0.0
+        self._paths = paths
+        self._read_at = 0.0
         self._times = {path: end for path, end in self._times.items() if path in paths}
         self.times()
 
@@ -33,7 +34,8 @@ class CertificateExpiry:
         for path in times:
             with suppress(SecretFileError):  # The file's user reports that it is unusable.
                 times[path] = min(expiry_dates(path)).isoformat()
-        self._times, self._read_at = times, time.monotonic()
+        self._times = times
+        self._read_at = time.monotonic()
 
     def times(self) -> dict[str, str]:
         """Return the earliest expiry time (ISO 8601) in each file, as last read, or "".

@@ -80,7 +80,8 @@ def cleanup(startup: StartupConfig) -> None:
     lock = RunLock(startup.run_dir)
     lock.take_for_cleanup()
     try:
-        store, watchdog = create_store(_on_copies(startup)), Leftover(startup.run_dir)
+        store = create_store(_on_copies(startup))
+        watchdog = Leftover(startup.run_dir)
         # The old deadman keeps running during the cleanup, to enforce stop_within (rule 14).
         asyncio.run(_run_cleanup(startup, store, watchdog))
         lock.stop_previous_deadman(is_clean=True)
@@ -140,7 +141,8 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
 
 
 async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: Leftover) -> None:
-    calls, merged_spec = PendingCalls(), cluster_spec(startup.merged)
+    calls = PendingCalls()
+    merged_spec = cluster_spec(startup.merged)
 
     def post(event: Event) -> None:
         calls.resolve(event)

@@ -29,8 +29,12 @@ class ProtectionMonitor:
         drivers: DriverManager,
         under_systemd: bool,
     ) -> None:
-        self._node, self._config, self._post = node, config, post
-        self._deadman, self._watchdog, self._drivers = deadman, watchdog, drivers
+        self._node = node
+        self._config = config
+        self._post = post
+        self._deadman = deadman
+        self._watchdog = watchdog
+        self._drivers = drivers
         self._under_systemd = under_systemd
         self._checked_at = -NEVER
         self._ok = True

@@ -45,7 +45,8 @@ QUIET_S = 20.0
 """The package manager must have rested this long, because it may run several times in a row."""
 INTERVAL_S = 300.0
 """The time between two examinations, which finds what was replaced without dpkg."""
-RETRY_S, RETRY_MAX_S = 10.0, 120.0
+RETRY_S = 10.0
+RETRY_MAX_S = 120.0
 _TIMEOUT_S = 90.0
 _FLOCK = struct.Struct("hhqqi")
 _INVOCATIONS = Path("/run/systemd/units")
@@ -60,8 +61,11 @@ class PendingRestarts:
     def __init__(
         self, node: NodeName, run_dir: Path, config: Callable[[], Config], drivers: DriverManager
     ) -> None:
-        self._node, self._run_dir, self._drivers = node, run_dir, drivers
-        self._config, self._first_config = config, config()
+        self._node = node
+        self._run_dir = run_dir
+        self._drivers = drivers
+        self._config = config
+        self._first_config = config()
         own = Path(cgroup.mount_point() or "/", cgroup.current())
         self._slice = own.parent
         self.facts = None
@@ -92,8 +96,10 @@ class PendingRestarts:
             await asyncio.sleep(1 if self.facts.outdated and self.operation() else NOTICE_S)
 
     async def _update(self) -> RestartFacts:
-        config, packages = self._config(), await asyncio.to_thread(_package_state)
-        is_locked, now = packages[1], time.monotonic()
+        config = self._config()
+        packages = await asyncio.to_thread(_package_state)
+        is_locked = packages[1]
+        now = time.monotonic()
         if is_locked or self._packages not in (None, packages):
             self._quiet_at = now + QUIET_S
         self._packages = packages
@@ -118,7 +124,8 @@ class PendingRestarts:
         # The agent has preloaded dbus-fast, and its cleanup must start without it.
         from hamgr.drivers.units import jobs
 
-        file, group = self._run_dir / "outdated" / "exchange.json", self._slice / UNIT
+        file = self._run_dir / "outdated" / "exchange.json"
+        group = self._slice / UNIT
         file.parent.mkdir(0o700, exist_ok=True)
         exclude_from_reserve(file.parent)
         file.write_bytes(json.encode(Query(await self._watched(config), self._report.system)))
@@ -140,7 +147,8 @@ class PendingRestarts:
         return replace(report, system=self._report.system or report.system)
 
     async def _watched(self, config: Config) -> dict[str, Watched]:
-        units, first = self._slice, self._first_config
+        units = self._slice
+        first = self._first_config
         changed: list[str] = []
         for table in config.__struct_fields__:
             old = getattr(first, table)
@@ -179,12 +187,14 @@ class PendingRestarts:
         return watched
 
     async def _act(self, facts: RestartFacts) -> None:
-        request, now = self.operation(), time.monotonic()
+        request = self.operation()
+        now = time.monotonic()
         is_due = any(each.cause is Change.REPLACED for each in facts.outdated.values())
         if request is not None:
             await self._execute_orders(request, facts)
         if request is not None or facts.is_installing or not (is_due and facts.is_allowed):
-            self._trigger_at, self._pause_s = now, RETRY_S
+            self._trigger_at = now
+            self._pause_s = RETRY_S
         elif now >= self._trigger_at and self._trigger is None:
             self._trigger = spawn(self._propose())
 
@@ -193,7 +203,8 @@ class PendingRestarts:
         result = await run_module(TRIGGER, str(self._run_dir), timeout_s=_TIMEOUT_S)
         if not result.ok:
             log.warning("cannot begin the automatic restart: %s", result.reason)
-        self._trigger, self._trigger_at = None, time.monotonic() + self._pause_s
+        self._trigger = None
+        self._trigger_at = time.monotonic() + self._pause_s
         self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
 
     async def _execute_orders(self, request: Request, facts: RestartFacts) -> None:
@@ -218,7 +229,8 @@ def _confinement(
     config: Config, name: GroupName, service: Service
 ) -> tuple[str, tuple[frozenset[str], ...]]:
     """Return `Watched.unit` and `marks`, if a successor relies on the kill of a service."""
-    group, stop_within = config.group[name], config.stop_within(name)
+    group = config.group[name]
+    stop_within = config.stop_within(name)
     if group.mode == "clone" or group.fencing == "required" or not stop_within:
         return "", ()
     if service.driver == "systemd":
@@ -235,7 +247,8 @@ def _confinement(
 
 def _package_state() -> tuple[int, bool]:
     """Return a value that each run of dpkg changes, and whether apt or dpkg runs. This blocks."""
-    changed, is_locked = 0, False
+    changed = 0
+    is_locked = False
     with suppress(FileNotFoundError):
         changed = PACKAGE_STATUS.stat().st_ctime_ns
         for name in ("lock", "lock-frontend"):

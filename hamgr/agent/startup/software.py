@@ -25,7 +25,8 @@ from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import GroupName, NodeName
 from hamgr.ports import AppReport
 
-POLL_S, RETRY_S = 0.2, 30.0
+POLL_S = 0.2
+RETRY_S = 30.0
 _IN_UNIT = ("/usr/bin/systemd-run", "--quiet", "--wait", "--collect", "--property=UMask=0077")
 _PROGRAM = (sys.executable, "-I", "-m", "hamgr.admin.apps.software")
 _REASON = "its software is being changed for `hamgr app upgrade`"
@@ -63,7 +64,9 @@ class SoftwareGuard:
         on_change: Callable[[], None],
     ) -> None:
         """`on_change` is called when `excluded` has changed. This reads the disk."""
-        self._node, self._operation, self._on_change = node, operation, on_change
+        self._node = node
+        self._operation = operation
+        self._on_change = on_change
         self._apps = {
             app.name: _LocalApp(app, read_software(software_file(app)))
             for app in apps
@@ -106,10 +109,12 @@ class SoftwareGuard:
                 return
 
     def _update(self) -> None:
-        request, excluded = self._operation(), dict[GroupName, str]()
+        request = self._operation()
+        excluded = dict[GroupName, str]()
         operation = request.operation if request else None
         for name, local in self._apps.items():
-            app, wanted = local.app, local.app.releases
+            app = local.app
+            wanted = local.app.releases
             software = local.software = read_software(memory_file(app)) or local.software
             is_adopted = self._announced is None or self._announced.get(name, []) == wanted
             is_unready = local.is_switching or bool(software and not software.is_ready)
@@ -134,5 +139,6 @@ class SoftwareGuard:
         command = (*_IN_UNIT, f"--unit={app.software_unit}", *locked)
         result = await run_program(command, timeout_s=math.inf)
         local.failed_for = None if result.ok else app.releases
-        local.is_switching, local.retry_at = False, time.monotonic() + RETRY_S
+        local.is_switching = False
+        local.retry_at = time.monotonic() + RETRY_S
         self._wake()

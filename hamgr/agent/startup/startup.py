@@ -78,7 +78,8 @@ def load_startup_config(
     is_saved_replaced = saved.revision and not revision
     former_texts = (*saved.former, saved.document) if is_saved_replaced else saved.former
     parsed = (parse(former_text, placeholders=True).config for former_text in former_texts)
-    former, node = tuple(each for each in parsed if each is not None), identify_node(config)
+    former = tuple(each for each in parsed if each is not None)
+    node = identify_node(config)
     if not revision:  # An applied revision has passed the same check.
         own = _own_addresses(config, former, node)
         if own and files:

@@ -116,8 +116,10 @@ class Adapters:
     def __init__(self, startup: StartupConfig, lock: RunLock, post: Post) -> None:
         """Create the adapters without starting them. Requires a running event loop."""
         config = self.config = startup.config
-        self._merged, self._text = startup.merged, startup.text
-        self._node, self._config_file = startup.node, startup.config_file
+        self._merged = startup.merged
+        self._text = startup.text
+        self._node = startup.node
+        self._config_file = startup.config_file
         self._run_dir = startup.run_dir
         self._loop = asyncio.get_running_loop()
         keys = read_keys(config.cluster.key_file)
@@ -138,7 +140,8 @@ class Adapters:
         self.garbage = ManualCollector()
         attributes = self._attributes = create_attributes(startup)
         self.boot = attributes.boot
-        self._post, self._duplicate = post, ""
+        self._post = post
+        self._duplicate = ""
         gossip = AttributeGossip(startup.node, attributes)
         self.transport = UdpTransport(
             startup.node, rings(config), config.heartbeat.port, self._codec, gossip.intercept(post)
@@ -319,7 +322,8 @@ class Adapters:
     async def test(self, config: NodeConfig) -> tuple[str, ...]:
         """Test the changed groups of this node. Raises ConfigRefusedError or OSError."""
         assert isinstance(config, LoadedConfig)
-        changed, groups = changed_groups(self.config, config.config), config.config.group
+        changed = changed_groups(self.config, config.config)
+        groups = config.config.group
         is_affected = any(self._node in groups[name].nodes for name in changed & groups.keys())
         if not is_affected and self.config.applications == config.config.applications:
             return ()
@@ -363,7 +367,8 @@ class Adapters:
     async def prepare(self, config: NodeConfig) -> None:
         """Make the adapters support both the current and the new configuration. Raises OSError."""
         assert isinstance(config, LoadedConfig)
-        new, merged = config.config, config.merged
+        new = config.config
+        merged = config.merged
         if new.applications:
             await self.apps.prepare(config.record.document)
         try:
@@ -455,7 +460,8 @@ class Adapters:
         self.rehearsals.configure(self._text, tuple(own))
 
     def _configure_watchdog(self) -> None:
-        device, timeout = self.config.watchdog.device, self.config.watchdog.timeout
+        device = self.config.watchdog.device
+        timeout = self.config.watchdog.timeout
         self.watchdog.configure(
             None if device is None else FeederSettings(device=device, timeout=int(timeout)),
             {name: self._merged.stop_within(name) for name in self._merged.group},
@@ -523,7 +529,8 @@ class _Runtime:
     """
 
     def __init__(self, adapters: Adapters, alarm: PreciseTimer) -> None:
-        self._adapters, self._alarm = adapters, alarm
+        self._adapters = adapters
+        self._alarm = alarm
 
     @property
     def systemd_watchdog(self) -> Duration:
@@ -555,7 +562,9 @@ class _Diagnostics:
     """Answers status queries about the VIPs and I/O components (`hamgr.ports.Diagnostics`)."""
 
     def __init__(self, adapters: Adapters, node: NodeName, realtime: RealTime) -> None:
-        self._adapters, self._node, self._realtime = adapters, node, realtime
+        self._adapters = adapters
+        self._node = node
+        self._realtime = realtime
 
     def kernel_addresses(self) -> tuple[KernelAddress, ...]:
         adapters = self._adapters
@@ -576,7 +585,8 @@ class _Diagnostics:
 
     def status(self) -> AdapterStatus:
         adapters = self._adapters
-        transport, deadman = adapters.transport, adapters.deadman.facts
+        transport = adapters.transport
+        deadman = adapters.deadman.facts
         return AdapterStatus(
             is_realtime=self._realtime.is_realtime,
             realtime=self._realtime.scheduling,

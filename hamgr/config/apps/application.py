@@ -54,7 +54,8 @@ RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
-RESTORE_JOB, UPGRADE_JOB = "restore", "upgrade"
+RESTORE_JOB = "restore"
+UPGRADE_JOB = "upgrade"
 
 # The names of the generated services, and of the job that initializes the data.
 DATABASE = "db"
@@ -67,7 +68,8 @@ FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
 URGENT = "urgent"
 """With this argument, that job saves only the directories, at normal priority: users wait."""
-DATABASE_PASSWORD, ADMIN_PASSWORD = "database.password", "admin.password"
+DATABASE_PASSWORD = "database.password"
+ADMIN_PASSWORD = "admin.password"
 
 # Positions within an application's ports. Galera needs three.
 POOLER_OFFSET = 1
@@ -117,7 +119,8 @@ class Application:
     @cached_property
     def profile(self) -> AppProfile:
         """The parsed profile, without the optional directories that the application lacks."""
-        declared, found = self.declared_directories.items(), self.adoption.directories
+        declared = self.declared_directories.items()
+        found = self.adoption.directories
         used = {name: each for name, each in declared if name in found or not each.optional}
         return structs.replace(parse_profile(self.texts[MAIN_FILE]), directory=used)
 
@@ -194,7 +197,8 @@ class Application:
         The parts are address, proxy, servers, scheduler, files and database. One that the
         application does not have is omitted.
         """
-        profile, data = self.profile, self.group("data")
+        profile = self.profile
+        data = self.group("data")
         services = [self.group("services")] if profile.service else []
         parts = {
             "address": (self.group("address"),) if self.table.address else (),

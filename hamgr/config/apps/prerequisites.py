@@ -91,7 +91,8 @@ def used_database(app: Application) -> Iterator[str]:
         names = {path.split("/")[-2] for path in listed} - {"mysql", "sys", "performance_schema"}
         yield from (f"MariaDB has the database {name}; move or drop it" for name in sorted(names))
         return
-    version, name = app.state.database_version, app.adoption.cluster
+    version = app.state.database_version
+    name = app.adoption.cluster
     client = ("psql", "--cluster", f"{version}/{name}", "-XAtc", _USER_OBJECTS)
     if output(*client, user="postgres").stdout.strip() != "0":
         yield (

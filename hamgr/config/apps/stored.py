@@ -42,7 +42,8 @@ def with_current_profiles(text: str) -> tuple[str, dict[str, str]]:
     Also returns why the profile of an application is neither here nor stored, by application.
     """
     names, stored = _read(text)
-    profiles, errors = {}, {}
+    profiles = {}
+    errors = {}
     for app, name in names.items():
         try:
             profiles[name] = read_profile(name)
@@ -103,8 +104,10 @@ def _read(text: str) -> tuple[dict[str, str], StoredTables]:
 def _lines(stored: StoredTables) -> Iterator[str]:
     yield from ("[stored]", _NOTE, f"key = {_value(stored.key)}")
     for name, state in sorted(stored.app.items()):
-        values, header = to_builtins(state), f"stored.app.{_value(name)}"
-        adoption, releases = values.pop("adoption"), values.pop("releases")
+        values = to_builtins(state)
+        header = f"stored.app.{_value(name)}"
+        adoption = values.pop("adoption")
+        releases = values.pop("releases")
         yield from _table(header, values)
         yield from _table(f"{header}.adoption", adoption) if any(adoption.values()) else ()
         for number in sorted(releases, key=release_order):

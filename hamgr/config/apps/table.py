@@ -16,7 +16,8 @@ from hamgr.options.constraints import (
 )
 from hamgr.options.values import Scalar, TimeSpan
 
-POSTGRESQL, MARIADB = "postgresql", "mariadb"
+POSTGRESQL = "postgresql"
+MARIADB = "mariadb"
 
 # The stages of an installation. In the first, the data is set up and users cannot connect.
 INITIALIZING = "initializing"

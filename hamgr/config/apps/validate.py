@@ -48,7 +48,8 @@ _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate",
 
 def check_application(app: Application, issues: Issues) -> bool:
     """Report the mistakes in a table and its profile. Return whether it can be expanded."""
-    path, known = ("app", app.name), len(issues.errors)
+    path = ("app", app.name)
+    known = len(issues.errors)
     if not _APP_NAME.fullmatch(app.name):
         issues.error(path, 'is not a valid name; use up to 16 lowercase letters, digits and "-"')
     try:
@@ -94,7 +95,8 @@ def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
 
 
 def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
-    table, profile = app.table, app.profile
+    table = app.table
+    profile = app.profile
     if app.product not in profile.database.products:
         products = " or ".join(f'"{each}"' for each in profile.database.products)
         issues.error((*path, "database"), f"the profile does not support it; write {products}")
@@ -158,7 +160,8 @@ def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:
 
 
 def _check_profile(app: Application, outer: Issues) -> bool:
-    file, text = profile_path(app.table.profile), app.texts.get(MAIN_FILE, "")
+    file = profile_path(app.table.profile)
+    text = app.texts.get(MAIN_FILE, "")
     try:
         tree = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -183,7 +186,8 @@ def _check_profile(app: Application, outer: Issues) -> bool:
 
 
 def _check_parts(app: Application, issues: Issues) -> None:
-    profile, seen = app.profile, list(_RESERVED_PARTS)
+    profile = app.profile
+    seen = list(_RESERVED_PARTS)
     products = profile.database.products
     if not products or not {*products} <= {POSTGRESQL, MARIADB}:
         issues.error(("database", "products"), f'must list "{POSTGRESQL}", "{MARIADB}" or both')

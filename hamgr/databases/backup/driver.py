@@ -142,12 +142,16 @@ class ExtraRuns:
     """Starts a backup when the primary needs one, and a drill after the first backup."""
 
     def __init__(self, context: DriverContext, key: ServiceKey) -> None:
-        self._context, (self._group, self._service) = context, key
-        self._attempts, self._busy_at = 0, 0.0
+        self._context = context
+        self._group, self._service = key
+        self._attempts = 0
+        self._busy_at = 0.0
 
     def update(self, details: Mapping[str, str]) -> dict[str, str]:
         """Act on the details of the local primary. Return the details that the jobs add."""
-        context, group, now = self._context, self._group, time.monotonic()
+        context = self._context
+        group = self._group
+        now = time.monotonic()
         backup = context.job(group, BACKUP_JOB.format(self._service))
         drill = context.job(group, DRILL_JOB.format(self._service))
         if backup is None or drill is None:
@@ -157,14 +161,16 @@ class ExtraRuns:
         elif backups.BACKUP_NEEDED in details:
             is_due = now - self._busy_at > RETRY.pause_s(max(1, self._attempts))
             if is_due and not context.start_job(group, backup.name):
-                self._attempts, self._busy_at = self._attempts + 1, now
+                self._attempts = self._attempts + 1
+                self._busy_at = now
         elif backups.RECOVERABLE_UNTIL in details and backups.BACKUP_ERROR not in details:
             self._attempts = 0
             if drill.schedule and not drill.runs:
                 context.start_job(group, drill.name)
         # Report no proven restore if the last drill began before the recoverable period: it has
         # read none of that period's backups.
-        success, start = drill.last_success, details.get(backups.RECOVERABLE_FROM)
+        success = drill.last_success
+        start = details.get(backups.RECOVERABLE_FROM)
         if (
             not (success and start)
             or success.started_at < datetime.fromisoformat(start).timestamp()

@@ -51,14 +51,18 @@ class ArchiveMonitor(ABC):
     """Runs a round in each `archive_interval`, while the server is the primary."""
 
     def __init__(self, name: str, directory: Path, configured: Configured) -> None:
-        self._name, self._finished, self._configured = name, directory / FINISHED_FILE, configured
+        self._name = name
+        self._finished = directory / FINISHED_FILE
+        self._configured = configured
         self._task: asyncio.Task[None] | None = None
         self._settings = configured()
         self._reset()
 
     def _reset(self) -> None:
         self._period: Period | None = None
-        self._error, self._needs_backup, self._last_backup = "", False, 0
+        self._error = ""
+        self._needs_backup = False
+        self._last_backup = 0
         self._step = "archives its latest commits"
         self._advanced_at = time.monotonic()
 
@@ -72,7 +76,8 @@ class ArchiveMonitor(ABC):
 
     def _set_period(self, period: Period | None) -> None:
         if period != self._period:
-            self._period, self._advanced_at = period, time.monotonic()
+            self._period = period
+            self._advanced_at = time.monotonic()
 
     def has_archived(self, target: float | None) -> bool:
         """Return whether the archive is known to reach a Unix time. None is the present."""
@@ -93,7 +98,9 @@ class ArchiveMonitor(ABC):
 
     def details(self) -> dict[str, str]:
         """Return the values for `hamgr status`. Another thread calls this."""
-        period, error, settings = self._period, self._error, self._settings
+        period = self._period
+        error = self._error
+        settings = self._settings
         if self._task is None or settings is None:
             return {}
         limit_s = settings.archive_interval / SECOND + DELAY_MAX_S
@@ -110,18 +117,22 @@ class ArchiveMonitor(ABC):
         }
 
     async def _run(self) -> None:
-        finished, settings = self._finished, self._settings
+        finished = self._finished
+        settings = self._settings
         assert settings is not None
         # End when this task has been replaced, even if a library has ignored its cancellation.
         while self._task is asyncio.current_task():
-            pause_s, began = settings.archive_interval / SECOND, time.monotonic()
-            has_finished, before = finished.exists(), self._error
+            pause_s = settings.archive_interval / SECOND
+            began = time.monotonic()
+            has_finished = finished.exists()
+            before = self._error
             try:
                 await self._verify(finished.read_text() if has_finished else "")
             except Exception as error:
                 # Report any error, and try again: a damaged repository must not end the worker of a
                 # primary.
-                self._error, self._needs_backup = str(error) or repr(error), False
+                self._error = str(error) or repr(error)
+                self._needs_backup = False
                 pause_s = min(pause_s, RETRY_S)
             if self._error and self._error != before:
                 log.warning("%s: %s", self._name, self._error)
@@ -142,7 +153,9 @@ class AccessCheck:
     ) -> None:
         """`check` raises the problem. It runs once in `every` times `archive_interval`."""
         self.warning = ""
-        self._configured, self._check, self._every = configured, check, every
+        self._configured = configured
+        self._check = check
+        self._every = every
         self._settings = configured()
         self._task: asyncio.Task[None] | None = None
 
@@ -151,7 +164,8 @@ class AccessCheck:
         wanted = self._configured() if is_replica else None
         if self._task is not None and wanted != self._settings:
             self._task.cancel()
-            self._task, self.warning = None, ""
+            self._task = None
+            self.warning = ""
         if self._task is None and wanted is not None:
             self._settings = wanted
             self._task = asyncio.create_task(

@@ -80,7 +80,8 @@ class RecordKeeper:
         """Store a comparison. Without one, the last remains valid while the server runs."""
         # The data of a stopped server can be replaced, and would pass on the earlier comparison.
         if is_stopped or comparison is not None:
-            self._comparison, self._was_stopped = None if is_stopped else comparison, is_stopped
+            self._comparison = None if is_stopped else comparison
+            self._was_stopped = is_stopped
 
     def advance(self) -> None:
         """Record what the local primary has committed, unless it lacks what is recorded."""

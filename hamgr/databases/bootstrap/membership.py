@@ -390,7 +390,8 @@ class SelfElectingMember:
         """STOP or SET_ASIDE while a restart or reinitialization is pending."""
         self.report = BootstrapReport(node=node)
         self.choice = Choice()
-        self._run, self._proposals = run, 0
+        self._run = run
+        self._proposals = 0
         self._peers: dict[NodeName, tuple[BootstrapReport, Instant]] = {}
         self._proposed_at: Instant = 0
         self._forced_until: Instant = 0
@@ -401,7 +402,8 @@ class SelfElectingMember:
         self._peer_wanted_at = now
         # An earlier process of this member may have given a consent. If this one joined a group at
         # once, the founder could use that consent to form a second group.
-        self._bound_to, self._bound_until = "", now + CONSENT_TTL
+        self._bound_to = ""
+        self._bound_until = now + CONSENT_TTL
         self._has_committed = False
         """Whether `keeper.position` was observed on a primary."""
         self._error: str | None = None
@@ -421,7 +423,8 @@ class SelfElectingMember:
 
         With None, the last decision stays in force, even if an earlier worker has made it.
         """
-        keeper, server = self.keeper, self.report.server
+        keeper = self.keeper
+        server = self.report.server
         is_primary = server.phase is ServerPhase.PRIMARY
         # An election can be over before the reports of a failed primary have expired.
         lags = keeper.lacks_data and now - self._verified_at >= ABSTAIN_AFTER
@@ -497,11 +500,14 @@ class SelfElectingMember:
             server = replace(server, problem="; ".join(filter(None, problems)))
         self.report = replace(self.report, server=server)
         if server.phase in WORKING:
-            self._error, self._forced_until, self._retries = None, 0, {}
+            self._error = None
+            self._forced_until = 0
+            self._retries = {}
 
     def decide(self, now: Instant) -> BootstrapStep | None:
         """Update `report`, and return the step to begin. Call `completed` when it has ended."""
-        peers, keeper = self.peers(now), self.keeper
+        peers = self.peers(now)
+        keeper = self.keeper
         # Otherwise a restored primary that has not heard the voters, or the primary of another
         # group, could replace the record with its own position.
         if self._has_committed and self._knows_record(now) and not self._foreign(peers):
@@ -568,7 +574,8 @@ class SelfElectingMember:
 
         `error` is None if the action succeeded.
         """
-        action, self.report = self.report.action, replace(self.report, action=None)
+        action = self.report.action
+        self.report = replace(self.report, action=None)
         self.observe(server, comparison)
         self._error = error
         if action is self.operation and (action is Action.SET_ASIDE or error is None):
@@ -659,17 +666,21 @@ class SelfElectingMember:
 
     def _negotiate(self, peers: Mapping[NodeName, BootstrapReport], now: Instant) -> None:
         """Propose to bootstrap, or consent to the founder's proposal, but never both (M3)."""
-        founder, proposal, consent = self.choice.founder, "", ""
+        founder = self.choice.founder
+        proposal = ""
+        consent = ""
         if founder == self.report.node:
             proposal = self.report.proposal
             # A consent binds only for CONSENT_TTL. With an older proposal, a delayed consent would
             # count although its sender has joined another group since.
             if not proposal or now - self._proposed_at >= PROPOSAL_TTL:
                 self._proposals += 1
-                proposal, self._proposed_at = f"{self._run}.{self._proposals}", now
+                proposal = f"{self._run}.{self._proposals}"
+                self._proposed_at = now
         elif founder and (consent := peers[founder].proposal):
             is_other = now < self._bound_until and self._bound_to != founder
-            self._bound_to, self._bound_until = "" if is_other else founder, now + CONSENT_TTL
+            self._bound_to = "" if is_other else founder
+            self._bound_until = now + CONSENT_TTL
         self.report = replace(self.report, proposal=proposal, consent=consent)
 
     def _next_step(
@@ -713,7 +724,8 @@ class SelfElectingMember:
         self, peers: Mapping[NodeName, BootstrapReport], now: Instant
     ) -> BootstrapStep | None:
         """Return the step that starts or stops a server which should run."""
-        own, has_turn = self.report, now - self._turn_since >= TURN_AFTER
+        own = self.report
+        has_turn = now - self._turn_since >= TURN_AFTER
         if own.is_disk_suspect or not own.may_restart:
             return None
         if own.server.phase is ServerPhase.STOPPED:

@@ -41,7 +41,8 @@ class StallMonitor:
         `can_spare` says whether the other members work without it.
         """
         # A pause of the caller or its machine does not count against the server.
-        step, self._now = 0 if self._now is None else min(now - self._now, SECOND), now
+        step = 0 if self._now is None else min(now - self._now, SECOND)
+        self._now = now
         self._silent_for = self._silent_for + step if self.is_silent else 0
         self._spare_for = self._spare_for + step if can_spare else 0
         if not (self.is_blocked and self.is_primary):

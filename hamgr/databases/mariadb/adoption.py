@@ -64,7 +64,8 @@ def intended_options(settings: MariadbSettings) -> str:
 
 def inspect(settings: MariadbSettings, query: Query) -> Inspection:
     """Compare the server's variables with hamgr's options."""
-    rows, text = query(_VARIABLES), intended_options(settings)
+    rows = query(_VARIABLES)
+    text = intended_options(settings)
     running = {name: value for name, value, _ in rows}
     old, new = variables.differences(
         running,

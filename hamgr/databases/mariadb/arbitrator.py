@@ -30,7 +30,9 @@ from hamgr.drivers.units.processes import send_signal
 
 EXCLUDED_S = 20.0
 """The time after which an arbitrator that the working members do not see is restarted."""
-_POLL_S, _RETRY_S, _STOP_S = 0.2, 2.0, 3.0
+_POLL_S = 0.2
+_RETRY_S = 2.0
+_STOP_S = 3.0
 _UNUSED_S = 1.0
 """How often another node checks whether the configuration has made it the arbitrator."""
 
@@ -40,7 +42,8 @@ class Arbitrator:
 
     def __init__(self, config: Callable[[], Configure], member: SelfElectingMember) -> None:
         """`member` is the worker's, and supplies the reports of the members."""
-        self._config, self._member = config, member
+        self._config = config
+        self._member = member
         self.error = ""
         """Why the last attempt has failed."""
 
@@ -48,7 +51,8 @@ class Arbitrator:
         """Run until cancelled."""
         joinable_since = time.monotonic_ns()
         while True:
-            config, clusters = self._config(), {member.system for member in self._working()}
+            config = self._config()
+            clusters = {member.system for member in self._working()}
             is_chosen = arbitrator_node(config.policy.members, config.policy.voters) == config.node
             now = time.monotonic_ns()
             is_joining = any(peer.is_entering for peer in self._member.peers(now).values())
@@ -79,7 +83,8 @@ class Arbitrator:
                 members = self._working()
                 # Members without a quorum need this process to form their component again.
                 if not members or any(member.has_arbitrator for member in members):
-                    included_at, self.error = time.monotonic(), ""
+                    included_at = time.monotonic()
+                    self.error = ""
                 elif all(member.system != cluster for member in members):
                     return None
                 elif time.monotonic() - included_at > EXCLUDED_S:

@@ -61,10 +61,13 @@ class DataDirectory:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._joining, self._untouched = path / "hamgr-joining", path / "hamgr-untouched"
-        self._staging, self._saved = path / ".sst", path / "grastate.dat"
+        self._joining = path / "hamgr-joining"
+        self._untouched = path / "hamgr-untouched"
+        self._staging = path / ".sst"
+        self._saved = path / "grastate.dat"
         self._standalone = path / "multi-master.info"
-        self._previous, self._component = path / PREVIOUS, path / "hamgr-component"
+        self._previous = path / PREVIOUS
+        self._component = path / "hamgr-component"
         self._replaced = path / "hamgr-replaced"
         self._uncopied = path / "hamgr-uncopied"
 

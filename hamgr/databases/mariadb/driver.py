@@ -53,7 +53,8 @@ class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSet
     @classmethod
     def rehearse(cls, service: Service, directory: Path) -> Rehearsed:
         """Also look for the libraries of the plugins and functions that the data uses."""
-        found, missing = super().rehearse(service, directory), []
+        found = super().rehearse(service, directory)
+        missing = []
         with suppress(OSError):  # The server is stopped, or its monitor reports the error.
             rows = checks.query_as_user(service.settings, checks.LIBRARIES)
             missing = [path for (path,) in rows if not os.path.exists(path)]
@@ -155,7 +156,8 @@ class MariadbDriver(BackupDriver[MariadbSettings], SelfElectingDriver[MariadbSet
         shared.validate(services, issues, options.MANAGED, (), arbitrated)
         used: list[object] = []
         for service in services:
-            settings, path = service.settings, service.path
+            settings = service.settings
+            path = service.path
             used += (*settings.ports, settings.socket)
             if any(used.count(port) > 1 for port in settings.ports[1:]):
                 text = "overlaps other ports; write the first of three unused ports"
@@ -185,7 +187,8 @@ def _validate_backup(service: Service, table: backup.BackupSettings, issues: Iss
 
 
 def _validate_cluster(service: Service, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if not service.promotable:
         text = "the cluster has one writer; set promotable = true, in a group that is not a clone"
         issues.error((*path, "promotable"), text)

@@ -129,7 +129,8 @@ def member(
     settings: MariadbSettings, config: Configure, ca: Path, pem: Path, *, votes: bool
 ) -> list[str]:
     """Return the arguments that make a server a member, except the cluster's name and address."""
-    node, port = config.node, settings.group_port
+    node = config.node
+    port = settings.group_port
     provider = communication(settings, config, ca, pem) | {
         "ist.recv_addr": config.endpoint(node, port + 1),
         "gcs.fc_limit": 128,

@@ -27,7 +27,8 @@ class RejoinGuard:
 
     def __init__(self, directory: Path) -> None:
         self._script = directory / "rejoin-guard"
-        self._writable, self._paused = directory / "writable", directory / "paused"
+        self._writable = directory / "writable"
+        self._paused = directory / "paused"
 
     def install(self) -> str:
         """Prepare the start of a read-only member, and return the server's argument."""

@@ -126,7 +126,8 @@ class MariadbServer(SelfElectingServer):
         self._is_joining = False
         self._needs_copy = False
         """Galera has begun a full copy since the member last worked."""
-        self._usage, self._scanned_at = Usage(), -float("inf")
+        self._usage = Usage()
+        self._scanned_at = -float("inf")
         self._progress: tuple[Hashable, float] = None, 0.0
         self._transferred: Hashable = None
 
@@ -160,7 +161,8 @@ class MariadbServer(SelfElectingServer):
 
     def observe(self) -> BootstrapObservation:
         """Return the state of the running server."""
-        seen, member = BootstrapObservation(), GaleraState()
+        seen = BootstrapObservation()
+        member = GaleraState()
         command_line = self.command_line()
         try:
             if self.outside_pid():
@@ -178,7 +180,8 @@ class MariadbServer(SelfElectingServer):
             if self.has_argument("--wsrep_on=ON"):
                 seen = self._observe_transfer()
         finally:
-            self._seen, self.state = seen, member
+            self._seen = seen
+            self.state = member
         return replace(seen, unreplicated=self._unreplicated.marks)
 
     def is_unchanged(self) -> bool:
@@ -246,7 +249,9 @@ class MariadbServer(SelfElectingServer):
             self._cache_marker.touch()
             self._unreplicated.load()
             self._incomplete = self._directory.incomplete_tables()
-            self._space_error, self._needs_copy, self._is_joining = "", False, False
+            self._space_error = ""
+            self._needs_copy = False
+            self._is_joining = False
         self._position = GaleraPosition(member.history, member.committed)
         idle_s = self._unchanged_s(member.committed, member.queued > 0)
         has_stopped = member.queued > 0 and idle_s > APPLY_STALL_S
@@ -289,7 +294,8 @@ class MariadbServer(SelfElectingServer):
 
     def hung_start_remedy(self) -> str:
         """Add the ports of the state transfer."""
-        first, last = self.settings.ports[1], self.settings.ports[-1]
+        first = self.settings.ports[1]
+        last = self.settings.ports[-1]
         return f"check the TCP ports {first} to {last}, and {super().hung_start_remedy()}"
 
     def _unchanged_s(self, *values: Hashable) -> float:
@@ -300,7 +306,8 @@ class MariadbServer(SelfElectingServer):
 
     def _scan(self, every_s: float) -> Usage:
         if time.monotonic() - self._scanned_at > every_s:
-            self._usage, self._scanned_at = self._directory.usage(), time.monotonic()
+            self._usage = self._directory.usage()
+            self._scanned_at = time.monotonic()
         return self._usage
 
     def _transactions(self) -> str:
@@ -311,7 +318,8 @@ class MariadbServer(SelfElectingServer):
 
     def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison:
         """Compare the sets of transactions, whose histories also identify the database."""
-        own, known = self._position, seen.transactions
+        own = self._position
+        known = seen.transactions
         missing = transactions.subtract(record.position.text, known)
         if seen.phase in WORKING:  # A primary component delivers its history to all members.
             missing = transactions.subtract(
@@ -331,7 +339,8 @@ class MariadbServer(SelfElectingServer):
             state.write(self._committer, state.HEARTBEAT)
         except MariadbStatementError as error:
             # Clients can still commit if only hamgr's table is locked.
-            is_unchanged, self._refused_at = before == self._refused_at, before
+            is_unchanged = before == self._refused_at
+            self._refused_at = before
             if is_unchanged and error.number == ER.LOCK_WAIT_TIMEOUT:
                 raise CommitBlockedError(str(error)) from None
             raise
@@ -374,7 +383,8 @@ class MariadbServer(SelfElectingServer):
 
     async def _initialize(self) -> None:
         await run_blocking(self._roll_back)
-        directory, settings = self._directory, self.settings
+        directory = self._directory
+        settings = self.settings
         if await run_blocking(lambda: directory.is_incomplete() or not self.is_initialized()):
             await run_blocking(lambda: directory.begin_creation(self.entries()))
             await run(
@@ -415,7 +425,8 @@ class MariadbServer(SelfElectingServer):
             await self._join(step.source)
 
     async def _bootstrap(self, step: BootstrapStep) -> None:
-        known, position = self._seen.transactions, self._position
+        known = self._seen.transactions
+        position = self._position
         await run_blocking(lambda: self._check_absent(step))
         # Galera would take other data with the same transaction numbers for the same (rule M18).
         is_new = step.is_forced or _STANDALONE in transactions.subtract(
@@ -423,7 +434,8 @@ class MariadbServer(SelfElectingServer):
         )
         await self.stop()
         if step.is_restore and (staged := self.staged):
-            is_new, known = True, transactions.union((known, staged.transactions))
+            is_new = True
+            known = transactions.union((known, staged.transactions))
             await run_blocking(lambda: self._install(staged.directory, known))
         if is_new:
             position = GaleraPosition()
@@ -458,7 +470,8 @@ class MariadbServer(SelfElectingServer):
             state.write(session, statement, history, self._ancestors[history])
 
     async def _join(self, source: BootstrapReport) -> None:
-        position, self._source_mb = self._position, source.server.size_mb
+        position = self._position
+        self._source_mb = source.server.size_mb
         has_data = bool(self._seen.transactions)
         # Only the donor knows whether a member with data needs a full copy, and thus any space.
         self._space_error = await run_blocking(self._lack_of_space)
@@ -500,7 +513,8 @@ class MariadbServer(SelfElectingServer):
     async def _run_member(
         self, cluster: str, position: GaleraPosition, extra: Sequence[str], *, votes: bool = True
     ) -> None:
-        settings, files = self.settings, (self._identity.ca_file, self._identity.pem_file)
+        settings = self.settings
+        files = (self._identity.ca_file, self._identity.pem_file)
         self._certificate = self._identity.renew(self.config, authority_secrets(self.config))
         file = settings.run_directory / "member.cnf"
         write_file(file, options.option_file(settings, *files).encode(), durable=False)
@@ -569,7 +583,8 @@ class MariadbServer(SelfElectingServer):
 
     def maintain(self) -> None:
         """Restore the settings and the history if someone has changed them."""
-        session, history = self._maintainer, self._position.history
+        session = self._maintainer
+        history = self._position.history
         [present] = session.query("SELECT " + ", ".join(f"@@{name}" for name in options.DURABLE))
         for (name, value), found in zip(options.DURABLE.items(), present, strict=True):
             if found != value:

@@ -56,7 +56,9 @@ class MariadbSession:
         self, settings: MariadbSettings, timeout_s: float | None = QUERY_S, *, is_local: bool = True
     ) -> None:
         """A local session bypasses Galera, so it also works without a primary component."""
-        self._settings, self._timeout_s, self._is_local = settings, timeout_s, is_local
+        self._settings = settings
+        self._timeout_s = timeout_s
+        self._is_local = is_local
         self._connection: pymysql.Connection[Any] | None = None
         self.matched = 0
         """The number of rows that the last statement has matched."""
@@ -65,7 +67,8 @@ class MariadbSession:
 
     def query(self, statement: str, *values: object, as_bytes: bool = False) -> Rows:
         """Execute a statement that may be repeated, and return its rows. Raises StatementError."""
-        began, was_open = time.monotonic(), self._connection is not None
+        began = time.monotonic()
+        was_open = self._connection is not None
         try:
             with self._connect().cursor() as cursor:
                 cursor.connection.use_unicode = not as_bytes

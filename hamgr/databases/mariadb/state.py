@@ -150,7 +150,8 @@ def _status(session: MariadbSession, *, replicates: bool) -> GaleraState:
 def _component(session: MariadbSession) -> tuple[int, dict[str, str]]:
     """Read the view and its members from memory, because a dump can replace Galera's tables."""
     while True:
-        view, members = session.query(_VIEW), session.query(_MEMBERS)
+        view = session.query(_VIEW)
+        members = session.query(_MEMBERS)
         if session.query(_VIEW) == view:
             [(status, number)] = view
             return number, dict(members) if status.lower() == "primary" else {}

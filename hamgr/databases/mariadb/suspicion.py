@@ -37,7 +37,8 @@ class SuspectTimeout:
 
     def adjust(self, seen: GaleraState) -> None:
         """Set the timeout. This blocks, and raises StatementError."""
-        is_extended, self._applied = self._others_work(seen), ("", False)
+        is_extended = self._others_work(seen)
+        self._applied = ("", False)
         [(running,)] = self._session.query("SELECT @@wsrep_provider_options")
         if option := options.suspect_timeout(running or "", is_extended=is_extended):
             state.set_provider_option(self._session, option)

@@ -32,7 +32,8 @@ class UnreplicatedTables:
         self._file = data / "mysql/hamgr-unreplicated.opt"
         self._inotify: int | None = None
         self._schemas: dict[int, Path] = {}
-        self._is_due, self._count = False, 0
+        self._is_due = False
+        self._count = 0
         self.table = ""
         """The first of the users' tables that does not use InnoDB, or ""."""
         self.marks = ""
@@ -53,7 +54,8 @@ class UnreplicatedTables:
         """
         if self._inotify is None:
             self._inotify = _checked(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
-        schemas, changed = self._watch(self._inotify), list(_changed_files(self._inotify))
+        schemas = self._watch(self._inotify)
+        changed = list(_changed_files(self._inotify))
         self._is_due |= bool(self.table) or any(map(_OTHER_ENGINE_FILE.fullmatch, changed))
         if changed or schemas != self._schemas:
             self._schemas = schemas

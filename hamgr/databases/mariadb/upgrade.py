@@ -16,7 +16,8 @@ _FRM_VERSION = slice(51, 55)
 
 async def upgrade_tables(settings: MariadbSettings, server_version: str) -> None:
     """Run mariadb-upgrade on this member alone, if it is needed. Raises ServerError or OSError."""
-    data, (major, minor, *_) = Path(settings.data_directory), server_version.split(".")
+    data = Path(settings.data_directory)
+    major, minor, *_ = server_version.split(".")
     # Unlike mariadb_upgrade_info, this file is part of a state transfer.
     written = int.from_bytes((data / "mysql/proc.frm").read_bytes()[_FRM_VERSION], "little")
     unfinished = data / "hamgr-upgrading"

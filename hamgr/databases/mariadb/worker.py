@@ -99,7 +99,8 @@ class GaleraRuntime(SelfElectingRuntime):
 
     async def _correct(self, is_due: Callable[[], bool], correct: Callable[[], None]) -> None:
         """Call a blocking function after each observation that needs it, except in maintenance."""
-        member, logged = self._member, ""
+        member = self._member
+        logged = ""
 
         def may_correct() -> bool:
             return not member.paused and member.report.server.phase is not ServerPhase.STOPPED
@@ -116,7 +117,8 @@ class GaleraRuntime(SelfElectingRuntime):
             await asyncio.sleep(POLL_S)
 
     def _current_status(self, now: int) -> Status:
-        status, policy = super()._current_status(now), self._config.policy
+        status = super()._current_status(now)
+        policy = self._config.policy
         self._reporting = peers = self._member.peers(now)
         summary = replace(
             status.summary,
@@ -128,7 +130,9 @@ class GaleraRuntime(SelfElectingRuntime):
         return replace(status, summary=summary)
 
     def _details(self) -> dict[str, str]:
-        details, policy, own = super()._details(), self._config.policy, self._member.report.server
+        details = super()._details()
+        policy = self._config.policy
+        own = self._member.report.server
         node = arbitrator_node(policy.members, policy.voters)
         if node == self._config.node:
             details[ERROR] = self._arbitrator.error

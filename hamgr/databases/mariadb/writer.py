@@ -37,7 +37,9 @@ class WriterRole:
     """One member's part in the agreement. Its actions block, and raise ServerError or OSError."""
 
     def __init__(self, settings: MariadbSettings, node: NodeName, guard: RejoinGuard) -> None:
-        self._node, self._user, self._guard = node, settings.user, guard
+        self._node = node
+        self._user = settings.user
+        self._guard = guard
         self._local = MariadbSession(settings)
         self._replicated = MariadbSession(settings, SWITCHOVER_S, is_local=False)
         self.is_reporting: Callable[[NodeName], bool] = lambda node: True

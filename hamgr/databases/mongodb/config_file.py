@@ -65,7 +65,8 @@ def parse(text: str) -> dict[str, Any]:
 
 def read(settings: MongodbSettings) -> dict[str, Any]:
     """Return the options that hamgr keeps. Raises ServerError, OSError."""
-    file, kept = settings.config_file, dict[str, Any]()
+    file = settings.config_file
+    kept = dict[str, Any]()
     managed = _MANAGED if settings.tls else (*_MANAGED, "net.tls.")
     for name, value in parse(Path(file).read_text(errors="replace") if file else "").items():
         if name.startswith("setParameter."):

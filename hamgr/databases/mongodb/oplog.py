@@ -31,7 +31,8 @@ def contains(oplog: Collection[dict[str, Any]], system: str, wanted: DataPositio
     if wanted.text.partition(" ")[0] != system:
         return False
     term, seconds, increment = wanted.progress
-    timestamp, fields = Timestamp(seconds, increment), ("ts", "t")
+    timestamp = Timestamp(seconds, increment)
+    fields = ("ts", "t")
     if entry := oplog.find_one({"ts": timestamp}, fields):
         return entry.get("t") == term
     # The oplog has a limited size, and an initial sync discards its earlier entries.

@@ -273,14 +273,14 @@ class MongodbServer(OnlineJoinServer):
             raise ServerError(self._other_set(hello["setName"]))
         if is_managed:
             self._record_origin(_MEMBER)
-        phase, problem = ServerPhase.RECOVERING, "catching up with the replica set"
+        phase = ServerPhase.RECOVERING
+        problem = "catching up with the replica set"
         if hello["isWritablePrimary"]:
-            phase, problem = ServerPhase.PRIMARY, ""
+            phase = ServerPhase.PRIMARY
+            problem = ""
         elif hello["secondary"]:
-            phase, problem = (
-                ServerPhase.REPLICA,
-                "" if "primary" in hello else "there is no primary",
-            )
+            phase = ServerPhase.REPLICA
+            problem = "" if "primary" in hello else "there is no primary"
             if not problem and _PENDING_TAG in hello.get("tags", {}):
                 phase = ServerPhase.RECOVERING
                 problem = "the new member has no vote yet; wait before you stop another member"
@@ -309,10 +309,12 @@ class MongodbServer(OnlineJoinServer):
             return None if seen.transactions == SET_DATA else Comparison(record, not wanted.text)
         if seen.phase is ServerPhase.ISOLATED:
             return self._compare_isolated(record)
-        client, pid = self._privileged(), self.pid()
+        client = self._privileged()
+        pid = self.pid()
         if self._contained[0] != pid or not self._system:
             system = _replica_set_id(command(client, "replSetGetConfig")["config"])
-            self._system, self._contained = system, (pid, set())
+            self._system = system
+            self._contained = (pid, set())
         with _translated("reading the oplog"):
             is_contained = (
                 not wanted.text
@@ -324,7 +326,8 @@ class MongodbServer(OnlineJoinServer):
         return Comparison(record, is_contained, position)
 
     def _compare_isolated(self, record: DataRecord) -> Comparison:
-        local, wanted = self._local(host=self._isolated_socket).local, record.position
+        local = self._local(host=self._isolated_socket).local
+        wanted = record.position
         with _translated("reading the oplog"):
             stored = local["system.replset"].find_one()
             # An interrupted initial sync begins again, and its oplog proves nothing.
@@ -450,12 +453,14 @@ class MongodbServer(OnlineJoinServer):
         arguments = await run_blocking(self._prepare_start)
         if len(self.config.policy.members) > 1:
             # No option starts a server frozen, so it must not ask for votes before `abstain`.
-            self._starts, self._may_be_blocked = self._starts + 1, True
+            self._starts = self._starts + 1
+            self._may_be_blocked = True
             await self._unit.block_peers(is_blocked=True)
         await self.launch(arguments)
 
     def _prepare_start(self) -> list[str]:
-        is_initialized, key = self.is_initialized(), self._key()
+        is_initialized = self.is_initialized()
+        key = self._key()
         make_directory(self._private)
         if not is_initialized:
             self._record_origin(_EMPTY)
@@ -513,7 +518,8 @@ class MongodbServer(OnlineJoinServer):
         return [*arguments, f"--dbpath={self.data}", f"--port={self.settings.port}"]
 
     def _member_arguments(self, directory: Path) -> list[str]:
-        settings, options = self.settings, config_file.read(self.settings)
+        settings = self.settings
+        options = config_file.read(self.settings)
         arguments = self._arguments(directory, options)
         arguments += [f"--replSet={settings.replica_set}", self._key_argument, "--bind_ip_all"]
         # By default, a member waits 15 seconds for its clients before it shuts down.
@@ -612,7 +618,8 @@ class MongodbServer(OnlineJoinServer):
             members = command(client, "replSetGetConfig")["config"]["members"]
             own = self._member(max(member["_id"] for member in members) + 1)
             own |= {"votes": 0, "priority": 0, "tags": {**own["tags"], _PENDING_TAG: "true"}}
-            addresses, port = self.config.addresses[self.config.node], self.settings.port
+            addresses = self.config.addresses[self.config.node]
+            port = self.settings.port
             if not any(is_local(member["host"], addresses, port) for member in members):
                 _change_members(client, add=own)
         deadline = time.monotonic() + SWITCHOVER_S
@@ -697,7 +704,8 @@ class MongodbServer(OnlineJoinServer):
         last_write = command(self._local(), "hello").get("lastWrite", {})
         if last_write.get("opTime", {}).get("t", 0) <= 0:
             return {}  # The initial sync may not have copied hamgr's account yet.
-        client, details = self._local(self.password), {}
+        client = self._local(self.password)
+        details = {}
         status = command(client, "replSetGetStatus")
         own: Document = next((member for member in status["members"] if member.get("self")), {})
         primary: Document = next(

@@ -17,7 +17,8 @@ from pymongo.uri_parser import parse_host
 from hamgr.databases.runtime.identity import Identity
 from hamgr.files import write_file
 
-ACCEPTING, VERIFYING = "allowTLS", "preferTLS"
+ACCEPTING = "allowTLS"
+VERIFYING = "preferTLS"
 _HANDSHAKE_S = 2.0
 
 

@@ -74,7 +74,8 @@ class MysqlDriver(SelfElectingDriver[MysqlSettings]):
         """Report configuration errors."""
         shared.validate(services, issues, MANAGED_OPTIONS, ("password",))
         for service in services:
-            settings, path = service.settings, service.path
+            settings = service.settings
+            path = service.path
             if settings.multi_primary and not service.clone:
                 issues.error(
                     (*path, "multi_primary"),

@@ -35,7 +35,8 @@ def find_errors(new: MysqlSettings, old: MysqlSettings | None) -> Iterator[share
 
 def value_errors(new: shared.Parameters, old: shared.Parameters | None) -> Iterator[shared.Error]:
     """Yield the errors that MySQL and MariaDB would find only when they start."""
-    after, before = _normalized(new), None if old is None else _normalized(old)
+    after = _normalized(new)
+    before = None if old is None else _normalized(old)
     yield from shared.storage_errors(after, before, STORAGE)
     for name, value in shared.changed(after, before).items():
         if error := _start_error(name, value):

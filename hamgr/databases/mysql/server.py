@@ -285,7 +285,8 @@ class MysqlServer(OnlineJoinServer):
         self._executed = transactions.union((executed,))
         known = transactions.union((executed, received or ""))
         if own is None or own.state in ("OFFLINE", "ERROR"):
-            self._follows_keys, self._loaded = False, ""
+            self._follows_keys = False
+            self._loaded = ""
             if is_changing:
                 return BootstrapObservation()
             if not known and session.value(_HAS_DATA):
@@ -298,7 +299,8 @@ class MysqlServer(OnlineJoinServer):
                 server_id=uuid,
             )
         phase, problem = _phase_in_group(own, members, bool(is_read_only))
-        credential, stack = self._tls(session).credential(), session.value(_STACK)
+        credential = self._tls(session).credential()
+        stack = session.value(_STACK)
         self._follows_keys = bool(credential) and stack == _MYSQL
         return BootstrapObservation(
             phase=phase,
@@ -316,7 +318,8 @@ class MysqlServer(OnlineJoinServer):
 
     def compare(self, seen: BootstrapObservation, record: DataRecord) -> Comparison:
         """Compare the GTID sets, whose sources also identify the database."""
-        recorded, executed = record.position.text, self._executed
+        recorded = record.position.text
+        executed = self._executed
         # A group delivers its transactions to all members, and its name is never used again.
         is_same_group = bool(seen.system) and seen.system in recorded
         is_contained = is_same_group or not transactions.subtract(recorded, seen.transactions)
@@ -404,7 +407,8 @@ class MysqlServer(OnlineJoinServer):
         return self.settings.port if stack == _MYSQL else self.settings.group_port
 
     def _peer_options(self, stack: str) -> dict[str, str]:
-        members, port = self.config.policy.members, self._group_port(stack)
+        members = self.config.policy.members
+        port = self._group_port(stack)
         addresses = (address for node in members for address in self.config.addresses[node])
         return {
             "group_replication_group_seeds": ",".join(self.endpoint(n, port) for n in members),
@@ -423,7 +427,8 @@ class MysqlServer(OnlineJoinServer):
 
     async def _initialize(self) -> None:
         """Create the database in a subdirectory first, so that a power failure does no harm."""
-        new, complete = self.data / ".hamgr-new", self.data / ".hamgr-complete"
+        new = self.data / ".hamgr-new"
+        complete = self.data / ".hamgr-complete"
         if not await run_blocking(complete.exists):
             if await run_blocking(self.is_initialized):
                 return
@@ -526,7 +531,8 @@ class MysqlServer(OnlineJoinServer):
 
     def copy(self, source: BootstrapReport) -> None:
         """Copy the data of `source`. The server then exits, and is started again."""
-        host, port = self.config.addresses[source.node][0], self.settings.port
+        host = self.config.addresses[source.node][0]
+        port = self.settings.port
         with self._session(None) as session:
             needs_tls = self._prepare_tls(session, source)
             session.query("SET GLOBAL clone_valid_donor_list = %s", f"{host}:{port}")

@@ -33,7 +33,9 @@ class GroupTls:
     """Changes the TLS settings of a running server. Methods raise ServerError or OSError."""
 
     def __init__(self, data: Path, configure: Configure, query: Query) -> None:
-        self._data, self._config, self._query = data, configure, query
+        self._data = data
+        self._config = configure
+        self._query = query
         self._identity = Identity(data / ".hamgr-tls")
         self._secret_file = self._identity.directory / "authority"
 

@@ -105,7 +105,8 @@ class PoolerFiles:
     """The files for one `PoolerSetup`. Methods block, and raise OSError."""
 
     def __init__(self, setup: PoolerSetup) -> None:
-        self.setup, self.directory = setup, Path(setup.directory)
+        self.setup = setup
+        self.directory = Path(setup.directory)
         self.settings = convert(
             setup.settings, PgbouncerSettings, dec_hook=lambda kind, value: kind(value)
         )
@@ -166,7 +167,8 @@ class PoolerFiles:
         return self.setup.host or str(self.directory)
 
     def _databases(self) -> str:
-        server, sessions = f"host={self.server_host} port={self.setup.port}", self.sessions
+        server = f"host={self.server_host} port={self.setup.port}"
+        sessions = self.sessions
         return "[databases]\n" + "".join(
             f"{name} = {server}{' pool_mode=session' if name in sessions else ''}\n"
             for name in dict.fromkeys((*sessions, "*"))

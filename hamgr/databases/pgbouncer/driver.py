@@ -172,7 +172,8 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
 
     async def execute(self, service: Service, effect: RunService) -> ActionResult:
         """Perform an action. A probe and a stop do not need the worker."""
-        timeout_s, is_monitor = effect.timeout / SECOND, effect.action is ServiceAction.MONITOR
+        timeout_s = effect.timeout / SECOND
+        is_monitor = effect.action is ServiceAction.MONITOR
         if effect.action is ServiceAction.STOP:
             grace_s = min(service.settings.drain_timeout / SECOND, timeout_s / 2)
             await processes.force_stop(self._unit(service), grace_s)
@@ -223,11 +224,13 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         )
 
     async def _keep_informed(self, key: ServiceKey, worker: Worker) -> None:
-        sent, due = None, 0.0
+        sent = None
+        due = 0.0
         while True:
             service = self.services[key]
             if (epoch := self._epoch(service)) != sent or time.monotonic() >= due:
-                sent, due = epoch, time.monotonic() + REPEAT_INTERVAL_S
+                sent = epoch
+                due = time.monotonic() + REPEAT_INTERVAL_S
                 try:
                     await self._call(service, None, CALL_TIMEOUT_S)
                 except WorkerError as error:
@@ -237,7 +240,8 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
 
     def _epoch(self, service: Service) -> Epoch | None:
         """Return `PoolerRequest.epoch`. Lost heartbeats do not prove that a primary is down."""
-        topology, name = self.context.topology(), service.settings.database_group
+        topology = self.context.topology()
+        name = service.settings.database_group
         if primary := topology.serving(name):
             self._primaries[service.key] = primary.node
             return primary.epoch
@@ -258,7 +262,8 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
         return None if epoch is None else ""
 
     async def _call(self, service: Service, action: Action | None, timeout_s: float) -> str | None:
-        context, ports = self.context, keys.server_ports(service)
+        context = self.context
+        ports = keys.server_ports(service)
         if not ports:
             raise WorkerError("the pooler's database has been removed from the configuration")
         epoch = self._epoch(service)

@@ -51,7 +51,8 @@ class PoolerServer:
 
     async def start(self) -> None:
         """Start PgBouncer and wait for its console. The database need not be up."""
-        files, unit = self.configuration, self.configuration.setup.unit
+        files = self.configuration
+        unit = self.configuration.setup.unit
         await run_blocking(files.create_directory)
         text = await run_blocking(lambda: files.render(installed_version()))
         files.install(text)
@@ -141,7 +142,8 @@ class PoolerServer:
 
     async def wait_drained(self, within_s: float) -> int:
         """Wait until a paused pooler has no transaction. Return the number that remain."""
-        deadline, sessions = time.monotonic() + within_s, self.configuration.sessions
+        deadline = time.monotonic() + within_s
+        sessions = self.configuration.sessions
         while True:
             await asyncio.sleep(POLL_S)
             rows = [] if "*" in sessions else await self.command("SHOW SERVERS")
@@ -155,7 +157,9 @@ class PoolerServer:
         The pooler's open connections would hide a changed password until the primary moves.
         """
         files = self.configuration
-        settings, host, port = files.settings, files.server_host, files.setup.port
+        settings = files.settings
+        host = files.server_host
+        port = files.setup.port
 
         def query() -> None:
             with closing(self._connect(settings.check_database, role, password)) as connection:

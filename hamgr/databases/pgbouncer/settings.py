@@ -127,7 +127,8 @@ def _listener_error(service: Service, others: Sequence[Service]) -> str:
 
 
 def _check_credentials(service: Service, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if not service.secrets:
         issues.error(
             (*path, "secrets"),
@@ -140,7 +141,8 @@ def _check_credentials(service: Service, issues: Issues) -> None:
 
 
 def _check_values(service: Service, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     is_known = not issues.rejected((*path, "drain_timeout"))
     if is_known and settings.pause_timeout <= settings.drain_timeout:
         issues.error((*path, "pause_timeout"), "is too short; write more than drain_timeout")

@@ -40,12 +40,14 @@ class PgbouncerHandler(Handler):
     def __init__(self, push: Callable[[Struct], None]) -> None:
         super().__init__(push)
         self._reporter: asyncio.Task[None] | None = None
-        self._pause_lock, self._files_lock = asyncio.Lock(), asyncio.Lock()
+        self._pause_lock = asyncio.Lock()
+        self._files_lock = asyncio.Lock()
         self._epoch: Epoch | None = None
         self._paused_at = 0.0
         self._deadline: asyncio.TimerHandle | None = None
         """Exists while the pooler is paused."""
-        self._login_problem, self._login_due = _UNCHECKED, 0.0
+        self._login_problem = _UNCHECKED
+        self._login_due = 0.0
         self._session_due = 0.0
 
     async def handle(self, request: PoolerRequest) -> PoolerReply:
@@ -55,7 +57,8 @@ class PgbouncerHandler(Handler):
             self._server.resume()  # The previous worker may have left a pause.
             self._reporter = asyncio.create_task(self._keep_reporting())
         elif request.setup != self._server.configuration.setup:
-            self._server.configuration, self._login_due = PoolerFiles(request.setup), 0.0
+            self._server.configuration = PoolerFiles(request.setup)
+            self._login_due = 0.0
         async with self._pause_lock:
             await self._follow(request.epoch)
             if isinstance(request.action, Pause):
@@ -64,7 +67,8 @@ class PgbouncerHandler(Handler):
                 self._resume()
         if isinstance(request.action, StartPooler):
             async with self._pause_lock, self._files_lock:
-                self._login_problem, self._login_due = _UNCHECKED, 0.0
+                self._login_problem = _UNCHECKED
+                self._login_due = 0.0
                 self.push(ServiceDetails(warning=_UNCHECKED))
                 await self._server.start()
         elif isinstance(request.action, PingPooler):
@@ -130,7 +134,9 @@ class PgbouncerHandler(Handler):
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     async def _examine(self) -> ServiceDetails:
-        server, setup, warning = self._server, self._server.configuration.setup, ""
+        server = self._server
+        setup = self._server.configuration.setup
+        warning = ""
         has_host = setup.host != ""
         try:
             async with self._files_lock:
@@ -164,7 +170,9 @@ class PgbouncerHandler(Handler):
         )
 
     async def _check_logins(self) -> None:
-        began, problem, files = time.monotonic(), "", self._server.configuration
+        began = time.monotonic()
+        problem = ""
+        files = self._server.configuration
         for role, password in files.setup.passwords.items():
             with suppress(OSError):  # A single failure can result from a move.
                 await self._server.check_login(role, password)

@@ -107,7 +107,8 @@ class RefusalFinder:
             period = None
         if period != self._period:
             await run_blocking(lambda: _write(file, period))
-        self._checked_at, self._period = now, period
+        self._checked_at = now
+        self._period = period
         blockers = await session.query(_BLOCKER) if has_waiters else []
         return Refusals(
             _READ_ONLY if is_read_only else "",

@@ -47,13 +47,12 @@ _BAD_RULES = "SELECT line_number FROM pg_hba_file_rules WHERE error IS NOT NULL"
 
 async def inspect(files: ServerFiles) -> Inspection:
     """Compare the server's parameters with those of hamgr's files. Raises ServerError, OSError."""
-    layout, essential = files.layout, dict(_ESSENTIAL)
+    layout = files.layout
+    essential = dict(_ESSENTIAL)
     with closing(await _connect(files)) as session:
         rows = await session.query(_SETTINGS)
-        remote_rules, bad_rules = (
-            await session.query(_REMOTE_RULES),
-            await session.query(_BAD_RULES),
-        )
+        remote_rules = await session.query(_REMOTE_RULES)
+        bad_rules = await session.query(_BAD_RULES)
     running = {name: value for name, value, _ in rows}
     intended = await _intended(files, running, {name for name, _, differs in rows if differs})
     for values in (running, intended):
@@ -85,7 +84,8 @@ async def inspect(files: ServerFiles) -> Inspection:
 
 
 async def _connect(files: ServerFiles) -> PostgresqlSession:
-    data, user = files.layout.data, files.settings.user
+    data = files.layout.data
+    user = files.settings.user
     port, directory = [*(data / "postmaster.pid").read_text().split("\n"), *[""] * 5][3:5]
     options = {"user": user, "dbname": "postgres", "options": "-c search_path=pg_catalog"}
     session = PostgresqlSession(make_conninfo(host=str(data / directory), port=port, **options))
@@ -102,7 +102,8 @@ async def _intended(
     files: ServerFiles, running: Mapping[str, str], names: set[str]
 ) -> dict[str, str]:
     """Return the future values of `names`, and of all parameters that hamgr sets."""
-    own_directory, values = str(files.directory), {}
+    own_directory = str(files.directory)
+    values = {}
     with tempfile.TemporaryDirectory() as directory:
         await files.preview(Path(directory))
         await files.read("port")  # This fails if the operator's files are invalid.
@@ -125,7 +126,8 @@ def _sockets(parameters: Mapping[str, str]) -> set[Path]:
 
 
 def _obstacles(files: ServerFiles, running: Mapping[str, str]) -> Iterator[Obstacle]:
-    layout, major = files.layout, int(running["server_version_num"]) // 10000
+    layout = files.layout
+    major = int(running["server_version_num"]) // 10000
     if f"(PostgreSQL) {major}" not in output(str(layout.bin / "postgres"), "--version"):
         message = f"the server has version {major}, but the programs in {layout.bin} have another"
         yield Obstacle("bin_directory", message, "set version or bin_directory")

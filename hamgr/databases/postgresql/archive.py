@@ -206,7 +206,8 @@ class Archiver:
         """Held while the spool is read or changed."""
         self.fitting_bytes = math.inf
         """The budget that fits the disk."""
-        self._configuration, self._layout = configuration, configuration.layout
+        self._configuration = configuration
+        self._layout = configuration.layout
         self._files: list[Path] = []
         self._error = ""
         self._progress_at = time.monotonic()
@@ -287,9 +288,11 @@ class Archiver:
                 while await self._archive_one(is_primary, skip=failures):
                     failures = 0
                 await self._archive_inherited()
-                failures, self._error = 0, ""
+                failures = 0
+                self._error = ""
             except (ServerError, OSError) as error:
-                failures, self._error = failures + 1, str(error) or "timed out"
+                failures = failures + 1
+                self._error = str(error) or "timed out"
             await asyncio.sleep(RETRY.pause_s(max(1, failures)))
 
     async def _archive_one(self, is_primary: Callable[[], bool], skip: int) -> bool:
@@ -326,7 +329,8 @@ class Archiver:
         wal = [file for file in self.spool.files() if WAL_FILE.fullmatch(file.name)]
         for file in wal:
             self._segment_bytes = size = self._segment_bytes or file.stat().st_size
-            timeline, end = timeline_of(file.name), wal_file_offset(file.name, size) + size
+            timeline = timeline_of(file.name)
+            end = wal_file_offset(file.name, size) + size
             self._completed[timeline] = max(end, self._completed.get(timeline, 0))
         if len(wal) * self._segment_bytes > self._budget:
             self._note_gap(f"{len(wal)} WAL files exceed archive_budget, and are dropped")
@@ -381,7 +385,8 @@ class Archiver:
 
     def _inherited(self) -> dict[int, range]:
         """Return the offsets of earlier primaries' files that are not known to be archived."""
-        lineage, size = self._lineage, self._segment_bytes
+        lineage = self._lineage
+        size = self._segment_bytes
         known = self.state.by_timeline(keys.ARCHIVED)
         if lineage is None or not known or self._has_repository:
             return {}
@@ -412,7 +417,8 @@ class Archiver:
 
     async def _archive_span(self, lineage: Lineage, timeline: int, span: range) -> None:
         """A file that cannot be archived is tried again, because the former primary may return."""
-        is_complete, failures = True, 0
+        is_complete = True
+        failures = 0
         for offset in span:
             file = self._layout.wal / lineage.file_at(offset, span.step)
             if file.name not in self._copied and file.exists() and failures < REJECTIONS_MAX:
@@ -442,7 +448,8 @@ class Archiver:
             state.own[keys.KEEP_FROM] = state.keep_from = 0
             return False
         [(current, size, archived, has_failed)] = rows
-        timeline, self._segment_bytes = timeline_of(current), size
+        timeline = timeline_of(current)
+        self._segment_bytes = size
         if self._lineage is None or self._lineage.timeline != timeline:
             await run_blocking(lambda: self.spool.note_timeline(current[:8]))
             self._lineage = await run_blocking(lambda: Lineage.read(self._layout.wal, timeline))

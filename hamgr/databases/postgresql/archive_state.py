@@ -55,7 +55,8 @@ class ArchiveState:
         """The values that describe this member at present."""
         self.keep_from = 0
         """The last value of KEEP_FROM from a primary, or 0."""
-        self._layout, self._service = layout, service
+        self._layout = layout
+        self._service = service
         self._values: dict[str, int] = {}
         self._saved: dict[str, int] = {}
         self._peers: dict[str, tuple[Mapping[str, int], float]] = {}

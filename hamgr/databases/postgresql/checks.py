@@ -38,14 +38,16 @@ _OFF = ("off", "false", "no", "0")
 
 def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
     """Yield what keeps the service from running on this machine."""
-    key, settings = service.key, service.settings
+    key = service.key
+    settings = service.settings
     yield from missing_systemd([service])
     if find_spec("psycopg") is None:
         yield Diagnosis(
             key, "driver", "psycopg is not installed", "install hamgr with the extra `postgresql`"
         )
     try:
-        layout, user = find_layout(settings, ".".join(key)), pwd.getpwnam(settings.user)
+        layout = find_layout(settings, ".".join(key))
+        user = pwd.getpwnam(settings.user)
     except LayoutError as error:
         yield Diagnosis(key, error.key, error.message, error.remedy)
         return
@@ -150,7 +152,8 @@ def _diagnose_overrides(service: Service, layout: Layout) -> Iterator[Diagnosis]
 
 
 def _diagnose_data(service: Service, layout: Layout) -> Iterator[Diagnosis]:
-    data, pattern = layout.data, f"{layout.data.name}.kept-*"
+    data = layout.data
+    pattern = f"{layout.data.name}.kept-*"
 
     def warning(message: str, remedy: str) -> Diagnosis:
         return Diagnosis(service.key, "data_directory", message, remedy, is_error=False)

@@ -107,7 +107,8 @@ class IndexRebuild:
         self, files: ServerFiles, close: Callable[[tuple[str, ...]], Awaitable[None]]
     ) -> None:
         """`close` sets `RoleSettings.closed`, and returns when the server has reloaded."""
-        self._files, self._close = files, close
+        self._files = files
+        self._close = close
         self._task: asyncio.Task[None] | None = None
         self._error = ""
 
@@ -144,7 +145,8 @@ class IndexRebuild:
         """Forget a server that has stopped."""
         if self._task is not None:
             self._task.cancel()
-        self._task, self._error = None, ""
+        self._task = None
+        self._error = ""
 
     async def _run(self) -> None:
         """After the last attempt, go on looking for a repair by the operator."""

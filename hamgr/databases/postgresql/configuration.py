@@ -140,7 +140,9 @@ class ServerFiles:
 
     def repository(self) -> Repository:
         """Write pgBackRest's configuration, and return its stanza. Raises ServerError, OSError."""
-        backup, service, layout = self.settings.backup, self.service, self.layout
+        backup = self.settings.backup
+        service = self.service
+        layout = self.layout
         if backup is None:
             raise ServerError("the service has no `backup` table; add one to the configuration")
         stanza = backup.stanza_name(service.cluster, service.name)
@@ -191,7 +193,8 @@ class ServerFiles:
                     errors.append(str(refusal))
                     del accepted[name]
         names = ", ".join(f"parameters.{name}" for name in wanted if name not in accepted)
-        self._parameters, self._checked = accepted, wanted
+        self._parameters = accepted
+        self._checked = wanted
         self.parameter_error = names and f"correct {names}, which hamgr has left out: {errors[0]}"
 
     async def _try(self, parameters: Mapping[str, object]) -> None:
@@ -201,7 +204,8 @@ class ServerFiles:
 
     async def read(self, name: str, *options: str) -> str:
         """Return a parameter's value in the written files. Raises ServerError if they are wrong."""
-        program, data = self.layout.bin / "postgres", self.layout.data
+        program = self.layout.bin / "postgres"
+        data = self.layout.data
         output = await run(program, "-C", name, "-D", data, f"--config-file={self.file}", *options)
         return "".join(output.splitlines()[-1:])
 
@@ -237,7 +241,8 @@ class ServerFiles:
 
     def role_parameters(self) -> dict[str, str]:
         """Return the parameters that follow from `role`."""
-        source, name = self.role.source, replica_name(self.service.node)
+        source = self.role.source
+        name = replica_name(self.service.node)
         is_following = source in self.service.addresses
         return {
             "synchronous_standby_names": sync_replica_names(self.role.sync_replicas),
@@ -291,7 +296,9 @@ class ServerFiles:
         _update(self.file, self._main_file())
 
     def _main_file(self) -> str:
-        layout, settings, tls = self.layout, self.settings, self.settings.tls
+        layout = self.layout
+        settings = self.settings
+        tls = self.settings.tls
         preferred: dict[str, object] = {"listen_addresses": "*", "synchronous_commit": "on"}
         if tls is not None:
             preferred |= {"ssl": "on", "ssl_cert_file": tls.cert_file, "ssl_key_file": tls.key_file}
@@ -357,7 +364,8 @@ class ServerFiles:
         return name in MANAGED_PARAMETERS
 
     def _update_hba(self) -> bool:
-        settings, service = self.settings, self.service
+        settings = self.settings
+        service = self.service
         file = self.layout.config / "pg_hba.conf"
         text = file.read_text(errors=_RAW)
         lines = [_BEGIN, f"local all {settings.user} peer"]

@@ -25,7 +25,9 @@ class Handover:
 
     def __init__(self, conninfo: str, target: NodeName, others: Sequence[NodeName] | None) -> None:
         """Unless `others` is None, the target can commit only when one of them has caught up."""
-        self._session, self._target, self._others = PostgresqlSession(conninfo), target, others
+        self._session = PostgresqlSession(conninfo)
+        self._target = target
+        self._others = others
         self._obstacle = "the primary does not answer"
 
     async def prepare(self, checkpoint: Callable[[], Awaitable[None]], within_s: float) -> None:

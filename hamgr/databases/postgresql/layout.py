@@ -36,7 +36,9 @@ class LayoutError(Exception):
 
     def __init__(self, key: str, message: str, remedy: str) -> None:
         super().__init__(f"{message}; {remedy}")
-        self.key, self.message, self.remedy = key, message, remedy
+        self.key = key
+        self.message = message
+        self.remedy = remedy
 
 
 @dataclass

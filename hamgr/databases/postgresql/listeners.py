@@ -23,7 +23,9 @@ def missing(listen_addresses: str, port: int, node_addresses: Iterable[str]) -> 
     names = {name.strip(' \t"') for name in listen_addresses.split(",")}
     if "*" in names:
         names |= {"0.0.0.0", *("::" for each in node_addresses if ":" in each)}
-    wanted, listeners, own = set(), list(all_tcp_listeners(port)), os.geteuid()
+    wanted = set()
+    listeners = list(all_tcp_listeners(port))
+    own = os.geteuid()
     for name in filter(None, names):
         try:
             wanted.add(ip_address(name))

@@ -45,7 +45,8 @@ def _message(kind: bytes, body: bytes) -> bytes:
 async def _read_until_ready(reader: asyncio.StreamReader) -> str:
     while True:
         header = await reader.readexactly(5)
-        kind, length = header[:1], int.from_bytes(header[1:], "big")
+        kind = header[:1]
+        length = int.from_bytes(header[1:], "big")
         if length > _LENGTH_MAX:
             return "it cannot create a process"
         body = await reader.readexactly(length - 4)

@@ -75,7 +75,8 @@ class PeriodicWork:
         """The finished transactions, except in the database `postgres`, which hamgr polls."""
         self.offsets: dict[NodeName, int] = {}
         """The offset that each other member has reported."""
-        self._configuration, self._conninfo = configuration, local_conninfo
+        self._configuration = configuration
+        self._conninfo = local_conninfo
         # This session must see the default that clients get.
         self._session = PostgresqlSession(local_conninfo.replace(READ_WRITE, ""))
         self._password_key = b""
@@ -104,7 +105,9 @@ class PeriodicWork:
         self.logical_slots = ""
         self.forget_source()
         self.source_error = self.config_error = self.connection_error = self.reload_error = ""
-        self.pending_restart, self._password_key, self.transactions = [], b"", 0
+        self.pending_restart = []
+        self._password_key = b""
+        self.transactions = 0
         self._session.close()
 
     async def run(self, seen: PromotionObservation) -> None:
@@ -134,7 +137,8 @@ class PeriodicWork:
 
     async def _refresh_databases(self) -> None:
         """Rebuild the indexes that are still outdated, and the statistics after an upgrade."""
-        marker, is_complete = self._configuration.layout.data / ANALYZE_FILE, True
+        marker = self._configuration.layout.data / ANALYZE_FILE
+        is_complete = True
         with suppress(ServerError, OSError):
             async for session in collations.each_database(self._conninfo):
                 try:
@@ -266,7 +270,8 @@ class PeriodicWork:
         ]
 
     async def _maintain_user(self) -> None:
-        key, session = self._configuration.service.keys[0], self._session
+        key = self._configuration.service.keys[0]
+        session = self._session
         exists = await session.query(
             "SELECT rolpassword = %s AND rolcanlogin AND rolreplication AND NOT rolsuper "
             "AND rolconnlimit = -1 AND rolvaliduntil = 'infinity' "
@@ -297,7 +302,8 @@ class PeriodicWork:
         The member's own slot retains what its rewind would need: the WAL from the last checkpoint
         that another member also has. It also retains the WAL that the archive may lack.
         """
-        service, query = self._configuration.service, self._session.query
+        service = self._configuration.service
+        query = self._session.query
         others = [node for node in service.policy.members if node != service.node]
         wanted = {replica_name(node): node for node in (*others, service.node) if others}
         shared = seen.offset if seen.streaming else max(seen.flushed.values(), default=0)
@@ -341,7 +347,8 @@ class PeriodicWork:
 
     async def check_files(self) -> None:
         """Find errors in the configuration. Raises ServerError or OSError."""
-        query, configuration = self._session.query, self._configuration
+        query = self._session.query
+        configuration = self._configuration
         errors = await query(
             "SELECT coalesce(name, sourcefile) || ': ' || error FROM pg_file_settings "
             "WHERE error IS NOT NULL AND coalesce(name, '') NOT IN "
@@ -370,7 +377,8 @@ class PeriodicWork:
         [(is_on, name)] = await self._session.query(
             "SELECT current_setting('ssl')::bool, current_setting('ssl_cert_file')"
         )
-        path, end = str(self._configuration.layout.data / name), ""
+        path = str(self._configuration.layout.data / name)
+        end = ""
         if is_on:
             with suppress(SecretFileError):
                 end = min(await run_blocking(lambda: expiry_dates(path))).isoformat()
@@ -409,30 +417,37 @@ class PeriodicWork:
         is_due = is_open and time.monotonic() - self._connected_at > CONNECTION_CHECK_S
         if not (is_due or self.connection_error):
             return
-        layout, settings = self._configuration.layout, self._configuration.settings
+        layout = self._configuration.layout
+        settings = self._configuration.settings
         try:
             socket = layout.sockets / f".s.PGSQL.{settings.port}"
             refusal = await log_in(socket, settings.user, CONNECT_TIMEOUT_S)
             self.login_refusal = refusal and f"{LOGIN_REFUSED}: {refusal}"
-            self.connection_error, self._connected_at = "", time.monotonic()
+            self.connection_error = ""
+            self._connected_at = time.monotonic()
         except ServerError as error:
             self.connection_error = f"{LOGIN_FAILS}: {error}"
 
     def forget_source(self) -> None:
         """Discard the results of `check_source`, including those of a call in progress."""
-        self.copy_reason, self.source_error, self._stall = "", "", (None, 0.0)
+        self.copy_reason = ""
+        self.source_error = ""
+        self._stall = (None, 0.0)
 
     async def check_source(self, seen: PromotionObservation) -> None:
         """Find out why a replica does not stream. Raises OSError."""
-        configuration, now = self._configuration, time.monotonic()
+        configuration = self._configuration
+        now = time.monotonic()
         source = configuration.role.source
         if seen.streaming or source not in configuration.service.addresses:
             self.forget_source()
             return
         if self._stall[0] != seen.offset:
-            self._stall, self._diagnosis_at = (seen.offset, now), now + DIAGNOSIS_S
+            self._stall = (seen.offset, now)
+            self._diagnosis_at = now + DIAGNOSIS_S
             self.copy_reason = ""
-        stall, session = self._stall, PostgresqlSession(configuration.conninfo(source, "hamgr"))
+        stall = self._stall
+        session = PostgresqlSession(configuration.conninfo(source, "hamgr"))
         try:
             await session.reconnect()
             if now >= self._diagnosis_at:
@@ -447,6 +462,7 @@ class PeriodicWork:
                     "damaged"
                 )
         except ServerError as error:
-            self.copy_reason, self.source_error = "", str(error)
+            self.copy_reason = ""
+            self.source_error = str(error)
         finally:
             session.close()

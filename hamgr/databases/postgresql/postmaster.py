@@ -53,7 +53,9 @@ class Postmaster:
     """The processes of one data directory."""
 
     def __init__(self, files: ServerFiles, unit: UnitClient) -> None:
-        self._layout, self._log, self._unit = files.layout, files.log, unit
+        self._layout = files.layout
+        self._log = files.log
+        self._unit = unit
         self._cgroup = files.service.cgroup
         self._socket = files.layout.sockets / f".s.PGSQL.{files.settings.port}"
         self._option = f"--config-file={files.file}"

@@ -26,7 +26,8 @@ from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 
 log = logging.getLogger(__name__)
 
-STAGED, UNCONVERTED = "hamgr-new", "hamgr-old"
+STAGED = "hamgr-new"
+UNCONVERTED = "hamgr-old"
 _LINKS = "hamgr-links"
 """The saved links."""
 _ANCHOR = "hamgr-anchor"
@@ -49,7 +50,8 @@ async def create(layout: Layout, user: str) -> None:
 
 def save_links(layout: Layout) -> None:
     """Save the data's links beside it, for a copy after its deletion. Blocks."""
-    file, anchor = layout.sibling(_LINKS), layout.sibling(_ANCHOR)
+    file = layout.sibling(_LINKS)
+    anchor = layout.sibling(_ANCHOR)
     version = layout.data / "PG_VERSION"
     with suppress(OSError):  # A copy then treats the locations as those of another database.
         links = {link: str(path) for link, path in sorted(volumes.linked(layout.data).items())}
@@ -82,7 +84,8 @@ def plan(
     """
     _require_replaceable(layout)
     layout.for_version(source.version)
-    data, own = layout.data, _own_links(layout)
+    data = layout.data
+    own = _own_links(layout)
     locations = {link: own.get(link, path.resolve()) for link, path in source.tablespaces.items()}
     for link, path in locations.items():
         if path.is_relative_to(data):
@@ -147,7 +150,8 @@ def install(layout: Layout, keep: bool) -> None:
 
     Blocks, and raises ServerError or OSError.
     """
-    data, staging = layout.data, layout.staging
+    data = layout.data
+    staging = layout.staging
     old = dated(layout, "kept") if keep else layout.sibling("hamgr-replaced")
     _remove(old)
     version = (staging / "PG_VERSION").read_text().strip()

@@ -54,7 +54,8 @@ def rehearse(service: Service) -> Rehearsed:
     """Return what would fail. Raises OSError, and TimeoutError or TimeoutExpired."""
     name = ".".join(service.key)
     layout = find_layout(service.settings, name)
-    config, lock = layout.config / "postgresql.conf", layout.data / "postmaster.pid"
+    config = layout.config / "postgresql.conf"
+    lock = layout.data / "postmaster.pid"
     generated = layout.sockets / f"hamgr-{name}" / config.name
     # The generated file is kept up to date only while the server runs.
     if lock.exists() and generated.exists():
@@ -86,7 +87,8 @@ def _start_errors(service: Service, layout: Layout, config: Path) -> Iterator[Di
     if not (layout.data / "global/pg_control").exists():
         return  # The member has yet to get its data, or reports their loss itself.
     # The server would judge only the owner and mode of the directory of links.
-    status, user = layout.data.stat(), service.settings.user
+    status = layout.data.stat()
+    user = service.settings.user
     if status.st_uid != os.geteuid() or status.st_mode & (stat.S_IWGRP | stat.S_IRWXO):
         message = f"the server refuses {layout.data}, because other users have access to it"
         remedy = f"run `chown {user} {layout.data}` and `chmod 700 {layout.data}`"

@@ -23,7 +23,9 @@ class Repairs:
         """The status detail with the work that a rewind or copy has left."""
         self.copy_reason = ""
         """Why the data cannot be rewound."""
-        self._files, self._layout, self._archiver = files, files.layout, archiver
+        self._files = files
+        self._layout = files.layout
+        self._archiver = archiver
         self._is_staged = self._is_reserved = False
         self.lock = asyncio.Lock()
         """Held while the staging directory is changed."""
@@ -52,7 +54,8 @@ class Repairs:
             self.progress = {}
 
     async def _perform(self, action: Create | Fetch | Install | Rewind) -> None:
-        files, layout = self._files, self._layout
+        files = self._files
+        layout = self._layout
 
         def show(progress: str) -> None:
             name = "rewind_progress" if isinstance(action, Rewind) else "copy_progress"
@@ -92,7 +95,8 @@ class Repairs:
 
     def forget(self) -> None:
         """Note that the data follows a source, so that no repair is pending."""
-        self.copy_reason, self._is_staged = "", False
+        self.copy_reason = ""
+        self._is_staged = False
 
     async def discard_unfinished_copy(self) -> None:
         """Free the space of a copy that was interrupted and is no longer needed."""

@@ -42,8 +42,11 @@ async def rewind(
 
     `Layout.rewind_marker` exists afterwards unless the data is unchanged.
     """
-    layout, conninfo = files.layout, files.conninfo(action.source, "hamgr rewind")
-    data, keep_from, kept = layout.data, action.keep_from, None
+    layout = files.layout
+    conninfo = files.conninfo(action.source, "hamgr rewind")
+    data = layout.data
+    keep_from = action.keep_from
+    kept = None
     await archiver.preserve(is_rebuild=True)
     control = await ControlData.read(layout.bin, data)
     # pg_rewind would find an unreadable file only after it has made the data unusable.
@@ -136,7 +139,8 @@ def _require_space(data: Path, source: Inventory) -> None:
 
 def _keep_wal(layout: Layout, offset: int, segment_bytes: int) -> Path:
     """Copy the WAL files that may contain commits which the rewind discards. Return the copy."""
-    wal, target = layout.data / WAL, rebuild.dated(layout, "kept-wal")
+    wal = layout.data / WAL
+    target = rebuild.dated(layout, "kept-wal")
     files = list(wal.glob("*.history")) + [
         wal / name
         for name in segments.written(wal)

@@ -52,7 +52,8 @@ _LOCAL_ONLY = {"", "localhost", "127.0.0.1", "::1"}
 
 def find_errors(service: Service, old: PostgresqlSettings | None) -> Iterator[Diagnosis]:
     """Yield why the server could not start or replicate. Call this as the database's user."""
-    new, before = service.settings, old or PostgresqlSettings()
+    new = service.settings
+    before = old or PostgresqlSettings()
     layout = find_layout(new, ".".join(service.key))
     if old and any(getattr(old, key) != getattr(new, key) for key in DISCOVERED_KEYS):
         with suppress(LayoutError):  # The change may be the remedy for that.
@@ -87,8 +88,11 @@ def _prevents_replication(service: Service, name: str, value: object) -> bool:
 
 class _Server:
     def __init__(self, service: Service, layout: Layout, directory: Path) -> None:
-        self._service, self._layout, self._directory = service, layout, directory
-        self._data, self._hba = directory / "data", directory / "rules/pg_hba"
+        self._service = service
+        self._layout = layout
+        self._directory = directory
+        self._data = directory / "data"
+        self._hba = directory / "rules/pg_hba"
 
     def create(self) -> None:
         user = self._service.settings.user
@@ -117,7 +121,8 @@ class _Server:
 
     def _parameters(self) -> dict[str, object]:
         """Return the settings that the real server would have, except those that hamgr manages."""
-        layout, settings = self._layout, self._service.settings
+        layout = self._layout
+        settings = self._service.settings
         values: dict[str, object] = dict(file_parameters(layout.config / "postgresql.conf"))
         if own := settings.tls:
             values |= {"ssl": "on", "ssl_cert_file": own.cert_file, "ssl_key_file": own.key_file}
@@ -155,7 +160,8 @@ class _Server:
                 raise ServerError(f"the server needs {pages} huge pages, which are not reserved")
 
     def _start_and_connect(self) -> None:
-        directory, log = self._directory, self._directory / "log"
+        directory = self._directory
+        log = self._directory / "log"
         options: Mapping[str, object] = {
             **_ISOLATION,
             "data_directory": self._data,

@@ -111,7 +111,8 @@ class _Age:
     def seconds(self, value: object) -> float:
         """Return the time since the first of the consecutive calls with this value."""
         if value != self._value:
-            self._value, self._since = value, time.monotonic()
+            self._value = value
+            self._since = time.monotonic()
         return time.monotonic() - self._since
 
 
@@ -145,10 +146,12 @@ class PostgresServer:
         self._is_open = False
         """The postmaster has finished its start, whether or not a session can be opened."""
         self._unused: bool | None = None
-        self._receiver_age, self._recovery_age = _Age(), _Age()
+        self._receiver_age = _Age()
+        self._recovery_age = _Age()
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
-        self._end_finder, self._start_age = wal.EndFinder(layout), _Age()
+        self._end_finder = wal.EndFinder(layout)
+        self._start_age = _Age()
         self._peer_states: dict[str, State] = {}
         self._adoption_check_at = 0.0
         self._is_waiting_enabled = False
@@ -178,7 +181,8 @@ class PostgresServer:
 
     def details(self) -> dict[str, str]:
         """Return the progress of a repair, statistics, pending restarts, and background errors."""
-        periodic, files = self._periodic, self._files
+        periodic = self._periodic
+        files = self._files
         errors = (
             self._error,
             periodic.source_error,
@@ -214,7 +218,8 @@ class PostgresServer:
     async def prepare_handover(self, target: NodeName, within_s: float, leaving: bool) -> None:
         """Wait for `target` to catch up, and make a checkpoint. Raises ServerError."""
         service = self._files.service
-        policy, others = service.policy, None
+        policy = service.policy
+        others = None
         if leaving and policy.mode is CommitMode.STRICT:
             others = sorted({*policy.members} - {service.node, target, *policy.never_promote})
         # After a promotion, commits wait while a replica fetches the current WAL file twice.
@@ -271,7 +276,8 @@ class PostgresServer:
                     seen = replace(seen, activity=self._postmaster.recovery_activity(process.pid))
             except (ServerError, OSError) as error:
                 # A new copy would not help a server that does not answer.
-                seen, self._error = replace(seen, copy_reason=""), str(error)
+                seen = replace(seen, copy_reason="")
+                self._error = str(error)
                 seen = replace(seen, ignores_connections=bool(self._periodic.connection_error))
         if not is_managed:
             await self._forget_server()
@@ -300,7 +306,8 @@ class PostgresServer:
             return seen
         if self._control is None or self._control[0] != system:
             self._control = system, await ControlData.read(self._layout.bin, data)
-        control, offset = self._control[1], 0
+        control = self._control[1]
+        offset = 0
         if process is not None and process.status != "ready":
             file = self._postmaster.recovering_file(process.pid)
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
@@ -406,12 +413,15 @@ class PostgresServer:
         is_replica, wait_type, wait_event, receiver_pid, receiver = activity
         if not is_replica:
             return await self._observe_primary(seen)
-        offset, settled = int(replayed), False
+        offset = int(replayed)
+        settled = False
         pid, streaming, has_received = receiver or (0, 0, 0)
         if self._receiver_age.seconds(pid) < (STREAMING_S if has_received else SILENT_STREAMING_S):
             streaming = 0
         assert self._control is not None
-        source, end, received = self._files.role.source, None, received and int(received)
+        source = self._files.role.source
+        end = None
+        received = received and int(received)
         backlog = received - offset if received and received - offset >= BACKLOG_MIN else 0
         if not (source or receiver_pid):
             settled = wait_event == _IDLE and await self._has_replayed_all(offset, received)
@@ -642,13 +652,15 @@ class PostgresServer:
                     await self._files.read("shared_memory_size")
 
     async def _start(self, sync_replicas: SyncReplicas | None) -> None:
-        layout, files = self._layout, self._files
+        layout = self._layout
+        files = self._files
         await run_blocking(partial(tls_files.restore, layout))
         if files.disable_autostart():
             log.info("set %s/start.conf to manual, because hamgr starts the server", layout.config)
         # A restart in place can load other collations, which only the running server can compare.
         closed = () if sync_replicas is None else (EVERY_DATABASE,)
-        files.role, self._control = RoleSettings(sync_replicas=sync_replicas, closed=closed), None
+        files.role = RoleSettings(sync_replicas=sync_replicas, closed=closed)
+        self._control = None
         if sync_replicas is None:
             self._monitor.forbid_archiving()
             await self._repairs.prepare_replica()
@@ -668,7 +680,8 @@ class PostgresServer:
 
     async def _require_listeners(self, wanted: str) -> None:
         """Stop a new server that clients cannot reach, so that its start fails and is repeated."""
-        service, port = self._files.service, self._files.settings.port
+        service = self._files.service
+        port = self._files.settings.port
         missing = listeners.missing(wanted, port, service.addresses[service.node])
         if missing and self._postmaster.find():
             await self._stop(clean=False)
@@ -689,7 +702,8 @@ class PostgresServer:
         return options
 
     async def _stop(self, clean: bool) -> None:
-        layout, process = self._layout, self._postmaster.find()
+        layout = self._layout
+        process = self._postmaster.find()
 
         async def is_shut_down() -> bool:
             with suppress(ServerError):
@@ -705,7 +719,8 @@ class PostgresServer:
         else:
             await self._postmaster.stop_immediately()
         await self._forget_server()
-        self._seen, self._control = PromotionObservation(system=self._seen.system), None
+        self._seen = PromotionObservation(system=self._seen.system)
+        self._control = None
         with suppress(OSError):  # A start fails instead if the file cannot be created.
             self._mark_as_replica()
         if is_foreign:

@@ -135,7 +135,9 @@ class PostgresqlSession:
 
 async def _next_result(link: PGconn) -> PGresult | None:
     while link.is_busy():
-        loop, descriptor, is_readable = asyncio.get_running_loop(), link.socket, asyncio.Event()
+        loop = asyncio.get_running_loop()
+        descriptor = link.socket
+        is_readable = asyncio.Event()
         loop.add_reader(descriptor, is_readable.set)
         try:
             await is_readable.wait()

@@ -157,7 +157,8 @@ def validate(services: Sequence[ServiceConfig[PostgresqlSettings]], issues: Issu
         _validate_values(service, issues)
         _validate_parameters(service, issues)
         validate_limits(service, issues)
-        name, settings = "/".join(service.key), service.settings
+        name = "/".join(service.key)
+        settings = service.settings
         if settings.backup is not None:
             backup_keys.validate(settings.backup, (*service.path, "backup"), issues)
         if (other := ports.setdefault(settings.port, name)) != name:
@@ -176,7 +177,8 @@ def identity(settings: PostgresqlSettings) -> tuple[object, ...]:
 
 
 def _validate_topology(service: ServiceConfig[PostgresqlSettings], issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if not service.promotable or service.clone:
         issues.error(
             (*path, "promotable"),

@@ -31,7 +31,8 @@ async def transfer(program: Path, *arguments: object, on_progress: Callable[[str
         run(program, *arguments, "--progress", on_output=on_output, on_start=pids.append)
     )
     try:
-        before, idle = None, 0
+        before = None
+        idle = 0
         while not (await asyncio.wait([task], timeout=POLL_S))[0]:
             activity = _activity(pids[0]) if pids else None
             idle = idle + 1 if activity and activity == before else 0

@@ -19,7 +19,8 @@ WAL = "pg_wal"
 MB = 1 << 20
 RESERVE = 64 * MB
 """The space that a rewind or copy must leave free on each file system."""
-RETENTION_MIN, RETENTION_MAX = 128 * MB, 10240 * MB
+RETENTION_MIN = 128 * MB
+RETENTION_MAX = 10240 * MB
 CHECK_FILE = "pgsql_tmp.hamgr"
 """pg_basebackup, pg_rewind and pg_checksums skip files with this prefix."""
 _LISTING_TIMEOUT_S = 120.0

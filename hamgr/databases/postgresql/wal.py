@@ -125,7 +125,8 @@ async def find_end(layout: Layout, file: str) -> int | None:
     The server must have no source. Raises ServerError or OSError.
     """
     control = await ControlData.read(layout.bin, layout.data)
-    size, timeline = control.segment_bytes, int(file[:8], 16)
+    size = control.segment_bytes
+    timeline = int(file[:8], 16)
     names = _file_names(layout)
     if any(name[:8] > file[:8] for name in names) or control.location("Backup start location"):
         return None
@@ -150,7 +151,8 @@ async def _dump(layout: Layout, *arguments: object) -> tuple[bool, str]:
         output = text
 
     with suppress(ServerError):
-        program, wal = layout.bin / "pg_waldump", layout.data / "pg_wal"
+        program = layout.bin / "pg_waldump"
+        wal = layout.data / "pg_wal"
         return True, await run(program, "-p", wal, *arguments, on_output=on_output)
     if not output:
         raise ServerError("pg_waldump failed without a message")

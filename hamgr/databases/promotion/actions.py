@@ -105,7 +105,8 @@ def _monitor(member: Member, run: RunService, now: Instant) -> Result | None:
     """Check the role. A member that has just been created also learns its role this way."""
     seen = member.local.seen
     # The engine would repeat a monitor that times out, because a timeout proves no fault.
-    silent_since, silent = member.supervisor.silent_since, None
+    silent_since = member.supervisor.silent_since
+    silent = None
     # A monitor directly after a recovery would count the former server's fault again.
     is_same_server = seen.ignores_connections and not member.is_killed
     if is_same_server and silent_since is not None and now - silent_since >= run.timeout // 2:

@@ -100,7 +100,8 @@ class FlushMonitor:
     ) -> None:
         """Update `should_move`. With `has_successor`, a member whose checks pass can take over."""
         self._clock += 0 if self._now is None else min(now - self._now, _STEP_MAX)
-        self._now, clock = now, self._clock
+        self._now = now
+        clock = self._clock
         self._is_check_overdue = clock - self._checked_at >= BUSY_FACTOR * timeout
         if is_primary and not has_successor:
             self._successor_since = clock
@@ -109,9 +110,11 @@ class FlushMonitor:
         if not is_primary:
             self._is_move_unproven = clock < self._move_until
         elif self._flushed_at - self._serving_since >= timeout:
-            self._is_move_unproven, self._move_until = False, 0
+            self._is_move_unproven = False
+            self._move_until = 0
         is_busy = clock - self._device_at < timeout and self.age < BUSY_FACTOR * timeout
-        self.should_move, self._advice = False, ""
+        self.should_move = False
+        self._advice = ""
         self.has_failed = self.age >= timeout and not is_busy
         if not (is_primary and self.has_failed):
             return

@@ -69,7 +69,9 @@ class Follower:
     def data_problem(self, now: Instant) -> str | None:
         """Return why the local data must not be used or replaced without an operator, or None."""
         local = self._local
-        data, seen, expected = local.stored.data, local.seen, local.system(now)
+        data = local.stored.data
+        seen = local.seen
+        expected = local.system(now)
         if not seen.is_changed_by_rewind:
             data = local.stored.before_rewind or data
         elif data is Data.NEW:
@@ -120,7 +122,9 @@ class Follower:
 
     def request_copy(self) -> None:
         """Copy the primary at once, at an operator's request."""
-        self.reinitialize, self._failures, self._retry_at = True, 0, 0
+        self.reinitialize = True
+        self._failures = 0
+        self._retry_at = 0
 
     def observe(self, seen: PromotionObservation) -> None:
         """Withdraw the decisions that an observation or a new ballot has made obsolete."""
@@ -133,7 +137,9 @@ class Follower:
         if local.stored.data is Data.NEW and seen.is_changed_by_rewind and local.stored.sync_set:
             local.store(data=Data.REBUILDING)
         if self._ballot != local.stored.promised or (self.is_streaming and not self.reinitialize):
-            self._ballot, self._failures, self._retry_at = local.stored.promised, 0, 0
+            self._ballot = local.stored.promised
+            self._failures = 0
+            self._retry_at = 0
             self._copy_reason = self.error = None
 
     def note_exit(self) -> None:
@@ -146,7 +152,8 @@ class Follower:
 
     def rebuild(self, now: Instant) -> Action | None:
         """Return the next action that replaces or rewinds the data, or None if none is due."""
-        local, primary = self._local, self._local.upstream(now)
+        local = self._local
+        primary = self._local.upstream(now)
         source = self._rebuild_from
         if self._pending is not None and source and source.promised == local.stored.promised:
             if local.seen.running:
@@ -188,7 +195,8 @@ class Follower:
 
     def follow(self, now: Instant) -> Action | None:
         """Return the next action that connects the running server to the primary, if any."""
-        local, primary = self._local, self._local.upstream(now)
+        local = self._local
+        primary = self._local.upstream(now)
         seen = local.seen
         if local.source is not None and local.source[1] == local.stored.promised:
             if primary is not None and primary.node == local.source[0]:
@@ -262,7 +270,8 @@ class Follower:
         """Delay the next rewind or copy, and require a new diagnosis for it."""
         self._failures += 1
         self._retry_at = now + REPAIR_RETRY.pause(self._failures)
-        self._copy_reason, self.error = None, error
+        self._copy_reason = None
+        self.error = error
 
     def completed(self, action: Fetch | Rewind | Install, now: Instant) -> None:
         """Record that a step of a rebuild has succeeded."""

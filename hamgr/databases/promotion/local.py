@@ -51,7 +51,9 @@ class LocalState:
     """The state that the roles of a `Member` share."""
 
     def __init__(self, node: NodeName, policy: Policy, stored: Stored) -> None:
-        self.node, self.policy, self.stored = node, policy, stored
+        self.node = node
+        self.policy = policy
+        self.stored = stored
         self.seen = PromotionObservation()
         self.examined = False
         """Whether `seen` is an actual observation."""
@@ -106,7 +108,8 @@ class LocalState:
         self.primary_position = max(self.primary_position, report.primary_position)
         if report.promised > self.stored.promised:
             self.store(promised=report.promised)
-        offered, own = report.sync_set, self.stored.sync_set
+        offered = report.sync_set
+        own = self.stored.sync_set
         if own is None:
             # The record may be older than the promise. Its author cannot count this copy,
             # because the same report tells it of the higher ballot.
@@ -147,11 +150,13 @@ class LocalState:
 
     def observe(self, seen: PromotionObservation) -> None:
         """Record an observation. A server that stops while it is detached keeps its position."""
-        before, self.examined = self.seen, True
+        before = self.seen
+        self.examined = True
         if not seen.running or seen.streaming or seen.primary:
             self._was_stopped = not seen.running
         if not seen.running:
-            self.source, self.detached = None, False
+            self.source = None
+            self.detached = False
             self.final = self.final and (seen.system, seen.timeline) == (
                 before.system,
                 before.timeline,
@@ -282,7 +287,8 @@ class LocalState:
     @property
     def is_last_promoted(self) -> bool:
         """Whether the server is the primary that this node promoted under the promised ballot."""
-        record, position = self.stored.sync_set, self.position
+        record = self.stored.sync_set
+        position = self.position
         return (
             self.seen.primary
             and record is not None
@@ -306,7 +312,9 @@ class LocalState:
 
     @property
     def _end(self) -> Position | None:
-        stored, seen, record = self.stored, self.seen, self._record
+        stored = self.stored
+        seen = self.seen
+        record = self._record
         # Data that is being rebuilt, or has not streamed since, can lack commits that this member
         # has acknowledged. A candidate would count it as a copy of them.
         if stored.data is not Data.VALID or not record or self.is_replaced:
@@ -333,7 +341,8 @@ class LocalState:
         self, state: State, problem: str | None = None, *, is_recovering: bool = False
     ) -> PromotionReport:
         """Return this node's report."""
-        seen, stored = self.seen, self.stored
+        seen = self.seen
+        stored = self.stored
         return PromotionReport(
             node=self.node,
             state=state,

@@ -265,7 +265,8 @@ class Member:
     @property
     def is_ready_to_commit(self) -> bool:
         """Whether the server answers, and commits do not wait for a missing replica."""
-        record, manager = self.stored.sync_set, self._manager
+        record = self.stored.sync_set
+        manager = self._manager
         is_waiting = manager and (manager.is_waiting or (record and record.awaits_copy))
         return self.local.seen.ready and not is_waiting
 
@@ -295,7 +296,9 @@ class Member:
             return
         self._apply(StageEvent.SUSPEND)
         self._suspension = self._suspension or Suspension(self.local, now)
-        self._suspension.is_resuming, self._is_held, self.suspension_failure = False, True, None
+        self._suspension.is_resuming = False
+        self._is_held = True
+        self.suspension_failure = None
         self._review_suspension(now)
 
     def abort_promotion(self) -> None:
@@ -333,7 +336,8 @@ class Member:
         promised = self.stored.promised
         self._ballot = Ballot(epoch, promised.attempt + 1 if epoch == promised.epoch else 1)
         self.local.store(promised=self._ballot)
-        self.failure, self._retry_at = None, 0
+        self.failure = None
+        self._retry_at = 0
         if is_upgrade or now < self._restore_until:
             self._apply(StageEvent.BEGIN_RESTORE)
             self._restore = Restore(self.local, self._ballot, is_upgrade=is_upgrade)
@@ -364,7 +368,8 @@ class Member:
         """Replace the database with this primary's converted data. Return a refusal, or None."""
         if not self.is_serving or self.paused or self._restart or self.disk_error:
             return f"{self.local.node} is not a working primary, or is in maintenance"
-        local, record = self.local, self.stored.sync_set
+        local = self.local
+        record = self.stored.sync_set
         assert record is not None
         peers = local.peers(now)
         is_protected = election.has_successor(local.policy, record, peers)
@@ -395,13 +400,15 @@ class Member:
 
     def _take_charge(self, event: StageEvent) -> None:
         self._apply(event)
-        self._ballot, self._may_be_primary = self.stored.promised, True
+        self._ballot = self.stored.promised
+        self._may_be_primary = True
         self._manager = SyncSetManager(None)
 
     def accept_loss(self, now: Instant) -> str | None:
         """Allow this node's promotion even if commits are lost. Return a refusal, or None."""
         local = self.local
-        peers, record = local.peers(now), self.stored.sync_set
+        peers = local.peers(now)
+        record = self.stored.sync_set
         if (
             self.is_primary
             and record
@@ -489,7 +496,8 @@ class Member:
 
     def decide(self, seen: PromotionObservation, now: Instant) -> Action | None:
         """Handle an observation, and return the action to perform, if any."""
-        was_running, self._installing = self.local.seen.running, None
+        was_running = self.local.seen.running
+        self._installing = None
         if seen.adoption_problem and self.stored.data is Data.NEW and not self.is_reinitializing:
             # The server remains the operator's. It counts as stopped, so that no action fails.
             self.local.observe(
@@ -543,12 +551,14 @@ class Member:
                 self._may_be_primary = self._stop_cleanly = self.is_killed = False
                 local.observe_stopped()
             case Detach():
-                local.source, local.detached = None, True
+                local.source = None
+                local.detached = True
             case Promote() if self.is_completing_promotion:
                 self._apply(StageEvent.PROMOTED)
                 self._manager = SyncSetManager(action.sync_replicas)
                 self._promotion = None
-                self._forced_until, self._restore = 0, None
+                self._forced_until = 0
+                self._restore = None
                 self.follower = Follower(local)  # A primary's data must not be replaced later.
                 # Replicas store the history of the first report, so it must have the new branch.
                 local.seen = replace(local.seen, timeline=self.stored.history[-1].timeline)
@@ -558,11 +568,14 @@ class Member:
                 self._installing.needs_conversion = False
             case Install() if self._installing is not None:
                 self._installing.is_installed = True
-                local.seen, self._failures, self.error = PromotionObservation(), 0, None
+                local.seen = PromotionObservation()
+                self._failures = 0
+                self.error = None
             case Fetch() | Rewind() | Install():
                 self.follower.completed(action, now)
                 if not isinstance(action, Fetch):  # The copy's installation may fail again.
-                    self._failures, self.error = 0, None
+                    self._failures = 0
+                    self.error = None
 
     def _action_failed(self, action: Action | None, error: str, now: Instant) -> None:
         if isinstance(action, Convert):
@@ -587,7 +600,8 @@ class Member:
 
     def _review_suspension(self, now: Instant) -> None:
         """End a suspension that must not continue, or that the voters allow to end (rule R11)."""
-        suspension, manager = self._suspension, self._manager
+        suspension = self._suspension
+        manager = self._manager
         if suspension is not None and manager is not None:
             if obstacle := suspension.obstacle(now):
                 self._fail(obstacle)
@@ -623,7 +637,8 @@ class Member:
         return None if self.disk_error else self._act_as_replica(now)
 
     def _continue_restore(self, attempt: Restore, now: Instant) -> Action | None:
-        action, self._installing = attempt.decide(now), attempt
+        action = attempt.decide(now)
+        self._installing = attempt
         if attempt.failure:
             self._fail(attempt.failure)
         elif attempt.is_complete:
@@ -632,8 +647,11 @@ class Member:
         return action
 
     def _act_as_replica(self, now: Instant) -> Action | None:
-        local, follower, promotion = self.local, self.follower, self._promotion
-        seen, may_retry = local.seen, now >= self._retry_at
+        local = self.local
+        follower = self.follower
+        promotion = self._promotion
+        seen = local.seen
+        may_retry = now >= self._retry_at
         if promotion is None and self.flush.is_stalled and not seen.running:
             return None  # A start or a repair would hang or fail, and then count against the data.
         if promotion is None and may_retry and (action := follower.rebuild(now)):
@@ -680,7 +698,8 @@ class Member:
 
     def _maintain_sync_set(self, manager: SyncSetManager, now: Instant) -> Action | None:
         local = self.local
-        seen, record = local.seen, self.stored.sync_set
+        seen = local.seen
+        record = self.stored.sync_set
         assert record is not None
         is_found = self._stage is Stage.UNCONFIRMED and seen.primary and not seen.in_recovery
         if not ((self.is_serving or is_found) and local.position):
@@ -717,7 +736,8 @@ class Member:
 
     def _step_down(self, event: StageEvent, clean: bool) -> None:
         self._apply(event)
-        self._stop_cleanly, self._restart = clean, False
+        self._stop_cleanly = clean
+        self._restart = False
         self._suspension = self._restore = self._promotion = self._manager = None
 
     def _fail(self, reason: str) -> None:

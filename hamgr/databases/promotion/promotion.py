@@ -92,7 +92,8 @@ class Promotion:
     def _elect(self, now: Instant, forced: bool) -> Action | None:
         """Catch up with the newest data, and then store the sync set under the new ballot."""
         local = self._local
-        own, peers = local.report(State.PROMOTING), local.peers(now)
+        own = local.report(State.PROMOTING)
+        peers = local.peers(now)
         # A node that has not promised this ballot can still acknowledge the former primary's
         # commits, or store the record with which that primary commits alone.
         promised = [peer for peer in peers if peer.promised == self.ballot]
@@ -118,7 +119,8 @@ class Promotion:
         # The record says that its author has every acknowledged commit. If it were stored before
         # the catch-up, the next candidate would trust this node's shorter log.
         if evaluation.source is not None:
-            self._goal, self._progress = evaluation.source, (own.offset, now)
+            self._goal = evaluation.source
+            self._progress = (own.offset, now)
             return local.follow(evaluation.source)
         if not own.system:
             return Create()
@@ -138,7 +140,8 @@ class Promotion:
     def _next_sync_set(
         self, own: PromotionReport, promised: list[PromotionReport], peers: list[PromotionReport]
     ) -> SyncSet:
-        policy, alone = self._local.policy, (own.node,)
+        policy = self._local.policy
+        alone = (own.node,)
         previous = election.record_for(own.origin, election.newest_sync_set((own, *promised)))
         origin = previous.origin if previous else NO_BALLOT
         record = SyncSet(self.ballot, 0, own.node, own.system, alone, alone, origin)

@@ -55,7 +55,8 @@ class RecoveryMonitor:
     def note_offset(self, seen: PromotionObservation, now: Instant) -> None:
         """Take note of an observation, after `LocalState` has recorded it."""
         if self._local.final or seen.streaming or seen.primary:
-            self._has_recovered, self._highest = True, (0, now)
+            self._has_recovered = True
+            self._highest = (0, now)
         elif self._highest is None or seen.offset > self._highest[0]:
             self._highest = seen.offset, now
 
@@ -63,5 +64,6 @@ class RecoveryMonitor:
         """Record that the server is about to be started."""
         # Time spent stopped is no stall, but repeated starts must not prolong the wait.
         if self._has_recovered or not self._was_started:
-            self._highest, self._was_started = (0, now), True
+            self._highest = (0, now)
+            self._was_started = True
         self._has_recovered = False

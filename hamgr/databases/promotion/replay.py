@@ -39,7 +39,8 @@ class ReplayMeter:
         samples = self._samples
         if seen.primary or seen.settled or not seen.ready:
             samples.clear()
-            self.is_slow, self._lagging_until = False, 0
+            self.is_slow = False
+            self._lagging_until = 0
         else:
             samples.append(_Sample(now, seen))
             while len(samples) > 1 and now - samples[1].at >= WINDOW:
@@ -51,7 +52,8 @@ class ReplayMeter:
         lag = max(seen.backlog, primary_offset - seen.offset) if seen.ready else 0
         penalty = self.is_slow + lag // LAG_STEP
         if penalty >= self.penalty or now >= self._penalty_until:
-            self.penalty, self._penalty_until = penalty, now + PENALTY_HOLD
+            self.penalty = penalty
+            self._penalty_until = now + PENALTY_HOLD
 
 
 def _is_slow(before: PromotionObservation, seen: PromotionObservation, elapsed: Duration) -> bool:

@@ -70,17 +70,21 @@ class Restore:
         self.is_installed = False
         self.is_complete = False
         """The record names the restored data, unless the attempt is abandoned."""
-        self._local, self._ballot = local, ballot
+        self._local = local
+        self._ballot = ballot
         self._previous: SyncSet | None = None
         self._stopped_at: Instant | None = None
 
     def decide(self, now: Instant) -> Action | None:
         """Return the next action."""
-        local, ballot, seen = self._local, self._ballot, self._local.seen
+        local = self._local
+        ballot = self._ballot
+        seen = self._local.seen
         if seen.running:
             return Stop(clean=True)
         if self.is_installed and self._previous is not None:
-            node, old = local.node, self._previous
+            node = local.node
+            old = self._previous
             if not (seen.system and seen.timeline):
                 self.failure = seen.problem or "the restored data has disappeared"
                 return None

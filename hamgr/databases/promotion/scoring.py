@@ -30,7 +30,8 @@ def score(member: Member, now: Instant) -> Score:
 
 
 def _score_of_present_data(member: Member, now: Instant) -> Score:
-    local, state = member.local, member.state()
+    local = member.local
+    state = member.state()
     if fault := member.disk_error or local.seen.problem:
         return Score(-1, fault)
     if member.flush.should_move or (member.flush.is_stalled and state is not State.PRIMARY):
@@ -67,7 +68,8 @@ def _score_of_present_data(member: Member, now: Instant) -> Score:
 def _score_as_successor(
     member: Member, own: PromotionReport, primary: PromotionReport, now: Instant
 ) -> Score:
-    policy, lag = member.local.policy, max(0, primary.offset - own.offset)
+    policy = member.local.policy
+    lag = max(0, primary.offset - own.offset)
     if problem := member.follower.loss_problem(now):
         return Score(-1, problem)
     if own.position is None or primary.sync_set is None:

@@ -28,12 +28,14 @@ class ServerSupervisor:
     def __init__(self, local: LocalState, flush: FlushMonitor) -> None:
         self.silent_since: Instant | None = None
         """Since when the server has ignored new connections although its disk works."""
-        self._local, self._flush = local, flush
+        self._local = local
+        self._flush = flush
         self._stopping_since: Instant | None = None
 
     def watch(self, now: Instant, *, is_primary: bool) -> None:
         """Update the flush monitor and `silent_since`."""
-        local, record = self._local, self._local.stored.sync_set
+        local = self._local
+        record = self._local.stored.sync_set
         peers = local.peers(now) if is_primary else []
         self._flush.advance(
             now,

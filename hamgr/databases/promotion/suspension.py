@@ -22,7 +22,8 @@ class Suspension:
     """One period in which a primary runs without a grant, while the driver holds its clients."""
 
     def __init__(self, local: LocalState, now: Instant) -> None:
-        self._local, self._until = local, now + SUSPENSION_MAX
+        self._local = local
+        self._until = now + SUSPENSION_MAX
         self.is_resuming = False
         """Whether the node has a new grant, and waits for the voters."""
 
@@ -51,7 +52,8 @@ class Suspension:
 
     def is_confirmed(self, now: Instant) -> bool:
         """Return whether a majority knew of no higher ballot after the new grant was issued."""
-        local, record = self._local, self._local.stored.sync_set
+        local = self._local
+        record = self._local.stored.sync_set
         assert record is not None
         reports = [local.report(State.PRIMARY), *local.peers(now)]
         # Without the grant, the server would admit clients while another node is the holder.

@@ -63,7 +63,8 @@ class _Progress:
 
     def update(self, flushed: int | None, offset: int, now: Instant) -> None:
         if flushed is None:
-            self.has_caught_up, self._goal = False, None
+            self.has_caught_up = False
+            self._goal = None
             return
         if flushed > self._flushed or flushed >= offset:
             self.working_at = now

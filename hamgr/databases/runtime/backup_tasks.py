@@ -29,7 +29,8 @@ HOLD_S = 900.0
 """How long staged data is kept without any message about its task."""
 LISTED_MAX = 200
 """The number of backups or periods that fit into a reply."""
-RUNNING_MAX, REMEMBERED_MAX = 4, 32
+RUNNING_MAX = 4
+REMEMBERED_MAX = 32
 _STAGING = (TaskKind.RESTORE, TaskKind.REHEARSE, TaskKind.UPGRADE)
 _POLL_S = 0.05
 
@@ -146,7 +147,9 @@ class PromotionTasks(BackupTasks):
     ) -> None:
         """`on_change` is called after a command to the member."""
         super().__init__()
-        self._backups, self._member, self._thread = backups, member, thread
+        self._backups = backups
+        self._member = member
+        self._thread = thread
         self._on_change = on_change
 
     @property
@@ -175,7 +178,9 @@ class PromotionTasks(BackupTasks):
             raise ServerError(member.failure or "the node was not promoted; see `hamgr status`")
 
     async def _upgrade(self, task: Task, progress: Progress) -> TaskResult:
-        member, backups, run = self._member, self._backups, self._thread.run
+        member = self._member
+        backups = self._backups
+        run = self._thread.run
         with backups.staging_reserved():
             if task.kind is TaskKind.REHEARSE:
                 return await run(backups.rehearse_upgrade(task, progress))

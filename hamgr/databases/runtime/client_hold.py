@@ -35,7 +35,8 @@ def hold_script(port: int, exempt: Iterable[tuple[str, int]]) -> str:
     `exempt` has the remote address and port of established connections that continue. Raises
     ValueError for an invalid address, which comes from the unprivileged worker.
     """
-    inbound, outbound = ["tcp dport @held tcp flags syn drop"], []
+    inbound = ["tcp dport @held tcp flags syn drop"]
+    outbound = []
     for text, remote_port in exempt:
         address = ip_address(text.partition("%")[0])
         family = "ip" if address.version == 4 else "ip6"
@@ -55,7 +56,8 @@ class ClientHold:
 
     def __init__(self, port: int, nft: Callable[[str, float], Awaitable[None]]) -> None:
         """`nft` applies a script within a time in seconds, or raises OSError."""
-        self._port, self._nft = port, nft
+        self._port = port
+        self._nft = nft
         self._lock = asyncio.Lock()
         self._may_exist = True  # A previous agent may have left a hold.
         self._exists = self._admits_clients = self._is_suspending = False

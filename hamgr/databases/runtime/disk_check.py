@@ -40,7 +40,8 @@ class DiskCheck:
         while True:
             # The data of a stopped server is left alone, so that it can be replaced or unmounted.
             work = run_blocking(self.run) if is_in_use() or error else asyncio.sleep(0, "")
-            task, before = asyncio.create_task(through(work)), None
+            task = asyncio.create_task(through(work))
+            before = None
             while not (await asyncio.wait([task], timeout=CHECK_INTERVAL / SECOND))[0]:
                 writes = self.completed_writes()
                 if before is not None and writes is not None and writes > before:

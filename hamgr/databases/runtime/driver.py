@@ -174,7 +174,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         return result
 
     async def _suspend(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
-        hold, status = self._hold(service), self._statuses.get(service.key)
+        hold = self._hold(service)
+        status = self._statuses.get(service.key)
 
         async def stop_server() -> None:
             if service.key in self.services:
@@ -200,7 +201,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             return await self._act(service, effect, MONITOR_SHARE * effect.timeout / SECOND)
         if effect.action not in (ServiceAction.DEMOTE, ServiceAction.STOP):
             return await self._act(service, effect, ACTION_MAX_S)
-        unit, is_stop = self._unit(service), effect.action is ServiceAction.STOP
+        unit = self._unit(service)
+        is_stop = effect.action is ServiceAction.STOP
         timeout_s = worker_stop_time_s(effect)
         if not (is_stop or effect.planned) and members(unit.cgroup):
             timeout_s = min(timeout_s, URGENT_DEMOTE_S)
@@ -223,7 +225,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     async def _stop_without_worker(
         self, service: ServiceConfig[SettingsT], effect: RunService, cause: str
     ) -> ActionResult:
-        unit, worker = self._unit(service), self._workers.ensure(service.key)
+        unit = self._unit(service)
+        worker = self._workers.ensure(service.key)
         await worker.replace()  # If it resumed, it could start the server in its former role.
         self._statuses.pop(service.key, None)
         self._resuming.discard(service.key)
@@ -357,7 +360,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             await asyncio.sleep(until_next_period(CONFIGURE_INTERVAL_S))
 
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
-        context, name = self.context, ".".join(service.key)
+        context = self.context
+        name = ".".join(service.key)
         label = f"replication {context.cluster} {name}".encode()
         unit = self._unit(service)
         return Configure(
@@ -379,7 +383,8 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:
             return
-        before, self._statuses[key] = self._statuses.get(key), status
+        before = self._statuses.get(key)
+        self._statuses[key] = status
         for member in status.summary.members:
             if member.node == self.context.node:
                 self.report_details(key, member_details(member, status))
@@ -434,7 +439,8 @@ def member_details(member: MemberSummary, status: Status) -> ServiceDetails:
         values |= {"replication": str(member.state), "lag_bytes": member.lag}
     if status.last_flush:
         values[LAST_FLUSH] = status.last_flush
-    archive_error, warning = details.pop(ARCHIVE_ERROR, ""), details.pop(WARNING, "")
+    archive_error = details.pop(ARCHIVE_ERROR, "")
+    warning = details.pop(WARNING, "")
     return ServiceDetails(
         values={**values, **details, **member.parsed.numbers()},
         crash_times=status.crash_times,

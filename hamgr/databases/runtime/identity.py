@@ -41,7 +41,8 @@ class Identity:
         They are replaced when the secrets, the node's addresses or the calendar year change.
         Returns a version that changes with them. Raises OSError.
         """
-        node, addresses = configure.node, configure.addresses[configure.node]
+        node = configure.node
+        addresses = configure.addresses[configure.node]
         inputs = repr((*secrets, node, *addresses, datetime.now(UTC).year))
         version = hashlib.sha256(inputs.encode()).hexdigest()[:32]
         header = f"# Issued by hamgr: {version}\n".encode()  # RFC 7468, section 5.2

@@ -53,7 +53,8 @@ class NodeAssessment(NamedTuple):
 
 def assess(inspection: Inspection) -> NodeAssessment:
     """Return each difference as an obstacle if its setting is essential, or else as a change."""
-    obstacles, changes = list(inspection.obstacles), list(inspection.notes)
+    obstacles = list(inspection.obstacles)
+    changes = list(inspection.notes)
     for name, difference in _differences(inspection):
         if rule := inspection.essential.get(name):
             message = f"{name} would change{difference}, so {rule.consequence}"
@@ -65,7 +66,8 @@ def assess(inspection: Inspection) -> NodeAssessment:
 
 def _differences(inspection: Inspection) -> Iterator[tuple[str, str]]:
     for name in sorted({*inspection.running, *inspection.intended}):
-        old, new = inspection.running.get(name, ""), inspection.intended.get(name, "")
+        old = inspection.running.get(name, "")
+        new = inspection.intended.get(name, "")
         if old != new:
             yield name, "" if _SECRET.search(name) else f" from {_shown(old)} to {_shown(new)}"
 

@@ -43,7 +43,8 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
     def __init__(
         self, configure: Configure, report_type: type[ReportT], handler: "RuntimeHandler[ServerT]"
     ) -> None:
-        self._config, self._handler = configure, handler
+        self._config = configure
+        self._handler = handler
         self._server: ServerT | None = None
         self._unavailable = "this node is not in the group"
         """Why there is no `_server`."""
@@ -126,7 +127,8 @@ class BaseRuntime(ABC, Generic[ReportT, ServerT]):
         self._transport.send(Envelope(report, details))
 
     def _receive(self, envelope: Envelope[ReportT], key: bytes) -> None:
-        report, before = envelope.report, self._envelopes.get(envelope.report.node)
+        report = envelope.report
+        before = self._envelopes.get(envelope.report.node)
         self._envelopes[report.node] = envelope
         self._on_report(report, before.report if before is not None else None, key)
 

@@ -83,10 +83,12 @@ class SlotFile(Generic[T]):
     def write(self, stored: T) -> None:
         """Make `stored` durable, unless it is unchanged. Raises OSError."""
         if stored != self.stored:
-            serial, size = self._serial + 1, self._slot_bytes
+            serial = self._serial + 1
+            size = self._slot_bytes
             os.pwrite(self._file, _encode(serial, stored, size), serial % 2 * size)
             os.fdatasync(self._file)
-            self._serial, self.stored = serial, stored
+            self._serial = serial
+            self.stored = stored
 
     def close(self) -> None:
         """Close the file and release its lock."""

@@ -50,7 +50,8 @@ class ReportTransport(Generic[ReportT]):
         `deliver` receives a fresh envelope and the key that signed it. `resend` must send the
         current report, and `execute` returns the refusal of a peer's request, or "".
         """
-        node, self._deliver = configure.node, deliver
+        node = configure.node
+        self._deliver = deliver
         self._addresses: Addresses = {node: ()}
         self._keys: dict[str, bytes] = {}
         self._endpoint = Endpoint(
@@ -77,7 +78,9 @@ class ReportTransport(Generic[ReportT]):
 
     def configure(self, configure: Configure) -> None:
         """Set the peers and keys. A port that cannot be bound is no error, so a stop works."""
-        node, keys, addresses = configure.node, configure.keys, configure.addresses
+        node = configure.node
+        keys = configure.keys
+        addresses = configure.addresses
         if tuple(self._keys.values()) != keys:
             self._keys = {fingerprint(key): key for key in keys}
             self._channel.codec = DatagramCodec(configure.cluster, keys)
@@ -103,7 +106,8 @@ class ReportTransport(Generic[ReportT]):
 
     def traffic(self) -> Traffic:
         """Return what `hamgr status` needs to know about the port."""
-        dropped, peers = dict(self._endpoint.recent_drops()), self._endpoint.peers
+        dropped = dict(self._endpoint.recent_drops())
+        peers = self._endpoint.peers
         connected = tuple(filter(self._channel.is_established, peers))
         refused = (peer for peer in peers if f"{DropReason.FORMAT.value}.{peer}" in dropped)
         return Traffic(

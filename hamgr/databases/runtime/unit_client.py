@@ -30,7 +30,8 @@ class UnitClient:
     """Sends the requests that `unit_worker.UnitWorker` serves."""
 
     def __init__(self, push: Callable[[Struct], None]) -> None:
-        self._push, self._numbers = push, itertools.count()
+        self._push = push
+        self._numbers = itertools.count()
         self._answers: dict[int, asyncio.Future[str]] = {}
         self._start: asyncio.Future[str] | None = None
         self._started_at = 0.0

@@ -42,7 +42,8 @@ class UnitWorker(Worker):
         super().__init__(
             runner, name, handler, event_type=events, on_event=self._dispatch, on_lost=lost
         )
-        self._unit, self._on_status = unit, on_status
+        self._unit = unit
+        self._on_status = on_status
         self._requests: set[asyncio.Task[None]] = set()
         self._filtering = asyncio.Lock()
 

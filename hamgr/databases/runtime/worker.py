@@ -114,7 +114,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
 
     def __init__(self, configure: Configure, handler: ReplicatedHandler) -> None:
         self._file: StateFile | None = None
-        stored, disk_error = Stored(data=Data.VALID), ""
+        stored = Stored(data=Data.VALID)
+        disk_error = ""
         try:
             self._file = StateFile(Path(configure.state_file))
             stored = self._file.stored
@@ -148,7 +149,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible."""
         member = self._member
-        member.local.policy, member.paused = configure.policy, configure.paused
+        member.local.policy = configure.policy
+        member.paused = configure.paused
         super().configure(configure)
         if self._server is not None:
             self._server.configure(configure)
@@ -207,7 +209,9 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         return any(peer.node == node for peer in self._member.local.peers(time.monotonic_ns()))
 
     async def _execute(self, operation: MemberOperation) -> str:
-        member, now, refusal = self._member, time.monotonic_ns(), ""
+        member = self._member
+        now = time.monotonic_ns()
+        refusal = ""
         if self._server is None:
             return self._unavailable
         if member.paused:
@@ -321,7 +325,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
 
     async def _save_positions(self, file: PositionFile) -> None:
         """Save positions in a thread, so that a slow or failing disk does not stop a primary."""
-        local, has_failed = self._member.local, False
+        local = self._member.local
+        has_failed = False
         while True:
             try:
                 if local.reached != file.reached:
@@ -345,7 +350,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
 
     def _publish(self, periodic: bool = False) -> None:
         """Store the member's state, and then let the peers, the agent and waiters know of it."""
-        member, now = self._member, time.monotonic_ns()
+        member = self._member
+        now = time.monotonic_ns()
         try:
             if self._file is not None:
                 self._file.write(member.stored)
@@ -355,7 +361,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         report = member.report(now)
         is_changed = without_offsets(report) != self._last_published
         if is_changed:
-            self._last_published, self._changed_at = without_offsets(report), time.monotonic()
+            self._last_published = without_offsets(report)
+            self._changed_at = time.monotonic()
             self._log_changes(report)
         if is_changed or periodic:
             self._is_report_due = False
@@ -404,7 +411,8 @@ class PromotionRuntime(BaseRuntime[PromotionReport, Server]):
         self._send_report(self._member.report(time.monotonic_ns()), self._details())
 
     def _log_changes(self, report: PromotionReport) -> None:
-        name, members = self._config.name, report.sync_set.members if report.sync_set else ()
+        name = self._config.name
+        members = report.sync_set.members if report.sync_set else ()
         state, problem, logged_members = self._logged
         self._logged = report.state, report.problem, members
         if report.state != state and report.state is not State.WITNESS:

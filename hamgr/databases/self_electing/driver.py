@@ -131,7 +131,8 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
     def _on_status(self, key: ServiceKey, status: Status) -> None:
         if key not in self.services:
             return
-        before, self._statuses[key] = self._statuses.get(key), status
+        before = self._statuses.get(key)
+        self._statuses[key] = status
         self._is_starting[key] = status.is_starting
         for member in status.summary.members:
             if member.node == self.context.node:

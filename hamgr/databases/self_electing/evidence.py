@@ -46,7 +46,9 @@ class Evidence:
     def observed(self, *, is_working: bool, has_exited: bool) -> None:
         """Record the server's state. `has_exited` excludes a stop that hamgr has ordered."""
         if not is_working:
-            self.login_error, self.login_refusal, self._login_failures = "", "", 0
+            self.login_error = ""
+            self.login_refusal = ""
+            self._login_failures = 0
         if has_exited and self._has_worked:
             self._crashes.append(time.monotonic_ns())
         self._has_worked = is_working or (self._has_worked and not has_exited)
@@ -57,13 +59,17 @@ class Evidence:
         """Call the blocking `commit` until cancelled. Calls that wait do not accumulate."""
         while True:
             if not may_write():
-                self.last_flush, self._error, self.was_blocked = 0, "", False
+                self.last_flush = 0
+                self._error = ""
+                self.was_blocked = False
                 await asyncio.sleep(until_next_period(COMMIT_INTERVAL_S / 4))
                 continue
             self._committing_since = time.monotonic()
             try:
                 await run_blocking(commit)
-                self.last_flush, self._error, self.was_blocked = int(time.time()), "", False
+                self.last_flush = int(time.time())
+                self._error = ""
+                self.was_blocked = False
             except (ServerError, OSError) as error:
                 self._error = f"a test commit has failed: {error}"
                 self.was_blocked = isinstance(error, CommitBlockedError)
@@ -79,7 +85,8 @@ class Evidence:
             try:
                 refusal = await run_blocking(log_in)
                 self.login_refusal = refusal and f"{LOGIN_REFUSED}: {refusal}"
-                self.login_error, self._login_failures = "", 0
+                self.login_error = ""
+                self._login_failures = 0
             except (ServerError, OSError) as error:
                 self.login_error = f"{LOGIN_FAILS}: {error}"
                 self._login_failures += 1

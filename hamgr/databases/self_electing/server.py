@@ -273,8 +273,10 @@ class SelfElectingServer(ABC):
     async def stop(self) -> None:
         """Shut the server down, and kill it if that makes no progress (rule M26)."""
         await self._unit.wait_for_start()
-        self._exit_error, self.is_starting = "", False
-        limit_s, number = STOP_S * self.config.timing.slowness, signal.SIGTERM
+        self._exit_error = ""
+        self.is_starting = False
+        limit_s = STOP_S * self.config.timing.slowness
+        number = signal.SIGTERM
         while pid := await run_blocking(self.pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -282,7 +284,8 @@ class SelfElectingServer(ABC):
             stops = partial(self._is_stopping, pid, meter, limit_s)
             while await run_blocking(stops):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
-            limit_s, number = 1.0, signal.SIGKILL
+            limit_s = 1.0
+            number = signal.SIGKILL
 
     def _is_stopping(self, pid: int, meter: ProgressMeter, limit_s: float) -> bool:
         steps = meter.steps

@@ -65,7 +65,8 @@ def validate(
     seen: dict[object, str] = {}
     for service in services:
         settings: ServerSettings = service.settings
-        path, name = service.path, "/".join(service.key)
+        path = service.path
+        name = "/".join(service.key)
         for key in ("port", "data_directory"):
             if (other := seen.setdefault(getattr(settings, key), name)) != name:
                 issues.error((*path, key), f"is also used by {other}; choose another value")
@@ -88,7 +89,8 @@ def validate(
 
 
 def _validate_size(service: ServiceConfig[Any], issues: Issues, *, has_arbitrator: bool) -> None:
-    path, count = service.path, len(service.nodes)
+    path = service.path
+    count = len(service.nodes)
     if count > MEMBERS_MAX:
         issues.error((*path, "driver"), f"allows at most {MEMBERS_MAX} nodes; remove some")
     elif count + has_arbitrator < 3:

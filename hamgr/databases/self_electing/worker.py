@@ -99,7 +99,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
     """Runs one member."""
 
     def __init__(self, configure: Configure, handler: SelfElectingHandler) -> None:
-        file, open_error = None, None
+        file = None
+        open_error = None
         try:
             file = SlotFile(Path(configure.state_file), DataRecord(), RECORD_BYTES)
         except BlockingIOError:
@@ -136,7 +137,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and open the server if that is possible."""
-        self._member.members, self._member.paused = configure.policy.members, configure.paused
+        self._member.members = configure.policy.members
+        self._member.paused = configure.paused
         self._member.voters = configure.policy.voters
         self._member.stall.timeout = configure.policy.flush_timeout
         self._member.stall.commit_timeout = configure.policy.commit_timeout
@@ -156,12 +158,14 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             self._spawn(self._supervise_starts(server))
             self._spawn(self._check_adoption(server))
         else:
-            self._is_observed, problem = True, self._unavailable if is_member else ""
+            self._is_observed = True
+            problem = self._unavailable if is_member else ""
             self._member.observe(BootstrapObservation(phase=ServerPhase.STOPPED, problem=problem))
 
     async def act(self, run: RunService) -> Result:
         """Perform a service action. The member repairs its server, so a monitor does not fail."""
-        member, server = self._member, self._server
+        member = self._member
+        server = self._server
         if server is None:
             if run.action is ServiceAction.STOP:
                 member.wanted = False  # The server may be installed later.
@@ -218,7 +222,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             await asyncio.sleep(PROMOTION_S)
             return ""
 
-        before, task = primaries(), asyncio.create_task(request())
+        before = primaries()
+        task = asyncio.create_task(request())
         task.add_done_callback(lambda _: self._wake_waiters())
         try:
             await self._until(lambda: task.done() or primaries() - before or None)
@@ -246,7 +251,9 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             await asyncio.wait_for(self._until(lambda: condition() or None), within_s)
 
     async def _execute(self, operation: MemberOperation) -> str:
-        member, now, refusal = self._member, time.monotonic_ns(), None
+        member = self._member
+        now = time.monotonic_ns()
+        refusal = None
         if self._server is None:
             return self._unavailable
         if member.paused:
@@ -269,7 +276,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         is_idle = False
         while True:
             await self._observe(server, awaits_change=is_idle)
-            seen, must_abstain = member.report.server, None
+            seen = member.report.server
+            must_abstain = None
             if seen.phase in (*WORKING, ServerPhase.RECOVERING):
                 must_abstain = member.must_abstain(time.monotonic_ns())
             elif seen.phase is ServerPhase.OUTSIDE:
@@ -350,7 +358,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
 
         while True:
             if not is_due():
-                member.is_adoptable, self._adoption_error = False, ""
+                member.is_adoptable = False
+                self._adoption_error = ""
                 await self._until(lambda: is_due() or None)
             # A vendor's unit that starts a member's data at boot must not keep it from its group.
             assessment = NodeAssessment()
@@ -479,14 +488,16 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
         """Begin the member's next step, and let the peers, the agent and waiters know its state."""
         if not self._is_observed:
             return
-        member, now = self._member, time.monotonic_ns()
+        member = self._member
+        now = time.monotonic_ns()
         if (step := member.decide(now)) and self._server is not None:
             self._spawn(self._run_step(self._server, step))
         if member.must_interrupt and self._action is not None:
             self._action.cancel()
             self._action = None
         without_offsets = _without_offsets(member.report)
-        is_changed, self._sent = without_offsets != self._sent, without_offsets
+        is_changed = without_offsets != self._sent
+        self._sent = without_offsets
         if is_changed:
             self._changed_at = time.monotonic()
             self._log_changes()
@@ -554,7 +565,8 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             self._send_report(self._member.report, self._details())
 
     def _log_changes(self) -> None:
-        report, name = self._member.report, self._config.name
+        report = self._member.report
+        name = self._config.name
         (state, problem), self._logged = self._logged, (display_state(report), report.problem)
         if display_state(report) != state and self._server is not None:
             log.info("%s: the database is %s", name, display_state(report))
@@ -586,7 +598,9 @@ def _compare(
 
 
 def _observe(server: SelfElectingServer, wait: Callable[[], None] | None) -> BootstrapObservation:
-    began, is_outside, was_starting = time.monotonic(), False, server.is_starting
+    began = time.monotonic()
+    is_outside = False
+    was_starting = server.is_starting
     try:
         if wait is not None:
             wait()

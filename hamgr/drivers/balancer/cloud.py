@@ -43,16 +43,19 @@ class Cloud(Provider[SettingsT]):
         if setup != self.setup or time.monotonic() >= due_at:
             try:
                 self.update_settings()
-                error, delay_s = "", SETTINGS_INTERVAL_S
+                error = ""
+                delay_s = SETTINGS_INTERVAL_S
             except ProviderError as failure:
-                error, delay_s = str(failure), SETTINGS_RETRY_S
+                error = str(failure)
+                delay_s = SETTINGS_RETRY_S
             self._configured = (self.setup, time.monotonic() + delay_s, error)
         if error:
             raise ProviderError(error)
 
     def role_check(self) -> tuple[int, str] | None:
         """Return the port and path of the backends' role endpoint, or None for fixed addresses."""
-        group, backends = self.setup.group, self.settings.backends
+        group = self.setup.group
+        backends = self.settings.backends
         if group is None:
             return None
         lag = "" if backends.max_lag_bytes is None else f"?lag={backends.max_lag_bytes}"

@@ -37,7 +37,8 @@ class ConnectionHold:
 
     def __init__(self, name: str, nft: Callable[[str, float], Awaitable[None]]) -> None:
         """`nft` applies a script within a time in seconds, or raises OSError."""
-        self._table, self._nft = f"inet hamgr_drain_{crc32(name.encode()):08x}", nft
+        self._table = f"inet hamgr_drain_{crc32(name.encode()):08x}"
+        self._nft = nft
         self._watch: asyncio.Task[None] | None = None
 
     @property

@@ -172,7 +172,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
 
     async def _stop(self, service: ServiceConfig[SettingsT], effect: RunService) -> ActionResult:
         """Have the worker drain and stop the balancer. If that fails, the agent stops it."""
-        worker, setup = self._workers.ensure(service.key), self._update(service).setup
+        worker = self._workers.ensure(service.key)
+        setup = self._update(service).setup
         try:
             async with asyncio.timeout(worker_stop_time_s(effect)):
                 return ActionResult(ok=True, state=await self._act(service, effect))
@@ -187,7 +188,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
 
     async def _act(self, service: ServiceConfig[SettingsT], effect: RunService) -> ObservedState:
         """Call the worker, and its replacement if it dies. Every action can be repeated."""
-        timeout_s, is_monitor = effect.timeout / SECOND, effect.action == ServiceAction.MONITOR
+        timeout_s = effect.timeout / SECOND
+        is_monitor = effect.action == ServiceAction.MONITOR
         return await self._workers.ensure(service.key).call(
             BalancerAction(self._update(service), effect.action, timeout_s),
             ObservedState,
@@ -210,13 +212,15 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
         )
 
     async def _keep_informed(self, key: ServiceKey, worker: Worker) -> None:
-        sent, due = None, 0.0
+        sent = None
+        due = 0.0
         while True:
             update = self._update(self.services[key])
             # Each action carries an update, so a service with a monitor needs no repetitions.
             due = max(due, self._answered_at.get(key, 0.0) + REPEAT_INTERVAL_S)
             if update != sent or time.monotonic() >= due:
-                sent, due = update, time.monotonic() + REPEAT_INTERVAL_S
+                sent = update
+                due = time.monotonic() + REPEAT_INTERVAL_S
                 try:
                     await worker.call(update, type(None), UPDATE_TIMEOUT_S)
                 except WorkerError as error:
@@ -227,7 +231,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 await self.context.topology_changed(due - time.monotonic())
 
     def _update(self, service: ServiceConfig[SettingsT]) -> Update:
-        topology, group = self.context.topology(), service.backend_group
+        topology = self.context.topology()
+        group = service.backend_group
         setup = BalancerSetup(
             name=service.name,
             provider=self.provider,
@@ -457,7 +462,8 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
     settings_type = HaproxySettings
     immutable_keys = ("protocol", "socket", "backend")
     provider = "hamgr.drivers.balancer.haproxy:Haproxy"
-    program, own_key = "haproxy", "socket"
+    program = "haproxy"
+    own_key = "socket"
 
     @classmethod
     def algorithms(cls, settings: HaproxySettings) -> Sequence[Algorithm]:
@@ -530,7 +536,8 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
         self, service: ServiceConfig[HaproxySettings], within_s: float | None
     ) -> int:
         # A worker that gets the request late must not hold the connections after the move.
-        request, timeout_s = Hold(self._update(service), within_s), (within_s or 0) + HOLD_ANSWER_S
+        request = Hold(self._update(service), within_s)
+        timeout_s = (within_s or 0) + HOLD_ANSWER_S
         return await self._workers.ensure(service.key).call(request, int, timeout_s, fail_fast=True)
 
 
@@ -540,7 +547,8 @@ class NginxDriver(ProxyDriver[NginxSettings]):
     settings_type = NginxSettings
     immutable_keys = ("protocol", "upstream_file", "user")
     provider = "hamgr.drivers.balancer.nginx:Nginx"
-    program, own_key = "nginx", "upstream_file"
+    program = "nginx"
+    own_key = "upstream_file"
 
     @classmethod
     def validate(cls, services: Sequence[ServiceConfig[NginxSettings]], issues: Issues) -> None:
@@ -591,7 +599,8 @@ class AwsDriver(CloudDriver[AwsSettings]):
     settings_type = AwsSettings
     immutable_keys = ("protocol", "target_group")
     provider = "hamgr.drivers.balancer.aws:Aws"
-    library, extra = "boto3", "aws"
+    library = "boto3"
+    extra = "aws"
 
     @classmethod
     def algorithms(cls, settings: AwsSettings) -> Sequence[Algorithm]:
@@ -607,4 +616,5 @@ class GcpDriver(CloudDriver[GcpSettings]):
     settings_type = GcpSettings
     immutable_keys = ("protocol", "project", "endpoint_group")
     provider = "hamgr.drivers.balancer.gcp:Gcp"
-    library, extra = "googleapiclient", "gcp"
+    library = "googleapiclient"
+    extra = "gcp"

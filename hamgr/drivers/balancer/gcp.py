@@ -89,7 +89,8 @@ class Gcp(Cloud[GcpSettings]):
     def _begin_change(self, backend: Backend, zone: str, entry: Resource) -> Resource:
         groups = self._collection("networkEndpointGroups")
         if entry:
-            method, endpoint = groups.detachNetworkEndpoints, entry["networkEndpoint"]
+            method = groups.detachNetworkEndpoints
+            endpoint = entry["networkEndpoint"]
         else:
             instance = self.settings.instances[backend.name].partition("/")[2]
             method = groups.attachNetworkEndpoints
@@ -108,7 +109,8 @@ class Gcp(Cloud[GcpSettings]):
                 self._operations[key] = (zone, current)
 
     def _list(self, zone: str) -> dict[Endpoint, Resource]:
-        entries, token = {}, None
+        entries = {}
+        token = None
         while True:
             page = self._call(
                 self._collection("networkEndpointGroups").listNetworkEndpoints,
@@ -183,7 +185,8 @@ class Gcp(Cloud[GcpSettings]):
 
     def _collection(self, name: str) -> Any:
         if self._client is None or self._endpoint != self.settings.endpoint:
-            self._endpoint, self._collections = self.settings.endpoint, {}
+            self._endpoint = self.settings.endpoint
+            self._collections = {}
             credentials, _ = google.auth.default(scopes=[SCOPE])
             self._client = discovery.build(
                 "compute",

@@ -101,7 +101,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def render(self, pool: Pool) -> str:
         """Return the text of the generated configuration."""
-        settings, user = self.settings, self.user()
+        settings = self.settings
+        user = self.user()
         # A request has a connection in each stage. If the users' connections could take all that
         # the process has, none of their requests would reach the next stage.
         stages = len(QueueStage) + 1 if self._queue else 1
@@ -320,7 +321,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def old_processes(self) -> list[int]:
         """Return the processes from before a reload, unless the current one is unknown."""
-        current, running = self.main_process(), self.own_processes()
+        current = self.main_process()
+        running = self.own_processes()
         old = [each for each in running if each != current]
         return old if old != running else []
 
@@ -426,7 +428,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         """
         if row["check_fall"] != "1":
             return "/" in row["status"]
-        now, check = time.monotonic(), self.settings.health_check
+        now = time.monotonic()
+        check = self.settings.health_check
         joined_at = self._joined_at.setdefault(row["svname"], now)
         return now - joined_at < (2 * check.interval + check.timeout) / SECOND
 

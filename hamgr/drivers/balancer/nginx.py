@@ -61,7 +61,8 @@ class Nginx(ProxyProvider[NginxSettings]):
     """Every candidate is a server of the upstream. An inactive one is marked as down."""
 
     settings_type = NginxSettings
-    program, default_user = "nginx", "www-data"
+    program = "nginx"
+    default_user = "www-data"
     graceful_signal = signal.SIGQUIT
     has_health_checks = False
 
@@ -102,7 +103,8 @@ class Nginx(ProxyProvider[NginxSettings]):
 
     def _create_temporary_directory(self) -> None:
         """Create the directory as its owner, because the agent's unit does not permit chown."""
-        parent, user = self.directory / "temporary", self.user()
+        parent = self.directory / "temporary"
+        user = self.user()
         self.directory.chmod(0o700)
         parent.mkdir(exist_ok=True)
         parent.chmod(0o777)
@@ -115,7 +117,8 @@ class Nginx(ProxyProvider[NginxSettings]):
 
     def render(self, pool: Pool) -> str:
         """Return the main configuration, which includes the backends from another file."""
-        settings, user = self.settings, self.user()
+        settings = self.settings
+        user = self.user()
         is_module = not settings.is_http and STREAM_MODULE.exists()
         lines = [
             *([f"load_module {STREAM_MODULE};"] if is_module else []),
@@ -159,9 +162,11 @@ class Nginx(ProxyProvider[NginxSettings]):
         yield f"log_format hamgr '{fields}';"
         yield f"access_log {self._log.file} hamgr buffer=64k flush=500ms;"
         if self.settings.access_log:
-            request, duration = "", "$session_time"
+            request = ""
+            duration = "$session_time"
             if self.settings.is_http:
-                request, duration = " $request_method $uri $status", "$request_time"
+                request = " $request_method $uri $status"
+                duration = "$request_time"
             fields = f"$remote_addr{request} $bytes_sent $upstream_addr {duration}"
             yield f"log_format journal '{fields}';"
             yield "access_log syslog:server=unix:/dev/log,nohostname journal;"
@@ -175,7 +180,8 @@ class Nginx(ProxyProvider[NginxSettings]):
             yield "}"
 
     def _server_lines(self) -> Iterator[str]:
-        settings, name = self.settings, self.setup.name
+        settings = self.settings
+        name = self.setup.name
         yield f"{_listen(settings.listen)}{' ssl' if settings.cert_file else ''};"
         if settings.cert_file:
             file = self.certificate()
@@ -191,7 +197,8 @@ class Nginx(ProxyProvider[NginxSettings]):
         yield from settings.directives
 
     def _upstream(self, pool: Pool) -> str:
-        settings, name = self.settings, self.setup.name
+        settings = self.settings
+        name = self.setup.name
         lines = [f"zone hamgr-{name} 256k", _BALANCE.get(settings.algorithm, "")]
         for backend in pool:
             weight = f" weight={backend.weight}" if settings.has_weights else ""
@@ -231,7 +238,8 @@ class Nginx(ProxyProvider[NginxSettings]):
 
     def reload(self) -> None:
         """Signal the master process, and wait until its old workers accept no more connections."""
-        master, old = self.main_process(), self._workers()
+        master = self.main_process()
+        old = self._workers()
         if not master:
             raise ProviderError(f"nginx is not running, according to {self.pid_file}")
         os.kill(master, signal.SIGHUP)
@@ -298,7 +306,8 @@ class Nginx(ProxyProvider[NginxSettings]):
 
     def _write_upstream(self, text: str) -> None:
         # After an interrupted or failed reload, the file does not show what NGINX has loaded.
-        file, pending = self._upstream_file, self.directory / "reload-pending"
+        file = self._upstream_file
+        pending = self.directory / "reload-pending"
         if text == (former := read_text(file)) and not pending.exists():
             return
         pending.touch()
@@ -358,7 +367,8 @@ class _AccessLog:
             self._add(Counter(data.decode(errors="replace").splitlines()))
 
     def _add(self, lines: Counter[str]) -> None:
-        counts, seconds = Counter[str](), defaultdict[str, float](float)
+        counts = Counter[str]()
+        seconds = defaultdict[str, float](float)
         for line, count in lines.items():
             with suppress(ValueError):
                 endpoints, statuses, times = (field.split(", ") for field in line.split("|"))

@@ -37,7 +37,8 @@ def statements(directives: Iterable[str]) -> Iterator[list[str]]:
         if token in (";", "{", "}"):
             if token == ";" and arguments and not depth:
                 yield arguments
-            arguments, depth = [], depth + (token == "{") - (token == "}")
+            arguments = []
+            depth = depth + (token == "{") - (token == "}")
         elif not token.startswith("#"):
             arguments.append(token)
 

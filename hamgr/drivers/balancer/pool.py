@@ -163,7 +163,8 @@ def _is_usable_replica(
         return instance.eligible
     if instance.node not in observation.lags:
         return False
-    lag, limit = observation.lags[instance.node], backends.max_lag_bytes
+    lag = observation.lags[instance.node]
+    limit = backends.max_lag_bytes
     if lag is None:
         return None
     return limit is None or lag <= (limit if was_active else limit // 2)

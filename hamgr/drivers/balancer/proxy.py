@@ -180,7 +180,8 @@ class ProxyProvider(Provider[SettingsT]):
         Closing an idle connection fails a request that is already on its way, so responses announce
         the close first. This method runs beside the others, except in `replace_processes`.
         """
-        ports, deadline = self.settings.ports, time.monotonic() + within_s
+        ports = self.settings.ports
+        deadline = time.monotonic() + within_s
 
         def is_done() -> bool:
             return is_cancelled() or {*vips}.isdisjoint(tcp_connections(ports))
@@ -244,7 +245,8 @@ class ProxyProvider(Provider[SettingsT]):
 
         If another program has the port too, each attempt of `_reopen` would refuse clients in vain.
         """
-        host, listeners = parse_endpoint(self.settings.listen)[0], self._listeners()
+        host = parse_endpoint(self.settings.listen)[0]
+        listeners = self._listeners()
         own = re.findall(r"(?:bind|listen) ([^\s;]+)", read_text(self._loaded))
         return all(format_endpoint(*each) in own for each in listeners) and any(
             old != host and {old, host} & {"0.0.0.0", "::"} for old, _ in listeners
@@ -257,7 +259,8 @@ class ProxyProvider(Provider[SettingsT]):
             write_file(self.config_file, text.encode(), 0o644, durable=False)
             self.reload()
 
-        wanted, interim = read_text(self.config_file), copy.copy(self)
+        wanted = read_text(self.config_file)
+        interim = copy.copy(self)
         with socket.create_server(("127.0.0.1", 0)) as unused:  # HAProxy needs some listener.
             listen = format_endpoint(*unused.getsockname())
         interim.settings = replace(self.settings, listen=listen, redirect_port=0)
@@ -279,7 +282,8 @@ class ProxyProvider(Provider[SettingsT]):
         raise ProviderError(f"{self.program} is still running after SIGKILL")
 
     def _install(self, pool: Pool, activate: Callable[[], None]) -> None:
-        fingerprint, former = self.render(()), read_text(self.config_file)
+        fingerprint = self.render(())
+        former = read_text(self.config_file)
         candidate = self.config_file.with_suffix(".new")
         write_file(candidate, self.render(pool).encode(), 0o644, durable=False)
         self.test(candidate)

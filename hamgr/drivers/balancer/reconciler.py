@@ -91,7 +91,8 @@ class BalancerReconciler:
 
     def use(self, update: Update) -> None:
         """Record the agent's latest configuration and observation."""
-        self._update, self._updated_at = update, time.monotonic()
+        self._update = update
+        self._updated_at = time.monotonic()
 
     @property
     def is_started(self) -> bool:
@@ -122,7 +123,9 @@ class BalancerReconciler:
             for directory in (provider.directory.parent, provider.directory):
                 directory.mkdir(exist_ok=True)
                 directory.chmod(0o711)
-            self._pool, self._failing, self._unchecked = (), set(), set()
+            self._pool = ()
+            self._failing = set()
+            self._unchecked = set()
             self._has_failed = False
             write_file(self._file, b"[]", 0o644, durable=False)
             pool = self._desired(self._observation())
@@ -135,7 +138,8 @@ class BalancerReconciler:
         is_unmonitored = self._update.setup.paused and self.is_started
         failure = self.provider.failure() if is_unmonitored else None
         with self._lock:
-            observation, provider = self._observation(), self.provider
+            observation = self._observation()
+            provider = self.provider
             if not self.is_started or (provider.is_shared and not observation.is_quorate):
                 self._forget_states()
                 return
@@ -231,7 +235,8 @@ class BalancerReconciler:
         pool = desired_backends(settings.backends, self.provider.setup.group, observation, previous)
         if settings.has_weights:
             pool = tuple(replace(each, weight=self._weights.of(each.name)) for each in pool)
-        names, endpoints = {each.name for each in pool}, {each.endpoint for each in pool}
+        names = {each.name for each in pool}
+        endpoints = {each.endpoint for each in pool}
         removed = (
             replace(each, desired=DesiredUse.DRAIN, name=each.endpoint if is_reused else each.name)
             for each in self._pool
@@ -270,7 +275,8 @@ class BalancerReconciler:
 
     def _apply(self, pool: Pool) -> tuple[Pool, dict[str, BackendTraffic]]:
         """Apply the pool, and close the connections of the backends that are dead or overdue."""
-        now, provider = time.monotonic(), self.provider
+        now = time.monotonic()
+        provider = self.provider
         self._left_at = {
             each.endpoint: self._left_at.get(each.endpoint, now)
             for each in pool
@@ -368,7 +374,8 @@ class BalancerReconciler:
     def _report_problems(self, problems: list[str], *, has_failed: bool) -> None:
         if (problem := "; ".join(problems)) and problem != self._problem:
             log.error("%s: %s", self.provider.setup.name, problem)
-        self._problem, details = problem, self.report.details
+        self._problem = problem
+        details = self.report.details
         states = {row.name: row.state for row in details.backends}
         failing = self._request_errors.failing(details.backends, time.monotonic())
         if failing and not are_errors_from_queue(details.traffic):

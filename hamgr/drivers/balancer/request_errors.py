@@ -48,7 +48,8 @@ class RequestErrors:
 
     def _next(self, name: str, new: _Sample, now: float) -> _Sample:
         old = self._samples.get(name, new)
-        requests, errors = new.requests - old.requests, new.errors - old.errors
+        requests = new.requests - old.requests
+        errors = new.errors - old.errors
         # The bound drops while an error page is being sent.
         successes = max(new.successes, old.successes)
         has_recovered = successes - old.successes > errors

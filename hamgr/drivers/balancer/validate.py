@@ -40,7 +40,8 @@ _GENERATED_KEYS = (
 
 def check_balancer(service: Service, algorithms: Sequence[str], issues: Issues) -> bool:
     """Check the keys of all balancers, and return whether the backends can be listed."""
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if settings.algorithm not in ("", *algorithms) and not issues.rejected((*path, "protocol")):
         problem = "is not an algorithm"
         if settings.algorithm in tuple(Algorithm):
@@ -48,7 +49,8 @@ def check_balancer(service: Service, algorithms: Sequence[str], issues: Issues) 
         remedy = "write " + " or ".join(f'"{name}"' for name in algorithms)
         issues.error((*path, "algorithm"), f'"{settings.algorithm}" {problem}; {remedy}')
     errors = len(issues.errors)
-    backends, here = settings.backends, (*path, "backends")
+    backends = settings.backends
+    here = (*path, "backends")
     if bool(backends.group) == bool(backends.addresses):
         issues.error(here, 'needs either a group or addresses; write { group = "app", port = 80 }')
     elif backends.addresses:
@@ -80,7 +82,8 @@ def _endpoint(text: str, path: KeyPath, issues: Issues) -> tuple[str, int] | Non
 
 
 def _group(service: Service, group: BackendGroup, issues: Issues) -> None:
-    backends, path = service.settings.backends, (*service.path, "backends")
+    backends = service.settings.backends
+    path = (*service.path, "backends")
     if not 0 < backends.port < 65536:
         issues.error((*path, "port"), "must be the port of the group's service; write port = 8000")
     if not all(1 <= backends.ring <= len(addresses) for addresses in group.addresses.values()):
@@ -108,7 +111,8 @@ def _group(service: Service, group: BackendGroup, issues: Issues) -> None:
 
 
 def _role(service: Service, group: BackendGroup, issues: Issues) -> None:
-    backends, path = service.settings.backends, (*service.path, "backends")
+    backends = service.settings.backends
+    path = (*service.path, "backends")
     roles = [BackendRole.INSTANCES if group.clone else BackendRole.PRIMARY]
     if group.promotable:
         roles.append(BackendRole.REPLICAS)
@@ -133,7 +137,8 @@ def _role(service: Service, group: BackendGroup, issues: Issues) -> None:
 
 def check_proxy(service: Service, own_key: str, issues: Issues) -> None:
     """Check the keys of HAProxy and NGINX. `own_key` selects the user's own configuration."""
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if bool(settings.listen) == bool(getattr(settings, own_key)):
         issues.error(
             (*path, "listen"),
@@ -160,7 +165,8 @@ def check_proxy(service: Service, own_key: str, issues: Issues) -> None:
 
 
 def _listener(service: Service, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     listener = _endpoint(settings.listen, (*path, "listen"), issues)
     group = service.backend_group
     # A database listens on all addresses, including that of a local proxy.
@@ -179,7 +185,8 @@ def _listener(service: Service, issues: Issues) -> None:
 
 
 def _web_keys(service: Service, issues: Issues) -> None:
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if settings.vip_drain_time > 30 * SECOND:
         issues.error((*path, "vip_drain_timeout"), 'is too long; write at most "30s"')
     if not settings.is_http:
@@ -187,7 +194,8 @@ def _web_keys(service: Service, issues: Issues) -> None:
             if getattr(settings, key) != getattr(ProxySettings(backends=Backends()), key):
                 issues.error((*path, key), 'needs protocol = "http"; remove it')
     elif port := settings.redirect_port:
-        group, here = service.backend_group, (*path, "redirect_port")
+        group = service.backend_group
+        here = (*path, "redirect_port")
         shares_node = group and not group.addresses.keys().isdisjoint(service.nodes)
         if not settings.cert_file:
             issues.error(here, "redirects to HTTPS, which needs cert_file; add that key")
@@ -209,7 +217,8 @@ def share_port(first: ProxySettings, second: ProxySettings) -> bool:
 
 def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> None:
     """Check the keys that only HAProxy has."""
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     for key in ("queue_timeout", "queue_port"):
         if getattr(settings, key) and not settings.max_requests:
             issues.error((*path, key), "has no effect without max_requests; add that key")
@@ -239,7 +248,8 @@ def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> No
 
 def check_nginx(service: Service, issues: Issues) -> None:
     """Report the settings that a generated configuration of NGINX cannot honor."""
-    settings, path = service.settings, service.path
+    settings = service.settings
+    path = service.path
     if not (settings.listen and settings.is_http):
         return
     if not settings.retry_requests:
@@ -276,7 +286,8 @@ def _health_check(check: HealthCheck, path: KeyPath, issues: Issues) -> None:
 def check_cloud(service: Service, has_backends: bool, issues: Issues) -> None:
     """Check the keys of a cloud balancer. `has_backends` is the result of `check_balancer`."""
     settings: AwsSettings | GcpSettings = service.settings
-    path, group = service.path, service.backend_group
+    path = service.path
+    group = service.backend_group
     if service.clone:
         issues.error(
             (*path, "driver"),

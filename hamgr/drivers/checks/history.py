@@ -19,7 +19,8 @@ class CheckHistory:
 
     def reset(self) -> None:
         """Forget the state, but keep the statistics."""
-        self.state, self._latest = CheckState.PENDING, None
+        self.state = CheckState.PENDING
+        self._latest = None
         self.successes = self.failures = 0
 
     def note(self, sample: CheckSample) -> None:
@@ -37,11 +38,13 @@ class CheckHistory:
         self.note(sample)
         has_failed = self.state in (CheckState.FAILING, CheckState.RECOVERING)
         if sample.error:
-            self.successes, self.failures = 0, self.failures + 1
+            self.successes = 0
+            self.failures = self.failures + 1
             if has_failed or self.failures >= check.fall or check.shows_hang(sample):
                 self.state = CheckState.FAILING
         else:
-            self.successes, self.failures = self.successes + 1, 0
+            self.successes = self.successes + 1
+            self.failures = 0
             is_recovering = has_failed and self.successes < check.rise
             self.state = CheckState.RECOVERING if is_recovering else CheckState.PASSING
 

@@ -86,7 +86,8 @@ class CheckManager:
     ) -> None:
         """Without `instances`, the other nodes learn nothing of the results."""
         self._instances = instances
-        self._node, self._post = node, post
+        self._node = node
+        self._post = post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
         self.sampler = CheckSampler(node, runner)
         self._wanted: dict[Use, tuple[Check, bool]] = {}
@@ -240,7 +241,8 @@ class CheckManager:
 
     async def _repeat(self, use: Use, entry: _Entry) -> None:
         while True:
-            began, starts = time.monotonic(), entry.starts
+            began = time.monotonic()
+            starts = entry.starts
             if entry.check.query:
                 await self._query(use, entry)
             elif self._applies(use):
@@ -260,11 +262,14 @@ class CheckManager:
 
         A failed check stays failed across a restart, until the query shows a run.
         """
-        check, history, starts = entry.check, entry.history, entry.starts
+        check = entry.check
+        history = entry.history
+        starts = entry.starts
         database = self._databases.get(check.database_group)
         primary = self.primary_of(check.database_group) if self._applies(use) else None
         if primary != entry.primary:
-            entry.primary, entry.usable_since = primary, time.monotonic()
+            entry.primary = primary
+            entry.usable_since = time.monotonic()
         if primary is None or database is None:
             return
         sample = await self.sampler.query(check, database, primary.node)
@@ -283,7 +288,8 @@ class CheckManager:
 
         A sample that could not be taken is only displayed, because the target may well work.
         """
-        history, before = entry.history, entry.history.state
+        history = entry.history
+        before = entry.history.state
         if sample.latency_s is None:
             history.note(sample)
             return

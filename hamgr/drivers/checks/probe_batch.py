@@ -78,7 +78,8 @@ class _Batch:
                 raise OSError("this node has no address in the VIP's subnet")
             return self._ping(IcmpEcho(host), answer)
         except OSError as error:
-            answer.error, answer.is_skipped = error.strerror or str(error), True
+            answer.error = error.strerror or str(error)
+            answer.is_skipped = True
             return None
 
     def _solicit(self, packed: bytes, interface: str, answer: ProbeAnswer) -> Callable[[], None]:

@@ -77,7 +77,10 @@ class Prober:
         channel: Channel,
         network: ProbeNetwork,
     ) -> None:
-        self._node, self._sampler, self._channel, self._network = node, sampler, channel, network
+        self._node = node
+        self._sampler = sampler
+        self._channel = channel
+        self._network = network
         self.plan = plan
         """The owner replaces it when the configuration changes."""
         self.topology: Callable[[], ClusterTopology] = lambda: single_node_topology(node)
@@ -157,7 +160,8 @@ class Prober:
     async def _repeat(self, job: Job) -> None:
         target = job[0].target
         while True:
-            began, interval_s = time.monotonic(), target.interval_s
+            began = time.monotonic()
+            interval_s = target.interval_s
             try:
                 answers = await self._sample(job)
             except (WorkerError, OSError) as error:
@@ -170,7 +174,8 @@ class Prober:
             await asyncio.sleep(began + interval_s - time.monotonic())
 
     async def _sample(self, job: Job) -> list[ProbeAnswer]:
-        target, plan = job[0].target, self.plan
+        target = job[0].target
+        plan = self.plan
         if target.kind is ProbeKind.ZOOKEEPER:
             servers = sum(each.kind is ProbeKind.ZOOKEEPER for each in plan.expected.targets)
             return await self._sampler.ask(
@@ -196,7 +201,8 @@ class Prober:
         is_local = duty.target.host in self.plan.rings.get(self._node, ())
         if result.pending_samples == STALL_SAMPLES and is_local:
             self.on_stalled_server()
-        result.answer, result.at = answer, time.monotonic()
+        result.answer = answer
+        result.at = time.monotonic()
         if answer.has_failed:
             result.failures += 1
             result.failing_since = result.failing_since or began
@@ -205,7 +211,8 @@ class Prober:
             return
         if result.failures >= duty.target.fall and not answer.is_skipped:
             log.info("the probe %s passes again", duty.target.name)
-        result.failures, result.failing_since = 0, None
+        result.failures = 0
+        result.failing_since = None
         result.passed_at = None if answer.is_skipped else result.at
 
     async def _run_batch(self, job: Job) -> list[ProbeAnswer]:
@@ -251,7 +258,8 @@ class Prober:
         reached: list[tuple[NodeName, Complaint]],
     ) -> None:
         """Complain to the holder and the other observers if a VIP of a group is unreachable."""
-        placement, group = self._placements.get(name), self._groups[name]
+        placement = self._placements.get(name)
+        group = self._groups[name]
         if placement is None or placement.holder in ("", self._node):
             return
         passed = [target for target, answer in answers.items() if not answer.error]

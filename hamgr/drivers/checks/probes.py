@@ -82,10 +82,13 @@ class ProbeHandler(Handler):
     async def sample(self, request: Probe | QueryProbe) -> CheckSample:
         """Return the result and the latency of a check."""
         connections: list[socket.socket] = []
-        started, error, is_overdue = time.monotonic(), "", False
+        started = time.monotonic()
+        error = ""
+        is_overdue = False
         is_busy = False
         if isinstance(request, QueryProbe):
-            probe, target = partial(check_query, request), f"database {request.database}"
+            probe = partial(check_query, request)
+            target = f"database {request.database}"
         else:
             probe = partial(_PROBES[request.kind], request, connections.append)
             # A URL can have a key in its path or query, and errors are sent to alert receivers.
@@ -99,7 +102,8 @@ class ProbeHandler(Handler):
         except OSError as failure:
             error = failure.strerror or str(failure)
         except (ProbeError, OverdueError, ValueError) as failure:
-            error, is_overdue = str(failure), isinstance(failure, OverdueError)
+            error = str(failure)
+            is_overdue = isinstance(failure, OverdueError)
             is_busy = isinstance(failure, BusyError)
         except http.client.HTTPException as failure:  # Its text can be an echo of the request.
             error = f"invalid HTTP response ({type(failure).__name__})"
@@ -121,7 +125,9 @@ class ProbeHandler(Handler):
 def _ask_server(request: ServerQuery) -> ProbeAnswer:
     """Test that a ZooKeeper server is in a quorum."""
     ca_file, cert_file, key_file = request.tls
-    server, command, conf = ZooKeeperAddress.parse(request.target.endpoint), "srvr", b""
+    server = ZooKeeperAddress.parse(request.target.endpoint)
+    command = "srvr"
+    conf = b""
     try:
         tls = _server_context(ca_file, cert_file, key_file) if ca_file else None
         reply, _ = query(tls, server, command, SERVER_TIMEOUT_S)
@@ -135,7 +141,8 @@ def _ask_server(request: ServerQuery) -> ProbeAnswer:
         return ProbeAnswer(error=error.strerror or str(error) or "it closes the connection")
     if FORBIDDEN in reply + conf:
         return ProbeAnswer(error=f"4lw.commands.whitelist lacks {command}", is_skipped=True)
-    members, mode = membership(conf), fields.get("Mode")
+    members = membership(conf)
+    mode = fields.get("Mode")
     if members and members.own_id not in members.hosts:
         return ProbeAnswer(error="it has no vote, because a node change is unfinished")
     is_serving = mode in ("leader", "follower", "observer") or (
@@ -172,7 +179,8 @@ def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
     """Send one request. Raises ProbeError, OSError and http.client.HTTPException."""
     secret = read_secret(probe.secret_file) if probe.secret_file else ""
     url = urlsplit(probe.target.replace(SECRET_PLACE, quote(secret, "")))
-    is_tls, hostname = url.scheme == "https", url.hostname or ""
+    is_tls = url.scheme == "https"
+    hostname = url.hostname or ""
     port = url.port or (443 if is_tls else 80)
     headers = {
         "Host": probe.host or url.netloc,
@@ -215,12 +223,14 @@ def _load_context(ca_file: str, verify: bool, changed: int) -> ssl.SSLContext:
     if verify:
         return ssl.create_default_context(cafile=ca_file or None)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
 def _ping(probe: Probe, register: Register) -> None:
-    echo, deadline = IcmpEcho(probe.target), time.monotonic() + probe.timeout_s
+    echo = IcmpEcho(probe.target)
+    deadline = time.monotonic() + probe.timeout_s
     with echo.open_socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, probe.interface.encode())
         echo.send(sock)

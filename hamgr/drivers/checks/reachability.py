@@ -60,7 +60,8 @@ class Reachability:
         self._failed_on: set[NodeName] = set()
         """The holders on which the current failure was sustained."""
         self._complaints: dict[NodeName, tuple[Complaint, float]] = {}
-        self._exclusion, self._excluded_until = "", 0.0
+        self._exclusion = ""
+        self._excluded_until = 0.0
 
     def receive(self, sender: NodeName, complaint: Complaint, now: float) -> None:
         """Store another observer's complaint."""
@@ -75,8 +76,10 @@ class Reachability:
     def passed(self, targets: Collection[Target]) -> None:
         """Record that these targets have answered this node, and that all VIPs answered."""
         self._answered.update(targets)
-        self._since, self._exclusion = None, ""
-        self._alone_since, self._unreachable_host = None, ""
+        self._since = None
+        self._exclusion = ""
+        self._alone_since = None
+        self._unreachable_host = ""
         self._failed_on.clear()
 
     def failed(

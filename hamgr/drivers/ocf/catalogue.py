@@ -21,7 +21,8 @@ class AgentCatalogue:
     """The resource agents installed under one OCF_ROOT."""
 
     def __init__(self, root: Path = OCF_ROOT, timeout_s: float = TIMEOUT_S) -> None:
-        self._root, self._timeout_s = root, timeout_s
+        self._root = root
+        self._timeout_s = timeout_s
         self._cache: dict[tuple[Path, int], AgentMetadata] = {}
 
     def names(self) -> tuple[str, ...]:

@@ -53,7 +53,8 @@ def validate(services: Sequence[OcfService], issues: Issues) -> None:
     """Report the errors that can be detected without running a resource agent."""
     instances: dict[str, OcfService] = {}
     for service in services:
-        settings, path = service.settings, service.path
+        settings = service.settings
+        path = service.path
         if error := name_error(settings.agent):
             issues.error((*path, "agent"), error)
         if settings.notify and not service.promotable:
@@ -86,7 +87,8 @@ def _validate_source_address(service: OcfService, issues: Issues) -> None:
     IPsrcaddr fails to stop while the VIP is a second primary address. After a lost lease, both
     agents find their routes gone with the VIP, and report success without cleaning up.
     """
-    agent, parameters = service.settings.agent, service.settings.parameters
+    agent = service.settings.agent
+    parameters = service.settings.parameters
     if agent == "ocf:heartbeat:IPsrcaddr" or (
         agent == "ocf:heartbeat:Route" and parameters.get("source")
     ):

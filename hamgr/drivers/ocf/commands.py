@@ -104,8 +104,11 @@ class CommandHandler:
         dampen: Callable[[str, Duration], None] = lambda name, delay: None,
     ) -> None:
         """`dampen` receives the time for which a change of a local attribute must last."""
-        self._node, self._attributes = node, attributes
-        self._topology, self._agents, self._dampen = topology, agents, dampen
+        self._node = node
+        self._attributes = attributes
+        self._topology = topology
+        self._agents = agents
+        self._dampen = dampen
         self.commands: dict[str, Callable[[tuple[str, ...], str], CommandOutput]] = {
             "crm_attribute": self._with_options(ATTRIBUTE, self._crm_attribute),
             "crm_master": self._with_options(ATTRIBUTE, self._crm_master),
@@ -125,9 +128,13 @@ class CommandHandler:
         try:
             code, out, err = self.commands[name](arguments, resource)
         except options.UsageError as error:
-            code, out, err = USAGE, "", f"{error} (in hamgr's emulation of this command)"
+            code = USAGE
+            out = ""
+            err = f"{error} (in hamgr's emulation of this command)"
         except InvalidAttributeError as error:
-            code, out, err = USAGE, "", str(error)
+            code = USAGE
+            out = ""
+            err = str(error)
         return CommandOutput(code, out, f"{name}: {err}\n" if err else "")
 
     def _with_options(
@@ -192,7 +199,8 @@ class CommandHandler:
         Promotion scores last until a reboot by default. Without a node and a lifetime, the
         attribute belongs to the cluster.
         """
-        kind, lifetime = call.get("type"), call.get("lifetime")
+        kind = call.get("type")
+        lifetime = call.get("lifetime")
         node = self._named_node(call)
         if kind == "status" or (not lifetime and call.has("promotion")):
             return Lifetime.REBOOT, node
@@ -225,7 +233,8 @@ class CommandHandler:
 
         In Pacemaker, --private only keeps a value out of the CIB. Other nodes still see it.
         """
-        name, node = call.get("name"), self._named_node(call)
+        name = call.get("name")
+        node = self._named_node(call)
         if not name:
             return CommandOutput(USAGE, "", "--name is required")
         if call.has("query"):
@@ -272,7 +281,8 @@ class CommandHandler:
 
     def _crm_node(self, call: Invocation) -> CommandOutput:
         """Emulate crm_node. The last option wins, so `crm_node -l -p` prints the partition."""
-        topology, query = self._topology(), next(reversed(call.options_by_key), "")
+        topology = self._topology()
+        query = next(reversed(call.options_by_key), "")
         match query:
             case "name":
                 return CommandOutput(OK, f"{self._node}\n")
@@ -352,7 +362,8 @@ class CommandHandler:
                 "",
                 "hamgr has no CIB and supports only --query --xpath \"...//nvpair[@name='NAME']\"",
             )
-        name, online = match["name"], self._topology().online
+        name = match["name"]
+        online = self._topology().online
         nodes = self._attributes.nodes_with(name, Lifetime.REBOOT)
         if "@crmd='online'" in call.get("xpath"):
             nodes = tuple(node for node in nodes if node in online)

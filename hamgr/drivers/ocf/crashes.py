@@ -58,7 +58,8 @@ class CrashGuard:
     """Records whether each instance of a service has crashed, to keep it from being promoted."""
 
     def __init__(self, service: OcfService, attributes: Attributes) -> None:
-        self._service, self._attributes = service, attributes
+        self._service = service
+        self._attributes = attributes
 
     def record_action(
         self, node: NodeName, action: ServiceAction, ok: bool, state: ObservedState
@@ -107,7 +108,8 @@ class CrashGuard:
 
     def obstacle(self, node: NodeName, online: Collection[NodeName]) -> str:
         """Return why an instance must not be promoted, or ""."""
-        own, nodes = self._get(node), self._service.nodes
+        own = self._get(node)
+        nodes = self._service.nodes
         better = []
         if own == DataCondition.CRASHED_PRIMARY:
             better = [
@@ -134,7 +136,8 @@ class CrashGuard:
 
     def summarize(self, topology: ClusterTopology) -> Summary:
         """Describe the instances. There is an obstacle if only a crashed one could be promoted."""
-        nodes, locations = self._service.nodes, topology.locate(*self._service.key)
+        nodes = self._service.nodes
+        locations = topology.locate(*self._service.key)
         states = dict.fromkeys(topology.online, State.STOPPED)
         states |= dict.fromkeys(locations.active, State.WAITING)
         states |= dict.fromkeys(self.primaries(topology), State.PRIMARY)

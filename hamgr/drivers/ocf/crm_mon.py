@@ -48,7 +48,8 @@ def _node(topology: ClusterTopology, name: NodeName) -> str:
 
 def _resources(topology: ClusterTopology, agents: Agents) -> Iterator[str]:
     for (group, service), agent in agents.items():
-        name, locations = instance_name(group, service), topology.locate(group, service)
+        name = instance_name(group, service)
+        locations = topology.locate(group, service)
         if agent.promotable:
             yield f'    <clone id={quoted(name + "-clone")} multi_state="true" unique="false">'
         yield from _instances(name, agent, topology, locations)

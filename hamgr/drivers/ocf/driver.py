@@ -159,7 +159,8 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
     def __init__(self, context: DriverContext, *, root: Path = OCF_ROOT) -> None:
         """Create the driver. Its files are in `context.run_dir`, so no action waits for a disk."""
         super().__init__(context)
-        self._node, self._attributes = context.node, context.attributes
+        self._node = context.node
+        self._attributes = context.attributes
         self._agents: dict[ServiceKey, ResourceAgent] = {}
         self._local_states: dict[ServiceKey, ObservedState] = {}
         """The result of the last local action, which is more recent than the cluster topology."""
@@ -354,7 +355,8 @@ class OcfDriver(Driver[OcfSettings], Database[OcfSettings], ChangeTest[OcfSettin
             command = await self._call(effect, call, deadline)
             return interpret("probe", command, agent.promotable, effect.active).state
 
-        new_state, old_state = await probe(agent), await probe(old_agent)
+        new_state = await probe(agent)
+        old_state = await probe(old_agent)
         if new_state not in _RUNNING and old_state is not ObservedState.STOPPED:
             self._unmatched_parameters[instance] = agent.parameters
             return old_agent

@@ -49,7 +49,8 @@ class NotificationMarkers:
     """Records in attributes which promotions are complete and which were notified locally."""
 
     def __init__(self, node: NodeName, attributes: Attributes) -> None:
-        self._node, self._attributes = node, attributes
+        self._node = node
+        self._attributes = attributes
         self._primaries_at_start: dict[ServiceKey, tuple[NodeName, ...]] = {}
         """Primaries that each replica learned of at its start, through notify_promoted_uname."""
 
@@ -142,7 +143,9 @@ class NotificationQueue:
 
         `is_ready` returns whether the primary's attributes have arrived.
         """
-        self._deliver, self._kill, self._is_ready = deliver, kill, is_ready
+        self._deliver = deliver
+        self._kill = kill
+        self._is_ready = is_ready
         self._queues: defaultdict[ServiceKey, deque[_Notification]] = defaultdict(
             lambda: deque(maxlen=QUEUE_LENGTH_MAX)
         )

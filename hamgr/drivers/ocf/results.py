@@ -10,8 +10,10 @@ from hamgr.drivers.ocf.environment import REASON_PREFIX
 from hamgr.model.types import ObservedState
 
 OK, GENERIC, ARGS, UNIMPLEMENTED, PERM, INSTALLED, CONFIGURED, NOT_RUNNING = range(8)
-PROMOTED, FAILED_PROMOTED = 8, 9
-DEGRADED, DEGRADED_PROMOTED = 190, 191
+PROMOTED = 8
+FAILED_PROMOTED = 9
+DEGRADED = 190
+DEGRADED_PROMOTED = 191
 DESCRIPTIONS = {
     OK: "running",
     GENERIC: "failed",

@@ -16,7 +16,8 @@ from pathlib import Path
 from hamgr.drivers.ocf import shim
 from hamgr.drivers.ocf.commands import USAGE, CommandHandler, CommandOutput
 
-COMMANDS, SOCKET = "bin", "shims.sock"
+COMMANDS = "bin"
+SOCKET = "shims.sock"
 REQUEST_BYTES_MAX = 64 << 10
 REQUEST_TIMEOUT_S = 5.0
 """Time that a shim has to send its request and read the reply before it is disconnected."""
@@ -40,8 +41,10 @@ class ShimServer:
         """`unpublished` returns the attribute updates for other nodes that are not yet in
         ZooKeeper.
         """
-        self.commands, self.socket = directory / COMMANDS, directory / SOCKET
-        self._handler, self._unpublished = handler, unpublished
+        self.commands = directory / COMMANDS
+        self.socket = directory / SOCKET
+        self._handler = handler
+        self._unpublished = unpublished
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:

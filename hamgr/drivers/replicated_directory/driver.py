@@ -133,7 +133,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     'a node, or mount a file server with the driver "shared-mount"',
                 )
             for other in services[:number]:
-                name, paths = "/".join(other.key), (own.path, other.settings.path)
+                name = "/".join(other.key)
+                paths = (own.path, other.settings.path)
                 if os.path.commonpath(paths) in paths:
                     issues.error(
                         (*service.path, "path"), f"overlaps that of {name}; choose another"
@@ -249,12 +250,14 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     async def _step(self, directory: _Directory) -> float:
         """Repair, check and report once. Return the seconds until the next step."""
-        service, topology = directory.service, self.context.topology()
+        service = directory.service
+        topology = self.context.topology()
         if directory.is_configured and topology.instances(service.group) is None:
             # Do nothing while the agent is cleaning up: it knows nothing of the other nodes.
             return _STEP_S
         await self._volfiles.open()
-        volume, reports = self._volume(service), self._reports(service)
+        volume = self._volume(service)
+        reports = self._reports(service)
         request = RepairRequest(
             volume=volume,
             reports={
@@ -293,7 +296,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             answered=tuple(token for token, task in directory.markings.items() if task.done()),
         )
         value = None if request.removes else msgspec.json.encode(report).decode()
-        attributes, name = self.context.attributes, _attribute(service)
+        attributes = self.context.attributes
+        name = _attribute(service)
         if value != attributes.get(volume.node, name, Lifetime.REBOOT):
             attributes.set(volume.node, name, value, Lifetime.REBOOT)
         self._update_warning(directory)
@@ -326,7 +330,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     def _reports(self, service: Service) -> dict[NodeName, CopyReport]:
         """Return the reports of the group's other nodes that are online."""
-        reports, online = {}, self.context.topology().online
+        reports = {}
+        online = self.context.topology().online
         for node in service.nodes:
             if node != self.context.node and node in online:
                 value = self.context.attributes.get(node, _attribute(service), Lifetime.REBOOT)
@@ -336,7 +341,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         return reports
 
     def _update_warning(self, directory: _Directory) -> None:
-        service, outcome = directory.service, directory.outcome or RepairOutcome(warning=_UNCHECKED)
+        service = directory.service
+        outcome = directory.outcome or RepairOutcome(warning=_UNCHECKED)
         missing = _missing_copy(self._volume(service), directory, self._reports(service))
         directory.warning = directory.error or outcome.refusal or outcome.warning or missing
         topology = self.context.topology()
@@ -407,7 +413,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             volume = self._volume(directory.service)
             if directory.outcome and directory.outcome.copy and volume.node in volume.hosts:
                 reports = self._reports(directory.service)
-                own, now = directory.outcome.copy, int(time.time())
+                own = directory.outcome.copy
+                now = int(time.time())
                 rounds = copies.next_rounds(own, directory.rounds, reports, now)
                 is_due = rounds != directory.rounds and time.monotonic() >= round_at
                 # Store no new round while the brick is stopped. The stored times tell the others
@@ -416,7 +423,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 state = await self._check_disk(volume, rounds if is_due else None)
                 directory.has_backlog = state.has_backlog
                 if is_due and state.is_written:
-                    directory.rounds, round_at = rounds, time.monotonic() + ROUND_S
+                    directory.rounds = rounds
+                    round_at = time.monotonic() + ROUND_S
             else:
                 directory.has_backlog = False
             # Update the warning here too, because the main loop can be waiting for a stalled mount.

@@ -97,7 +97,8 @@ def _mark_file(path: Path) -> None:
 
 @contextmanager
 def _mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
-    volfile, mount = volume.run_file(f"{name}.vol"), volume.run_file(name)
+    volfile = volume.run_file(f"{name}.vol")
+    mount = volume.run_file(name)
     volfile.write_text(text)
     mount.mkdir(exist_ok=True)
     options = (f"--client-pid={_MARKING_CLIENT}", "--aux-gfid-mount", "--log-file=/dev/null")

@@ -59,15 +59,19 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
 
 def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
     """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
-    account, refusal, warning = pwd.getpwnam(volume.user), _lock_mount_point(volume.path), ""
-    own, rounds = _load(volume), _load_rounds(volume)
+    account = pwd.getpwnam(volume.user)
+    refusal = _lock_mount_point(volume.path)
+    warning = ""
+    own = _load(volume)
+    rounds = _load_rounds(volume)
     is_host = volume.node in volume.hosts
     try:
         if is_host:
             own = _prepare_copy(volume, reports, own, rounds, account.pw_uid)
     except OSError as error:
         # Only warn if the local copy fails: the node can still mount the other copies.
-        warning, is_host = f"the copy on {volume.node} does not work: {error}", False
+        warning = f"the copy on {volume.node} does not work: {error}"
+        is_host = False
     _install(volume)
     owners = copies.owners(own, volume, reports)
     for node, owner in owners.items():

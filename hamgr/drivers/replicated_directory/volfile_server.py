@@ -60,7 +60,8 @@ class VolfileServer:
         if struct.unpack_from(">3I", call, 12) != _GETSPEC:
             return b""
         # The credential, the verifier and the arguments each begin with a number and a string.
-        offset, name = 24, b""
+        offset = 24
+        name = b""
         for _ in range(3):
             (size,) = struct.unpack_from(">I", call, offset + 4)
             name = call[offset + 8 : offset + 8 + size]

@@ -17,7 +17,8 @@ from hamgr.model.types import NodeName
 COPIES = 3
 DATA = Path("/var/lib/hamgr-files")
 """It is outside the agent's state directory, which an administrator may delete to start over."""
-CLIENT, SERVER = "/usr/sbin/glusterfs", "/usr/sbin/glusterfsd"
+CLIENT = "/usr/sbin/glusterfs"
+SERVER = "/usr/sbin/glusterfsd"
 SOCKET = "volfiles"
 """The name of the socket of `volfile_server` in the driver's run directory."""
 ROUNDS = "rounds.json"

@@ -52,7 +52,10 @@ class MaintenanceMonitors:
         cancel: Callable[[int], None],
     ) -> None:
         """`run` must call `begin`, and pass the answer to `take_answer`, as for any action."""
-        self._node, self._topology, self._run, self._cancel = node, topology, run, cancel
+        self._node = node
+        self._topology = topology
+        self._run = run
+        self._cancel = cancel
         self._services: dict[ServiceKey, tuple[ServiceConfig[Any], Monitor]] = {}
         self._observations: dict[ServiceKey, _Observation] = {}
         self._actions: dict[int, RunService] = {}
@@ -137,7 +140,8 @@ class MaintenanceMonitors:
 
     def _abort(self, observation: _Observation) -> None:
         if run := observation.run:
-            observation.run, observation.due = 0, 0.0
+            observation.run = 0
+            observation.due = 0.0
             self._cancel(run)
 
     def _record(self, seen: _Observation, effect: RunService, event: ServiceAnswered) -> None:

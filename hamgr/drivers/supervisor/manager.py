@@ -110,7 +110,8 @@ class DriverManager:
         self._node = node
         self._post = post
         self._attributes = attributes
-        self._state_dir, self._run_dir = state_dir, run_dir
+        self._state_dir = state_dir
+        self._run_dir = run_dir
         self._topology: Callable[[], ClusterTopology] = partial(single_node_topology, node)
         self.keys: tuple[bytes, ...] = (os.urandom(32),)
         """The cluster keys. Until they are set, no peer can verify what the drivers sign."""
@@ -532,7 +533,8 @@ class DriverManager:
             self._steps.notice_change(event)
         elif isinstance(event, ServiceProgressed):
             self._steps.notice_progress(event)
-            service, now = (event.group, event.service), time.monotonic()
+            service = (event.group, event.service)
+            now = time.monotonic()
             if now < self._next_progress.get(service, now):
                 return
             self._next_progress[service] = now + PROGRESS_INTERVAL_S

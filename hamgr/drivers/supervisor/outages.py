@@ -21,7 +21,8 @@ class DatabaseOutages:
         topology: Callable[[], ClusterTopology],
         summary: Callable[[ServiceKey], Summary | None],
     ) -> None:
-        self._topology, self._summary = topology, summary
+        self._topology = topology
+        self._summary = summary
         self._databases: dict[ServiceKey, tuple[ServiceKey, ...]] = {}
         """The databases that each service needs. The service name "" stands for its whole group."""
         self._excused_until: dict[ServiceKey, float] = {}

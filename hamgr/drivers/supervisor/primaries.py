@@ -38,7 +38,8 @@ class PrimaryRestarts:
 
     def __init__(self, checks: CheckManager, post: Post) -> None:
         """`checks` supplies the state of the primaries and of the local services."""
-        self._checks, self._post = checks, post
+        self._checks = checks
+        self._post = post
         self._databases: dict[ServiceKey, GroupName] = {}
         self._started_with: dict[tuple[ServiceKey, GroupName], PrimaryRun] = {}
         self._task = PeriodicTask(POLL_S, self.compare)

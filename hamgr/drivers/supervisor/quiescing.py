@@ -62,7 +62,10 @@ class Quiescing:
         driver_of: Callable[[ServiceKey], Driver[Any] | None],
         post: Post,
     ) -> None:
-        self._node, self._topology, self._driver_of, self._post = node, topology, driver_of, post
+        self._node = node
+        self._topology = topology
+        self._driver_of = driver_of
+        self._post = post
         self._services: list[ServiceConfig[Any]] = []
         self.call_peer: Callable[[NodeName, Order], Awaitable[str]] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -109,7 +112,8 @@ class Quiescing:
         is_restarting: Callable[[], bool],
     ) -> None:
         """Pause a group's poolers while its primary restarts. Raises the errors of `begin`."""
-        poolers, has_begun = self._participants(group, is_pooled=True), False
+        poolers = self._participants(group, is_pooled=True)
+        has_begun = False
 
         async def resume() -> None:
             if has_begun:
@@ -186,7 +190,8 @@ class Quiescing:
         that the move of the VIP then ends.
         """
         limit_s = max((each.group.timeout for each in poolers), default=0) / SECOND
-        deadline, within_s = time.monotonic() + limit_s, min(FIRST_ATTEMPT_S, limit_s)
+        deadline = time.monotonic() + limit_s
+        within_s = min(FIRST_ATTEMPT_S, limit_s)
         while obstacles := await self._order(poolers, within_s):
             if deadline - time.monotonic() < BETWEEN_ATTEMPTS_S + FIRST_ATTEMPT_S:
                 break

@@ -25,7 +25,8 @@ async def prolong(
             return [pid for file in files for pid in members(str(file.parent))]
         return []
 
-    meter, period_s = ProgressMeter(processes), limit / SECOND / 2
+    meter = ProgressMeter(processes)
+    period_s = limit / SECOND / 2
     for _ in range(2 * (PATIENCE - 1)):
         meter.reset()
         end = asyncio.get_running_loop().time() + period_s

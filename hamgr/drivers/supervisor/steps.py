@@ -36,7 +36,9 @@ class ActionSteps:
         finish: Callable[[ServiceAnswered], None],
     ) -> None:
         """`run_driver` begins the driver's part of an action, and `finish` reports the whole."""
-        self._checks, self._run_driver, self._finish = checks, run_driver, finish
+        self._checks = checks
+        self._run_driver = run_driver
+        self._finish = finish
         self._draining = draining
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._answers: dict[int, asyncio.Future[ServiceAnswered]] = {}

@@ -25,10 +25,12 @@ from hamgr.model.types import SECOND
 
 log = logging.getLogger(__name__)
 
-SYSTEMD, MANAGER_PATH = "org.freedesktop.systemd1", "/org/freedesktop/systemd1"
+SYSTEMD = "org.freedesktop.systemd1"
+MANAGER_PATH = "/org/freedesktop/systemd1"
 MANAGER = "org.freedesktop.systemd1.Manager"
 PROPERTIES = "org.freedesktop.DBus.Properties"
-DAEMON, DAEMON_PATH = "org.freedesktop.DBus", "/org/freedesktop/DBus"
+DAEMON = "org.freedesktop.DBus"
+DAEMON_PATH = "/org/freedesktop/DBus"
 RETRY = RetryPolicy(SECOND // 20, SECOND)
 """Bounds of the reconnection delay, which doubles after each failed attempt."""
 CONNECT_TIMEOUT_S = 5.0
@@ -69,11 +71,14 @@ class Bus:
             or os.environ.get("DBUS_SYSTEM_BUS_ADDRESS")
             or "unix:path=/run/dbus/system_bus_socket"
         )
-        self._on_signal, self._on_connect, self._on_lost = on_signal, on_connect, on_lost
+        self._on_signal = on_signal
+        self._on_connect = on_connect
+        self._on_lost = on_lost
         self._bus: MessageBus | None = None
         self._task: asyncio.Task[None] | None = None
         self._attempted = asyncio.Event()
-        self._ready, self._systemd_on_bus = asyncio.Event(), asyncio.Event()
+        self._ready = asyncio.Event()
+        self._systemd_on_bus = asyncio.Event()
         self._close_reason = ""
         """The reason to report when the current connection ends."""
         self.error = ""
@@ -241,7 +246,8 @@ class Bus:
             log.warning("cannot reach systemd: %s; retrying in the background", error_text)
         elif self.error and not error_text:
             log.info("systemd is reachable again")
-        self.error, self.absent = error_text, absent
+        self.error = error_text
+        self.absent = absent
         self._attempted.set()
 
     def _describe(self, error: Exception) -> str:

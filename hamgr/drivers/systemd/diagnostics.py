@@ -127,7 +127,8 @@ def rehearse_unit(service: ServiceKey, key: str, unit: str) -> Rehearsed:
     if not (text := _systemctl("show", f"--property={_REHEARSED}", "--", unit)):
         raise TimeoutError("systemd does not answer")
     values = dict(line.partition("=")[::2] for line in text.splitlines())
-    file, errors = values["FragmentPath"], []
+    file = values["FragmentPath"]
+    errors = []
     if values["LoadState"] != "loaded" or not os.path.exists(file):
         errors.append(
             f"{unit} has no valid unit file; install it, and run `systemctl daemon-reload`"
@@ -147,7 +148,8 @@ def rehearse_unit(service: ServiceKey, key: str, unit: str) -> Rehearsed:
     files += (path for argv in commands for path in argv[:2] if path.startswith("/"))
     for triggered in values.get("Triggers", "").split():
         other = rehearse_unit(service, key, triggered)
-        found, files = [*found, *other.start], [*files, *other.files]
+        found = [*found, *other.start]
+        files = [*files, *other.files]
     return Rehearsed(start=found, files=files)
 
 

@@ -80,7 +80,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         """Report invalid unit names, and units that two services use on the same node."""
         users: dict[str, list[SystemdService]] = {}
         for service in services:
-            unit, path = service.settings.unit, (*service.path, "unit")
+            unit = service.settings.unit
+            path = (*service.path, "unit")
             if not _UNIT_NAME.fullmatch(unit):
                 issues.error(
                     path,
@@ -156,7 +157,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
         self._installation = InstallationWatch(self._installation_error, self.report_score)
         self._client: SystemdClient | None = None
         self._releases: set[asyncio.Task[None]] = set()
-        self._watch_lock, self._removal_lock = asyncio.Lock(), asyncio.Lock()
+        self._watch_lock = asyncio.Lock()
+        self._removal_lock = asyncio.Lock()
         self._runtime_dir = directory.parent
         self._cgroup_root: str | None = None
         """The control group that contains all units, or None if it is unknown."""
@@ -414,7 +416,8 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
             unit.starts_instances = await self._systemd.get(unit.path, SOCKET_INTERFACE, "Accept")
         # A timer whose file has been removed no longer names the unit that it has started.
         names = await self._systemd.get(unit.path, UNIT_INTERFACE, "Triggers")
-        triggered, running = [], []
+        triggered = []
+        running = []
         for name in names or [each.name for each in unit.triggered]:
             if name not in self._units:
                 status = await self._systemd.status(name)
@@ -484,9 +487,11 @@ class SystemdDriver(AsyncDriver[SystemdSettings], ChangeTest[SystemdSettings]):
 
     async def _on_connect(self) -> None:
         for unit in self._units.values():
-            unit.path, unit.missed_signals = "", True
+            unit.path = ""
+            unit.missed_signals = True
         try:
-            self._cgroup_root, self._cgroup_error = cgroup.systemd_root(self._runtime_dir), ""
+            self._cgroup_root = cgroup.systemd_root(self._runtime_dir)
+            self._cgroup_error = ""
         except OSError as error:
             self._cgroup_root = None
             self._cgroup_error = f"cannot locate the control groups of systemd units: {error}"

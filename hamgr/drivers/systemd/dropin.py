@@ -27,7 +27,8 @@ from hamgr.deadman import MARKS
 log = logging.getLogger(__name__)
 
 DIRECTORY = Path("/run/systemd/system")
-FILE, TRIGGERED_FILE = "50-hamgr.conf", "50-hamgr-triggered.conf"
+FILE = "50-hamgr.conf"
+TRIGGERED_FILE = "50-hamgr-triggered.conf"
 
 
 class DropIns:
@@ -35,7 +36,9 @@ class DropIns:
 
     def __init__(self, directory: Path, file: str = FILE, marks_directory: str = MARKS) -> None:
         """`directory` is systemd's runtime unit directory, and `file` FILE or TRIGGERED_FILE."""
-        self._directory, self.file, self._marks = directory, file, marks_directory
+        self._directory = directory
+        self.file = file
+        self._marks = marks_directory
         self.has_changed = False
         """Whether a file that systemd may have loaded was replaced, as after an upgrade."""
 
@@ -46,7 +49,8 @@ class DropIns:
     def install(self, unit: str) -> bool:
         """Write a unit's drop-in unless it is up to date. Return False if writing failed."""
         mark = marks.assign(unit, self._marks) if unit.endswith(".service") else 0
-        path, text = self.path(unit), _text(unit, self.file, mark)
+        path = self.path(unit)
+        text = _text(unit, self.file, mark)
         try:
             if not path.exists() or path.read_text() != text:
                 self.has_changed |= path.exists()

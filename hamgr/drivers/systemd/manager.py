@@ -73,7 +73,8 @@ class SystemdClient:
         `on_connect` runs on each new connection, which has no subscriptions yet.
         """
         self.bus = Bus(address, self._on_signal, self._set_up, self._on_lost)
-        self._on_properties, self._on_connect = on_properties, on_connect
+        self._on_properties = on_properties
+        self._on_connect = on_connect
         self._waiting = 0
         self._jobs: dict[str, asyncio.Future[str]] = {}
 

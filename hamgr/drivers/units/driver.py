@@ -71,7 +71,8 @@ class UnitDriver(AsyncDriver[SettingsT], ChangeTest[SettingsT]):
     def _define_unit(self, service: ServiceConfig[SettingsT]) -> Unit | None:
         if (profile := self.profile(service.settings)) is None:
             return None
-        name, mount = unit_name(service.key), self._mount
+        name = unit_name(service.key)
+        mount = self._mount
         return Unit(
             name=name,
             profile=profile,

@@ -127,7 +127,8 @@ def _command(argv: Sequence[str]) -> Variant:
 
 
 def _properties(unit: Unit, permit: Path) -> dict[str, Variant]:
-    profile, limits = unit.profile, unit.profile.limits
+    profile = unit.profile
+    limits = unit.profile.limits
     values: dict[str, tuple[str, object]] = {
         "Description": ("s", f"{unit.kind.capitalize()} managed by hamgr"),
         "Asserts": ("a(sbbs)", [("AssertPathExists", False, False, str(permit))]),

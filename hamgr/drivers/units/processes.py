@@ -50,7 +50,8 @@ def is_dying(pid: int) -> bool:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return False  # It may have forked before it ended, so the caller must look again.
-    flags, pending = int(fields[6]), int(fields[28])
+    flags = int(fields[6])
+    pending = int(fields[28])
     return bool(flags & _PF_EXITING or pending & 1 << signal.SIGKILL - 1)
 
 

@@ -269,7 +269,8 @@ class Draft:
         return False
 
     def _declare_if_evicted(self, node: NodeName) -> bool:
-        view, member = self.view, self.view.members.get(node)
+        view = self.view
+        member = self.view.members.get(node)
         if node == view.node or member is None or member.record.state not in LIVE_STATES:
             return False
         heartbeat = self.heartbeat_of(node)

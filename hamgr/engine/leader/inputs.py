@@ -156,7 +156,8 @@ def is_partitioned(
     not learn that `node` is ready, or `node` would not learn of the stop (protocol rule 12).
     """
     for observer, peer in ((node, holder), (holder, node)):
-        heartbeat, member = heartbeat_of(observer), view.members.get(peer)
+        heartbeat = heartbeat_of(observer)
+        member = view.members.get(peer)
         if (
             heartbeat is not None
             and member is not None
@@ -209,7 +210,8 @@ def effective_plan(
         return None
     groups = dict(plan.groups)
     for name, group in plan.groups.items():
-        holder, successor = group.holder, group.successor
+        holder = group.holder
+        successor = group.successor
         heartbeat = heartbeat_of(successor.node) if successor is not None else None
         if successor is None or heartbeat is None:
             continue
@@ -388,7 +390,8 @@ class Placer:
         These are the target nodes of requested moves, and since when each node has been eligible
         for each group (for failback delays).
         """
-        self.requested, self.eligible_since = requested, eligible_since
+        self.requested = requested
+        self.eligible_since = eligible_since
         self._placement = self._move_decisions = None
 
     def _decide(self, explain: Collection[GroupName]) -> PlacementResult:
@@ -491,7 +494,8 @@ class Placer:
 
     def _immovable(self, spec: GroupSpec, group: GroupPlan) -> Immovable | None:
         """Return why the group cannot be moved, so that other groups must adapt to it, or None."""
-        cluster, holder = self._view.spec, group.holder
+        cluster = self._view.spec
+        holder = group.holder
         heartbeat = self._heartbeat_of(holder.node) if holder is not None else None
         report = heartbeat.report(spec.name) if heartbeat is not None else None
         if (
@@ -522,9 +526,11 @@ class Placer:
     def _up(self, spec: GroupSpec, group: GroupPlan) -> tuple[NodeName, ...]:
         """Return the nodes on which the group has fully started under its current assignment."""
         if spec.clone:
-            nodes, epoch = spec.nodes, 0
+            nodes = spec.nodes
+            epoch = 0
         elif group.holder is not None:
-            nodes, epoch = (group.holder.node,), group.holder.epoch
+            nodes = (group.holder.node,)
+            epoch = group.holder.epoch
         else:
             return ()
         up = []

@@ -184,7 +184,8 @@ class Leadership:
             return self._planned(pending)
         leader = self._view.leader
         if pending.purpose is _Purpose.ACQUIRE and leader is not None:
-            self._led_since, self._unplaced_since = now, {}
+            self._led_since = now
+            self._unplaced_since = {}
             self._elected_at.append(now)
             return [Log(reason=Code.ELECTED(term=leader.term, cause=pending.lines[0]))]
         return []
@@ -287,7 +288,8 @@ class Leadership:
         if now < due:
             self._wake = due
             return []
-        view, leader = self._view, self._view.leader
+        view = self._view
+        leader = self._view.leader
         record = rec.Leader(
             term=(leader.term if leader is not None else 0) + 1,
             node=view.node,
@@ -307,7 +309,8 @@ class Leadership:
 
     def _preceding_voters(self, now: Instant) -> int:
         """Count the reachable voters with a lease that precede this node in the voter list."""
-        node, names = self._view.node, self._view.voters.names
+        node = self._view.node
+        names = self._view.voters.names
         before = names[: names.index(node)] if node in names else names
         heartbeats = [self._view.detector.last_heartbeat(name, now) for name in before]
         return sum(
@@ -481,7 +484,8 @@ class Leadership:
         return self._write_plan(plan, (*extra, *answers), tuple(draft.lines))
 
     def _prune_requests(self) -> list[Effect]:
-        requests, operations = list[str](), list[str]()
+        requests = list[str]()
+        operations = list[str]()
         for name, (request, _) in sorted(self._view.requests.items()):
             if request.state != RequestState.OPEN:
                 (requests if request.operation is None else operations).append(name)

@@ -26,7 +26,8 @@ def admit(draft: Draft, request: Request) -> None:
 def cancel(draft: Draft, request: Request) -> None:
     """Tell an operation to undo itself. A forced request ends it at once instead (rule 35.4)."""
     # The fields of a request are shared by all kinds, and their names are stored in ZooKeeper.
-    target_id, is_forced = request.parent, request.confirmed
+    target_id = request.parent
+    is_forced = request.confirmed
     target = _current(draft, target_id)
     if target is None or target.operation is None or target.state != RequestState.OPEN:
         refusal = Code.OPERATION_ENDED(operation=target_id)

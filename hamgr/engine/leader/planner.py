@@ -71,7 +71,8 @@ def awaits_better_node(draft: Draft, spec: GroupSpec, best: NodeName) -> bool:
     This applies only to a group that is promotable or has never been assigned, and only shortly
     after a leader or configuration change (protocol rule 18.5).
     """
-    standby, members = draft.plan.standby, draft.view.members
+    standby = draft.plan.standby
+    members = draft.view.members
     joining = [
         node
         for node in spec.nodes
@@ -360,7 +361,8 @@ def _remove_ended_grants(draft: Draft, spec: GroupSpec, group: GroupPlan) -> Gro
             changed,
             Code.SUCCESSOR_ENDED(node=group.successor.node, epoch=group.successor.epoch),
         )
-    holder, successor = group.holder, group.successor
+    holder = group.holder
+    successor = group.successor
     if (
         holder is None
         or not draft.is_ended(holder, spec.name, group.maintenance)
@@ -438,7 +440,9 @@ def _successor_never_started(draft: Draft, spec: GroupSpec, group: GroupPlan) ->
     This is known if the leader itself still holds the group, and the successor has no lease
     without the leader's acks.
     """
-    holder, successor, own = group.holder, group.successor, draft.own
+    holder = group.holder
+    successor = group.successor
+    own = draft.own
     return (
         successor is not None
         and holder is not None
@@ -597,9 +601,11 @@ def anti_colocated_on(draft: Draft, spec: GroupSpec, node: NodeName) -> list[Gro
     If there are none, return those that conflict with the groups that this group must be colocated
     with, which would have to use the node too.
     """
-    cluster, occupants = draft.view.spec, []
+    cluster = draft.view.spec
+    occupants = []
     for name in cluster.anti_colocated.get(spec.name, ()):
-        group, other = draft.plan.groups.get(name, UNPLANNED), cluster.group(name)
+        group = draft.plan.groups.get(name, UNPLANNED)
+        other = cluster.group(name)
         if other is not None and any(
             grant is not None and grant.node == node for grant in (group.holder, *group.revoked)
         ):
@@ -630,7 +636,8 @@ def _plan_successor(
     `wanted` is the node to which the group should move, or "". If `frozen` is set, no node may be
     designated to take over (protocol rules 12, 18).
     """
-    holder, successor = group.holder, group.successor
+    holder = group.holder
+    successor = group.successor
     assert holder is not None
     # Ranking is expensive with many groups, so skip it unless the result is needed.
     needs_ranking = wanted or (successor is None and _may_have_successor(draft, group))
@@ -766,7 +773,8 @@ def best_successor(draft: Draft, spec: GroupSpec, holder: NodeName, wanted: Node
     If `wanted` is given, only that node is considered. Otherwise the node needs a lease that does
     not depend on `holder`, and a node with a working link to `holder` is preferred.
     """
-    eligible, view = _eligible_alternatives(draft, spec, holder), draft.view
+    eligible = _eligible_alternatives(draft, spec, holder)
+    view = draft.view
     if wanted:
         return (
             wanted

@@ -46,7 +46,8 @@ class Preparations:
 
     def _prepare(self, name: GroupName, target: NodeName) -> bool:
         """Order the preparations that a move needs. Return whether all have succeeded."""
-        draft, is_ready = self._draft, True
+        draft = self._draft
+        is_ready = True
         holder = _holder(draft, name)
         for other in _groups_to_prepare(draft, name):
             group = draft.plan.groups[other]
@@ -58,9 +59,11 @@ class Preparations:
         return is_ready
 
     def _order(self, name: GroupName, target: NodeName, request: str) -> None:
-        draft, group = self._draft, self._draft.plan.groups[name]
+        draft = self._draft
+        group = self._draft.plan.groups[name]
         assert group.holder is not None
-        order, epoch = group.preparation, group.holder.epoch
+        order = group.preparation
+        epoch = group.holder.epoch
         is_current = (
             order is not None
             and (order.epoch, order.target) == (epoch, target)
@@ -79,7 +82,8 @@ def preparation_refusal(draft: Draft, name: GroupName, request: Request) -> Reas
     """Return why the preparation for an operator's move of a group has failed, or None."""
     for other in _groups_to_prepare(draft, name):
         group = draft.plan.groups[other]
-        order, holder = group.preparation, group.holder
+        order = group.preparation
+        holder = group.holder
         if order is None or order.request != request.id or group.handover:
             continue
         if holder is None or holder.node == order.target:
@@ -133,7 +137,8 @@ def _repairs_failure(draft: Draft, name: GroupName) -> bool:
 
     That group is either colocated and moves with this one, or anti-colocated and needs its node.
     """
-    cluster, holder = draft.view.spec, _holder(draft, name)
+    cluster = draft.view.spec
+    holder = _holder(draft, name)
     for spec in cluster.colocation_set(name):
         if draft.placer.assignment(spec.name).nodes and not _is_healthy(draft, spec.name, holder):
             return True

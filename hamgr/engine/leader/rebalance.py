@@ -167,7 +167,8 @@ class Rebalancer:
         These stops have the same rate limit as a node's giving up a group by itself (protocol rule
         12).
         """
-        group, stops = draft.plan.groups[spec.name], self._stops.get(spec.name, [])
+        group = draft.plan.groups[spec.name]
+        stops = self._stops.get(spec.name, [])
         if (
             group.holder is None
             or group.successor is not None
@@ -217,13 +218,12 @@ def _partitioned_handovers(
     The leader must order such a move if the node has lost contact with the successor. Groups that
     must be colocated with another group are excluded, because they follow that group.
     """
-    cluster, handovers = draft.view.spec, {}
+    cluster = draft.view.spec
+    handovers = {}
     for heartbeat in (draft.own, *draft.view.detector.reachable_heartbeats(draft.now)):
         for report in heartbeat.groups:
-            spec, group = (
-                cluster.group(report.group),
-                draft.plan.groups.get(report.group, UNPLANNED),
-            )
+            spec = cluster.group(report.group)
+            group = draft.plan.groups.get(report.group, UNPLANNED)
             if (
                 # A former holder that is still stopping the group must not make it move again.
                 group.holder is not None
@@ -246,7 +246,8 @@ def _partitioned_handovers(
 
 def _clone_targets_are_up(draft: Draft, spec: GroupSpec, node: NodeName) -> bool:
     """Return whether all clones with which the group must be colocated are up on the node."""
-    heartbeat, cluster = draft.heartbeat_of(node), draft.view.spec
+    heartbeat = draft.heartbeat_of(node)
+    cluster = draft.view.spec
     for target in cluster.colocation_targets(spec):
         report = heartbeat.report(target.name) if heartbeat is not None else None
         if target.clone and not (report is not None and report.up):
@@ -297,7 +298,8 @@ def _groups_to_leave_first(draft: Draft, spec: GroupSpec) -> list[GroupSpec]:
 def _better_successor(draft: Draft, spec: GroupSpec, is_scored: bool) -> NodeName:
     """Return a better successor for the group than the one now designated, or ""."""
     group = draft.plan.groups.get(spec.name, UNPLANNED)
-    holder, successor = group.holder, group.successor
+    holder = group.holder
+    successor = group.successor
     if (
         holder is None
         or successor is None

@@ -93,7 +93,8 @@ def _holder_heartbeats(draft: Draft) -> Iterator[Heartbeat]:
         for group in draft.plan.groups.values()
         if group.holder and group.maintenance is Maintenance.OFF
     ):
-        heartbeat, member = draft.heartbeat_of(node), draft.view.members.get(node)
+        heartbeat = draft.heartbeat_of(node)
+        member = draft.view.members.get(node)
         if heartbeat is None or member is None or member.record.lease_id != lease_id:
             continue
         if heartbeat.lease_id == lease_id and heartbeat.zk_usable and not heartbeat.expired:
@@ -122,7 +123,8 @@ def bump_generation(draft: Draft, node: NodeName) -> None:
     ZooKeeper. Finally, one transaction raises the generation in its member record and in its
     grants.
     """
-    member, heartbeat = draft.view.members.get(node), draft.heartbeat_of(node)
+    member = draft.view.members.get(node)
+    heartbeat = draft.heartbeat_of(node)
     granted = {
         name: group
         for name, group in draft.plan.groups.items()
@@ -209,7 +211,8 @@ def change_voters(draft: Draft, request: Request) -> ChangeProgress:
     The new voters first acknowledge heartbeats without being counted, until every node would keep
     its lease with them. The new set takes effect once no group has a successor (protocol rule 23).
     """
-    voters, requested = draft.plan.voters, request.voters
+    voters = draft.plan.voters
+    requested = request.voters
     if voters.outgoing:
         return ChangeProgress(RequestState.OPEN, Code.AWAIT_VOTERS_READ())
     if set(requested) == set(voters.names):
@@ -304,7 +307,8 @@ def change_timing(draft: Draft, request: Request) -> ChangeProgress:
     lease, and lowered only after the old leases have expired. The old failure timeout is an upper
     bound for that wait.
     """
-    target, times = request.times, draft.plan.times
+    target = request.times
+    times = draft.plan.times
     if target is None:
         return ChangeProgress(RequestState.REFUSED, Code.NO_TIMING())
     errors = [sentence for _, sentence in timing_violations(target)]
@@ -406,7 +410,8 @@ def rebuild_refusal(view: ClusterView, down: tuple[NodeName, ...], now: Instant)
         return Code.REBUILD_NO_ZOOKEEPER()
     if view.plan is None:
         return Code.REBUILD_NO_PLAN()
-    peers, reachable = view.detector.peers, [view.node]
+    peers = view.detector.peers
+    reachable = [view.node]
     for node in down:
         # Declaring a running node dead would end grants that it may still be using.
         if view.detector.is_reachable(node, now):

@@ -189,7 +189,8 @@ def _is_stepping_down(draft: Draft, group: GroupPlan, name: GroupName) -> bool:
 
 def _is_inactive(draft: Draft, name: GroupName) -> bool:
     """Return whether a non-clone group is not active on any node. Maintenance will not start it."""
-    spec, holder = draft.view.spec.group(name), draft.plan.groups.get(name, UNPLANNED).holder
+    spec = draft.view.spec.group(name)
+    holder = draft.plan.groups.get(name, UNPLANNED).holder
     return (
         spec is not None
         and not spec.clone
@@ -328,14 +329,16 @@ def _unverified_nodes(
     draft: Draft, request: Request, name: GroupName
 ) -> Iterator[tuple[NodeName, Reason]]:
     """Yield each node on which the state of a group in maintenance is unknown, and why (31.4)."""
-    view, holder = draft.view, draft.plan.groups[name].holder
+    view = draft.view
+    holder = draft.plan.groups[name].holder
     spec = view.spec.group(name)
     if spec is None or not any(spec.needs_confirmed_stop(each) for each in spec.services):
         return
     for node in spec.nodes:
         if node in request.stopped_on:
             continue
-        heartbeat, member = draft.heartbeat_of(node), view.members.get(node)
+        heartbeat = draft.heartbeat_of(node)
+        member = view.members.get(node)
         report = heartbeat.report(name) if heartbeat is not None else None
         # An operator may have started the service on an unreachable node during maintenance. It
         # would run beside the holder's instance (rule 31.4).
@@ -420,7 +423,8 @@ def end_maintenance(draft: Draft) -> None:
                 Code.LEFT_MAINTENANCE(cause=draft.confirmed_down[holder.node]),
             )
             continue
-        heartbeat, member = draft.heartbeat_of(holder.node), draft.view.members.get(holder.node)
+        heartbeat = draft.heartbeat_of(holder.node)
+        member = draft.view.members.get(holder.node)
         if (
             heartbeat is None
             and member is not None
@@ -525,7 +529,8 @@ def _is_outdated(draft: Draft, request: Request, first_seen: Instant, resumed_at
 
 def _awaits_first_step(draft: Draft, request: Request) -> bool:
     """Return whether a request is of a kind that expires, and the plan does not show it yet."""
-    plan, kind = draft.plan, request.kind
+    plan = draft.plan
+    kind = request.kind
     if kind in (RequestKind.STANDBY, RequestKind.RESUME):
         return (request.node in plan.standby) == (kind == RequestKind.RESUME)
     if kind in (RequestKind.MAINTENANCE_ON, RequestKind.MAINTENANCE_OFF):
@@ -980,7 +985,8 @@ def _fence(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     leader does not start the operation. The responsible voter reads the request itself; see
     `hamgr.engine.fencing`.
     """
-    view, node = draft.view, request.node
+    view = draft.view
+    node = request.node
     if view.spec.node(node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=node))
     if not any(node in device.nodes for device in view.spec.devices):
@@ -1022,7 +1028,8 @@ def _down(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     The request is refused if the leader still receives the node's heartbeats, and it waits while
     another voter may receive them.
     """
-    node, member = request.node, draft.view.members.get(request.node)
+    node = request.node
+    member = draft.view.members.get(request.node)
     groups = [
         group
         for group in draft.plan.groups.values()
@@ -1110,7 +1117,8 @@ def _groups_to_drain(draft: Draft) -> dict[GroupName, tuple[NodeName, NodeName]]
     """
     drains = {}
     for name, group in draft.plan.groups.items():
-        spec, holder = draft.view.spec.group(name), group.holder
+        spec = draft.view.spec.group(name)
+        holder = group.holder
         if (
             spec is not None
             and holder is not None
@@ -1131,7 +1139,8 @@ def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """
     if request.node and draft.view.spec.node(request.node) is None:
         return draft.answer(request, RequestState.REFUSED, Code.NO_SUCH_NODE(node=request.node))
-    names, waits = requested_groups(draft, request), []
+    names = requested_groups(draft, request)
+    waits = []
     for node in draft.view.spec.nodes:
         heartbeat = draft.heartbeat_of(node.name) if request.node in ("", node.name) else None
         reports = [heartbeat.report(name) for name in names] if heartbeat is not None else []
@@ -1142,7 +1151,8 @@ def _clear(draft: Draft, request: Request, changes: RequestedChanges) -> None:
 
 def _restart(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     """Permit the restart of a clone's instance. Its node acts on the answer (rule 11.7)."""
-    spec, node = draft.view.spec.group(request.group), request.node
+    spec = draft.view.spec.group(request.group)
+    node = request.node
     heartbeat = draft.heartbeat_of(node)
     report = heartbeat.report(request.group) if heartbeat is not None else None
     dependents = [
@@ -1176,7 +1186,8 @@ def _change(draft: Draft, request: Request, changes: RequestedChanges) -> None:
     if state != RequestState.OPEN:
         return draft.answer(request, state, reason)
     if request.kind == RequestKind.VOTERS:
-        changes.voters, changes.frozen = True, frozen
+        changes.voters = True
+        changes.frozen = frozen
     changes.waits[request.id] = reason
     return None
 

@@ -41,7 +41,8 @@ def end_temporary_stops(draft: Draft) -> None:
 def detach_from_removed_groups(draft: Draft) -> None:
     """Give a group its own order if the group with which it was stopped no longer exists."""
     for name, group in draft.plan.groups.items():
-        order, spec = group.stop, draft.view.spec
+        order = group.stop
+        spec = draft.view.spec
         if order and order.scope and not spec.group(order.scope) and spec.group(name):
             own = replace(group, stop=replace(order, scope=name))
             draft.set_group(name, own, Code.STOP_ORDERED(operator=order.by))

@@ -7,8 +7,10 @@ from msgspec import Struct, json
 from hamgr.model.database.state import NO_BALLOT, Ballot
 
 # The details that a primary reports. Times are in ISO 8601.
-RECOVERABLE_FROM, RECOVERABLE_UNTIL = "recoverable_from", "recoverable_until"
-LAST_BACKUP, LAST_PROVEN_RESTORE = "last_backup", "last_proven_restore"
+RECOVERABLE_FROM = "recoverable_from"
+RECOVERABLE_UNTIL = "recoverable_until"
+LAST_BACKUP = "last_backup"
+LAST_PROVEN_RESTORE = "last_proven_restore"
 BACKUP_ERROR = "backup_error"
 """Why the latest commits could not be restored."""
 BACKUP_CHECK = "backup_check"

@@ -32,7 +32,8 @@ def commit_risk(
 
     The nodes in `standby` are about to stop, even if they still work.
     """
-    working, needed = working_members(summary), members_needed(summary)
+    working = working_members(summary)
+    needed = members_needed(summary)
     if working.isdisjoint(leaving) or len(working.difference(leaving, standby)) >= needed:
         return ""
     rule = "needs a majority of its members" if summary.self_electing else "is in strict mode"

@@ -69,7 +69,8 @@ class DashboardView:
         self.operations = tracking.reports(agent)[::-1] if agent else []
         self.problems = [each for each in status.problems if each.text]
         self.causes = by_cause(self.problems)
-        self.unserved, self._unverified = unserved_groups(status), unverified_groups(status)
+        self.unserved = unserved_groups(status)
+        self._unverified = unverified_groups(status)
 
     @property
     def headline(self) -> Label:
@@ -230,11 +231,9 @@ class DashboardView:
         ]
 
     def _database(self, group: GroupRow, service: str, has_backups: bool) -> DatabaseView:
-        name, agents, active = (
-            f"{group.name}/{service}",
-            self._observation.agents,
-            group.active or (),
-        )
+        name = f"{group.name}/{service}"
+        agents = self._observation.agents
+        active = group.active or ()
         views = (
             agents[node].databases.get(group.name, {}).get(service)
             for node in (*active, *agents)

@@ -54,7 +54,8 @@ class ExcerptCache:
     """A cache of excerpts. A read continues after the request that began it has been answered."""
 
     def __init__(self, collector: Collector, queries: Queries) -> None:
-        self._collector, self._queries = collector, queries
+        self._collector = collector
+        self._queries = queries
         self._cache: dict[Hashable, _Cached] = {}
 
     async def period(self, age: str, *plotted: GroupName) -> Excerpt:
@@ -111,7 +112,8 @@ class ExcerptCache:
         try:
             cached.excerpt, cost_s = await self._queries.read(timed)
         except ServiceUnavailableException as error:
-            cached.excerpt, cost_s = Excerpt(error=error.detail), 0
+            cached.excerpt = Excerpt(error=error.detail)
+            cost_s = 0
         cached.fresh_until = time.monotonic() + max(_FRESH_S, _PAUSE_FACTOR * cost_s)
 
 

@@ -39,8 +39,10 @@ class _Renderer:
     """Renders in a thread, so that a large page does not delay the role endpoints."""
 
     def __init__(self, config: Config, collector: Collector) -> None:
-        self._config, self._collector = config, collector
-        self._templates, self._queue = environment(), RequestQueue(1)
+        self._config = config
+        self._collector = collector
+        self._templates = environment()
+        self._queue = RequestQueue(1)
 
     def view(self) -> DashboardView:
         return DashboardView(self._collector.latest, time.time())
@@ -49,7 +51,8 @@ class _Renderer:
         """`root` leads to the overview. Links are relative, because a proxy may add a prefix."""
 
         def render() -> str:
-            view, web = self.view(), self._config.web
+            view = self.view()
+            web = self._config.web
             return self._templates.get_template(f"{template}.html").render(
                 values,
                 root=root,
@@ -73,7 +76,8 @@ class _Renderer:
 
 def dashboard_router(config: Config, collector: Collector, queries: Queries) -> Router:
     """Return the pages, the previews of actions, and the assets."""
-    renderer, history = _Renderer(config, collector), ExcerptCache(collector, queries)
+    renderer = _Renderer(config, collector)
+    history = ExcerptCache(collector, queries)
     handlers = [
         *_summaries(renderer, history),
         *_details(renderer, history, queries),
@@ -110,7 +114,8 @@ def _details(
     async def group_page(group: FromPath[str], since: Period = "24h") -> Page:
         if group not in renderer.view().groups:
             return await renderer.missing("group")
-        past, explanation = await history.period(since, group), None
+        past = await history.period(since, group)
+        explanation = None
         with contextlib.suppress(ServiceUnavailableException):
             explanation = await queries.explain(group)
         return await renderer.page(
@@ -138,12 +143,14 @@ def _preview(renderer: _Renderer, history: ExcerptCache, queries: Queries) -> HT
     async def preview(
         action: FromQuery[previews.Action], subject: Name = "", to: Name = ""
     ) -> Page:
-        past, view = await history.period(_RECENT), renderer.view()
+        past = await history.period(_RECENT)
+        view = renderer.view()
         if not view.nodes:
             raise ServiceUnavailableException("the agent does not answer; use another node")
         try:
             if action == "switchover":
-                group, to = view.groups[subject], to and view.nodes[to].name
+                group = view.groups[subject]
+                to = to and view.nodes[to].name
                 result = previews.switchover(view, group, to, await queries.explain(subject, to))
             else:
                 result = previews.preview(view, action, subject)

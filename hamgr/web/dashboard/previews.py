@@ -57,7 +57,8 @@ def switchover(
     view: DashboardView, group: GroupRow, to: NodeName, explanation: Explanation
 ) -> Preview:
     """Return the preview of a move. The request names the target that the operator has seen."""
-    name, to = group.name, to or group.successor or ""
+    name = group.name
+    to = to or group.successor or ""
     result = Preview(f"Switch over {name}", "switchover", {"group": name, "to": to}, watched=[name])
     if not to or not view.agent:
         result.refusal = f"{name} has no successor; its page shows why each node is excluded"
@@ -89,7 +90,8 @@ def preview(view: DashboardView, action: Action, subject: str) -> Preview:
             text = f"{view.nodes[subject].name} can run groups again. Failback may move some to it."
             return Preview(f"Resume {subject}", "standby", {"node": subject, "on": False}, [text])
         case "maintenance-on" | "maintenance-off":
-            name, on = view.groups[subject].name, action == "maintenance-on"
+            name = view.groups[subject].name
+            on = action == "maintenance-on"
             title = f"{'Begin' if on else 'End'} maintenance of {name}"
             text = f"hamgr manages {name} again, and recovers any service that has failed."
             if on:

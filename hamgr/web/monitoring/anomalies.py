@@ -58,7 +58,8 @@ Key = tuple[Signal, str]
 
 class _Series:
     def __init__(self, signal: Signal, subject: str) -> None:
-        self._signal, self._subject = signal, subject
+        self._signal = signal
+        self._subject = subject
         self.values: list[float] = []
         """The measurements of the current bucket."""
         self._window: deque[float] = deque(maxlen=WINDOW_BUCKETS)
@@ -103,7 +104,8 @@ class _Series:
             self._limit = min(limit, self._signal.limit_max)
 
     def _describe(self, level: float) -> Anomaly:
-        signal, unit = self._signal, self._signal.unit
+        signal = self._signal
+        unit = self._signal.unit
         return Anomaly(
             signal=signal.name,
             text=f"{signal.title.format(self._subject)} is {level:.1f} {unit} over the last "
@@ -168,7 +170,8 @@ class SignalReader:
         previous, self._links = self._links, link_counts(agent)
         for (peer, ring), counts in self._links.items():
             before = previous.get((peer, ring), counts)
-            received, lost = counts.received - before.received, counts.lost - before.lost
+            received = counts.received - before.received
+            lost = counts.lost - before.lost
             if received > 0 and lost >= 0:
                 yield (LOSS, f"{peer} on ring {ring}"), 100 * lost / (received + lost)
 

@@ -71,7 +71,9 @@ def was_left_running(outage: ObservedOutage, booted: float, entries: Sequence[En
     """
     if outage.origin or outage.ended is None:
         return False
-    began, ended, key = outage.began, outage.ended, f"{ProblemCode.MAINTENANCE}/{outage.group}"
+    began = outage.began
+    ended = outage.ended
+    key = f"{ProblemCode.MAINTENANCE}/{outage.group}"
     if not (maintenance := [each for each in entries if each.subject == key]):
         return False
     observed = [each for each in entries if each.kind is EntryKind.OBSERVED]

@@ -88,7 +88,8 @@ class Collector:
     """Keeps the latest observation and the database current."""
 
     def __init__(self, source: AgentSource, state_dir: Path, retention_days: int) -> None:
-        self._source, self._state_dir = source, state_dir
+        self._source = source
+        self._state_dir = state_dir
         self.retention_days = retention_days
         self.latest = _without_agent("the agent has not been asked yet")
         self.subscribers: list[Callable[[PollResult], None]] = []
@@ -104,7 +105,8 @@ class Collector:
         self._copied_revision = 0
         self.alert_failures = 0
         self.broken_integrations: list[str] = []
-        self._signals, self._detector = SignalReader(), AnomalyDetector()
+        self._signals = SignalReader()
+        self._detector = AnomalyDetector()
         self._web_state = WebState()
         self._publish_at = 0.0
         self._publish_errors = RetryLog("the agent")
@@ -247,7 +249,8 @@ class Collector:
             local = agent.decode_status(reply)
         except (AgentDown, AgentRefused) as error:
             return _without_agent(str(error)), []
-        now, inputs = time.time(), StatusInputs.from_agent(local)
+        now = time.time()
+        inputs = StatusInputs.from_agent(local)
         status = build_status(inputs)
         observation = PollResult(
             time=now,
@@ -317,7 +320,8 @@ class Collector:
                 )
             if self._store is not None:
                 self._store.close()
-            self._store, self._store_error = None, str(error)
+            self._store = None
+            self._store_error = str(error)
             return entries
         return []
 

@@ -34,7 +34,9 @@ class ConsulRegistrar:
 
     def __init__(self, settings: ConsulSettings, cluster: str, source: AgentSource) -> None:
         """Raises IntegrationError if the token or the CA certificate cannot be used."""
-        self._settings, self._cluster, self._source = settings, cluster, source
+        self._settings = settings
+        self._cluster = cluster
+        self._source = source
         token = read_credential(settings.token_file).strip() if settings.token_file else ""
         if not (token.isascii() and token.isprintable()):
             raise IntegrationError(f"{settings.token_file} must contain only the token")
@@ -85,12 +87,14 @@ class ConsulRegistrar:
             return [
                 Role(group=group, node=None, role="none", reason=str(error)) for group in self._tags
             ]
-        status, now = build_status(StatusInputs.from_agent(agent)), time.monotonic_ns()
+        status = build_status(StatusInputs.from_agent(agent))
+        now = time.monotonic_ns()
         groups = (group.name for group in agent.spec.groups if agent.node in group.nodes)
         return [local_role(agent, status, group, now) for group in groups]
 
     def _publish(self, role: Role) -> None:
-        tag, service_id = "" if role.role == "none" else role.role, self._id(role.group)
+        tag = "" if role.role == "none" else role.role
+        service_id = self._id(role.group)
         if self._tags.get(role.group) != tag:
             self._tags[role.group] = None
             service = {

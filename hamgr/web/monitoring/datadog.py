@@ -46,7 +46,8 @@ class DatadogReporter:
         self._totals: dict[tuple[Family, tuple[str, ...]], float] = {}
         self._failovers: deque[Outage] = deque(maxlen=_EVENTS_MAX)
         self._wake = asyncio.Event()
-        self._error, self._errors = "", RetryLog(f"Datadog at {settings.address}")
+        self._error = ""
+        self._errors = RetryLog(f"Datadog at {settings.address}")
 
     async def run(self) -> NoReturn:
         """Report periodically and after each failover, until cancelled."""
@@ -75,7 +76,8 @@ class DatadogReporter:
         while self._failovers:
             self._send_event(self._failovers.popleft(), tags)
         self._send_metrics(values, tags)
-        status, check = observation.status, self._client.service_check
+        status = observation.status
+        check = self._client.service_check
         problems = "; ".join(problem.text for problem in status.problems)[:1000]
         check("hamgr.cluster.health", _CHECK_STATES[status.health], tags, message=problems)
         check("hamgr.agent.up", DogStatsd.OK if observation.agent else DogStatsd.CRITICAL, tags)

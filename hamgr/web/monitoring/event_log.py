@@ -65,8 +65,11 @@ class EventLog:
 
     def interrupt(self) -> None:
         """End all lasting states, because this node cannot judge the cluster."""
-        self._open, self._causes, self._peers = {}, {}, set()
-        self._stalls, self._first_timeline = {}, None
+        self._open = {}
+        self._causes = {}
+        self._peers = set()
+        self._stalls = {}
+        self._first_timeline = None
 
     def update(
         self, now: float, status: ClusterStatus, agents: Mapping[NodeName, AgentStatus]
@@ -96,7 +99,8 @@ class EventLog:
         local = agents.get(status.node or "")
         failovers = self._newly_ended(local.timeline) if local else ()
         for outage in failovers:
-            key, stall = (EntryKind.OUTAGE, outage.group), self._stalls.pop(outage.group, None)
+            key = (EntryKind.OUTAGE, outage.group)
+            stall = self._stalls.pop(outage.group, None)
             unserved = filter(None, (stall, previous.get(key), self._open.get(key)))
             self._add_move(outage, now, max((now - each.began for each in unserved), default=0))
             if stall:
@@ -179,13 +183,15 @@ class EventLog:
         self, group: GroupRow, agents: Mapping[NodeName, AgentStatus], now: float
     ) -> None:
         """Record a move that happened while this process was stopped or out of contact."""
-        name, holder = group.name, group.holder
+        name = group.name
+        holder = group.holder
         if not holder or group.active != (holder,):
             return
         if (origin := self.holders.setdefault(name, holder)) == holder:
             self._moved_at.pop(name, None)
         elif now - self._moved_at.setdefault(name, now) >= _CAUSE_WAIT_S:
-            self.holders[name], epoch = holder, group.epoch or 0
+            self.holders[name] = holder
+            epoch = group.epoch or 0
             timeline = agents[holder].timeline if holder in agents else None
             for outage in timeline.outages if timeline else ():
                 is_move = outage.origin not in ("", holder) and outage.group == name

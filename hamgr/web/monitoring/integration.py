@@ -26,7 +26,8 @@ class RetryLog:
     """Logs the error of a periodic task when it changes, instead of on every attempt."""
 
     def __init__(self, receiver: str) -> None:
-        self._receiver, self._error = receiver, ""
+        self._receiver = receiver
+        self._error = ""
 
     def update(self, error: str) -> None:
         """Note the result of an attempt. An empty error means success."""

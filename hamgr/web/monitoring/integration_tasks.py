@@ -16,7 +16,9 @@ class IntegrationTasks:
     """One task for each configured integration. A task that fails logs the cause and ends."""
 
     def __init__(self, tasks: asyncio.TaskGroup, source: AgentSource, collector: Collector) -> None:
-        self._tasks, self._source, self._collector = tasks, source, collector
+        self._tasks = tasks
+        self._source = source
+        self._collector = collector
         self._running: dict[str, tuple[object, asyncio.Task[None]]] = {}
         """The settings and the task of each integration, by name."""
 

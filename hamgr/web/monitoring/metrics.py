@@ -27,7 +27,9 @@ from hamgr.web.monitoring.collector import Collector, PollResult
 from hamgr.web.monitoring.event_log import is_in_contact
 from hamgr.web.monitoring.links import link_counts, round_trips_s, zookeeper_latency_s
 
-_GROUP, _LINK, _CHECK = ("group",), ("peer", "ring"), ("check", "group", "service")
+_GROUP = ("group",)
+_LINK = ("peer", "ring")
+_CHECK = ("check", "group", "service")
 _SERVICE = ("group", "service")
 _JOB = ("group", "name")  # Prometheus reserves the label "job".
 _BACKEND = (*_SERVICE, "backend")
@@ -91,7 +93,8 @@ class Family(Enum):
     ALERT_FAILURES_TOTAL = "Failed attempts to deliver a notice.", ()
 
     def __init__(self, description: str, labels: tuple[str, ...]) -> None:
-        self.description, self.labels = description, labels
+        self.description = description
+        self.labels = labels
 
     @property
     def is_counter(self) -> bool:
@@ -117,7 +120,8 @@ class Value(NamedTuple):
 def current_values(collector: Collector) -> Iterator[Value]:
     """Yield all series. Without the agent, unknown values are omitted instead of repeated."""
     observation = collector.latest
-    status, agent = observation.status, observation.agent
+    status = observation.status
+    agent = observation.agent
     yield Value(Family.AGENT_UP, agent is not None)
     yield Value(Family.IN_CONTACT, is_in_contact(agent, status))
     yield Value(Family.ALERT_FAILURES_TOTAL, collector.alert_failures)
@@ -186,7 +190,8 @@ def _group_values(status: ClusterStatus) -> Iterator[Value]:
         backups.LAST_PROVEN_RESTORE: Family.LAST_PROVEN_RESTORE_TIMESTAMP_SECONDS,
     }
     for group in status.groups:
-        active, labels = group.active or (), (group.name,)
+        active = group.active or ()
+        labels = (group.name,)
         yield Value(Family.GROUP_ACTIVE, status.node in active, labels)
         yield Value(Family.GROUP_ACTIVE_NODES, len(active), labels)
         yield Value(Family.GROUP_MAINTENANCE, group.in_maintenance, labels)
@@ -240,7 +245,8 @@ def _backend_values(backend: BackendStatus, labels: tuple[str, ...]) -> Iterator
 
 def _job_values(status: ClusterStatus) -> Iterator[Value]:
     for job in status.jobs:
-        labels, last = (job.group, job.name), job.last_success
+        labels = (job.group, job.name)
+        last = job.last_success
         is_running = any(run.state is RunState.RUNNING for run in job.runs)
         yield Value(Family.JOB_RUNNING, is_running, labels)
         yield Value(Family.JOB_FAILED, job.failure is not None, labels)

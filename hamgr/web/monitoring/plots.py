@@ -22,10 +22,13 @@ TITLES = {
     "queued": "Queued requests",
     "p95_ms": "Response time, 95th percentile (ms)",
 }
-_WIDTH, _HEIGHT = 440, 180
+_WIDTH = 440
+_HEIGHT = 180
 _LABELS = 4
 _LINES_MAX = 12
-_OUTAGE, _PLANNED, _OTHER = "#e5484d55", "#56b4e955", "#7b849444"
+_OUTAGE = "#e5484d55"
+_PLANNED = "#56b4e955"
+_OTHER = "#7b849444"
 # The grey text is readable on both a light and a dark page. The colours are Okabe and Ito's.
 _STYLE = Style(
     background="transparent",
@@ -74,7 +77,8 @@ def _draw(
     """
     used = [at for line in lines.values() for at, value in enumerate(line) if value is not None]
     steps = range(min(used), max(map(len, lines.values())))
-    start, length = report.first_step + steps.start * report.step_s, len(steps) * report.step_s
+    start = report.first_step + steps.start * report.step_s
+    length = len(steps) * report.step_s
     chart = pygal.XY(
         style=_STYLE,
         width=_WIDTH,
@@ -105,12 +109,11 @@ def _draw(
         for incident in report.incidents:
             # A problem can outlast the outage by days, and its band would cover the whole plot.
             # The band covers whole steps, as the values do.
-            at, step_s = incident.began - start, report.step_s
+            at = incident.began - start
+            step_s = report.step_s
             until = at + max(incident.down_s.values(), default=0)
-            began, ended = (
-                max(0, at // step_s * step_s),
-                min(length, (until // step_s + 1) * step_s),
-            )
+            began = max(0, at // step_s * step_s)
+            ended = min(length, (until // step_s + 1) * step_s)
             colour = _PLANNED if incident.is_planned else _OUTAGE if incident.down_s else _OTHER
             if began < ended:
                 chart.svg.node(

@@ -81,7 +81,8 @@ def _service_figures(group: GroupReport) -> Iterator[tuple[str, str]]:
             f"mean {group.response_time_mean_ms:.1f} ms, max {group.response_time_max_ms:.1f} ms"
         )
     yield "response time", response
-    errors, throughput = group.error_rate_percent, group.throughput_per_s
+    errors = group.error_rate_percent
+    throughput = group.throughput_per_s
     yield "error rate", NO_DATA if errors is None else f"{errors:.2f} %"
     yield "throughput", NO_DATA if throughput is None else f"{throughput:.1f} per second"
 
@@ -102,7 +103,8 @@ def drill_lines(group: GroupReport) -> list[str]:
 def _summary(report: Report) -> Iterator[str]:
     if not report.groups:
         return
-    summary, checked = report.summary, ", ".join(report.summary.end_to_end)
+    summary = report.summary
+    checked = ", ".join(report.summary.end_to_end)
     basis = (
         f"the end-to-end check of {checked} and any databases"
         if checked
@@ -110,7 +112,8 @@ def _summary(report: Report) -> Iterator[str]:
     )
     yield f"Users served: {format_uptime(summary.uptime_percent)}, according to {basis}"
     if summary.outages:
-        total, longest = format_duration(summary.down_s), format_duration(summary.longest_s)
+        total = format_duration(summary.down_s)
+        longest = format_duration(summary.longest_s)
         yield f"Outages: {summary.outages}, {total} in total, the longest {longest}"
     if summary.planned_s:
         yield f"Planned maintenance: {format_duration(summary.planned_s)} of that time"

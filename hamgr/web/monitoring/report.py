@@ -148,14 +148,15 @@ def build_report(
     points = store.points(since, until, step_s) if measured else {}
     # A power cut of all nodes is recognized by what precedes and follows it.
     context = store.surrounding(since, until)
-    periods, entries = (
-        store.periods(*context),
-        store.entries(context[0] - BOOT_S, context[1] + BOOT_S),
-    )
-    groups, states, first_starts = [], {}, []
+    periods = store.periods(*context)
+    entries = store.entries(context[0] - BOOT_S, context[1] + BOOT_S)
+    groups = []
+    states = {}
+    first_starts = []
     for name, (first_seen, last_seen) in seen.items():
         outages = store.outages(name, since, until)
-        start, end = max(since, first_seen), min(until, last_seen + _GROUP_SEEN_S)
+        start = max(since, first_seen)
+        end = min(until, last_seen + _GROUP_SEEN_S)
         active = _activity(periods, store.outages(name, *context), entries, context)
         known = clip(served(name, active, entries), start, end)
         own = {series: line for series, line in points.items() if series.group == name}
@@ -427,7 +428,8 @@ def _group(
     throughput: dict[float, float] = {}
     for point in of(Metric.THROUGHPUT_PER_S):
         throughput[point.time] = throughput.get(point.time, 0) + point.mean
-    response_times, errors = of_clients(Metric.RESPONSE_TIME_MS), of_clients(Metric.ERROR_RATIO)
+    response_times = of_clients(Metric.RESPONSE_TIME_MS)
+    errors = of_clients(Metric.ERROR_RATIO)
     return GroupReport(
         name=name,
         uptime_percent=_uptime_percent(known, 0, math.inf),
@@ -509,7 +511,8 @@ def _uptime_percent(known: Sequence[Interval], start: float, end: float) -> floa
 
 
 def _weighted_mean(points: Sequence[Point], scale: float = 1) -> float | None:
-    means, weights = [point.mean for point in points], [point.weight for point in points]
+    means = [point.mean for point in points]
+    weights = [point.weight for point in points]
     return scale * fmean(means, weights) if points else None
 
 

@@ -73,7 +73,8 @@ class AgentSource:
         try:
             self._latest = status = agent.decode_status(await self.call({"do": "status"}))
         except (AgentDown, AgentRefused) as error:
-            self._latest, self._fresh_until = AgentDown(str(error)), time.monotonic_ns() + AGE_MAX
+            self._latest = AgentDown(str(error))
+            self._fresh_until = time.monotonic_ns() + AGE_MAX
             return
         # Ask again before the reported lease ends, because the agent has probably renewed it.
         lease_left = status.snapshot.lease_left if status.snapshot else 0

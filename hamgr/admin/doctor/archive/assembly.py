@@ -44,7 +44,8 @@ class Archive(NamedTuple):
         output = io.BytesIO()
         with tarfile.open(fileobj=output, mode="w:gz") as tar:
             for name, text in sorted(files.items()):
-                data, info = text.encode(), tarfile.TarInfo(f"hamgr-diagnostics/{name}")
+                data = text.encode()
+                info = tarfile.TarInfo(f"hamgr-diagnostics/{name}")
                 info.size = len(data)
                 info.mtime = int(time.time())
                 info.mode = 0o600
@@ -78,7 +79,8 @@ def assemble(defaults: NodePaths, hours: int) -> Archive:
 
 
 def _fetch(run_dir: Path, node: NodeName, hours: int) -> bytes:
-    number, data = secrets.randbits(63), bytearray()
+    number = secrets.randbits(63)
+    data = bytearray()
     deadline = time.monotonic() + 2 * COLLECT_S
     while time.monotonic() < deadline and len(data) < _BYTES_MAX:
         request = ArchiveRequest(number=number, hours=hours, offset=len(data))

@@ -64,7 +64,8 @@ _SYSTEM = {
 
 def collect(paths: NodePaths, hours: int) -> Part:
     """Return the redacted files. Raises OSError if a secret cannot be read, and so not masked."""
-    redaction, part = Redaction(), Part()
+    redaction = Redaction()
+    part = Part()
     for directory in (WEB_DIRECTORY.parent, AGENT_CREDENTIALS):
         redaction.learn_directory(directory)
     for name, text in _configurations(paths).items():

@@ -16,7 +16,8 @@ def _validate(device: Device, catalogue: Catalogue) -> FenceDevice:
         mismatches = check(device, catalogue.metadata(device.agent)) if device.agent else ()
     except FenceAgentUnknownError as error:
         mismatches = (OptionMismatch("agent", str(error)),)
-    errors, unseen = [], []
+    errors = []
+    unseen = []
     for key, read in device.secrets.items():
         try:
             read()

@@ -53,7 +53,8 @@ def network(here: LocalNode) -> NetworkFacts:
 def _links() -> Iterable[Link]:
     netlink = Rtnetlink()
     try:
-        found, addresses = netlink.links(), netlink.addresses()
+        found = netlink.links()
+        addresses = netlink.addresses()
     finally:
         netlink.close()
     for nic in found:

@@ -14,9 +14,11 @@ def check_services(config: Config, node: NodeName) -> DriverChecks:
     checks = []
     for driver, services in registry.by_driver(local).items():
         try:
-            diagnoses, error = list(registry.load(driver).diagnose(services)), ""
+            diagnoses = list(registry.load(driver).diagnose(services))
+            error = ""
         except OSError as failure:
-            diagnoses, error = [], failure.strerror or str(failure)
+            diagnoses = []
+            error = failure.strerror or str(failure)
         checks += [
             ServiceCheck(
                 group=service.group,

@@ -63,7 +63,10 @@ def _tls(access: ZooKeeperSettings) -> ssl.SSLContext | None:
 
 
 def _server(tls: ssl.SSLContext | None, within_s: float, address: Address) -> ZooKeeperServerFacts:
-    answers, forbidden, serves, took = {}, [], True, 0.0
+    answers = {}
+    forbidden = []
+    serves = True
+    took = 0.0
     expires = ""
     try:
         for command in COMMANDS:

@@ -138,7 +138,8 @@ def _keys(block: Directive) -> dict[str, Any]:
 
 
 def _algorithm(block: Directive) -> str:
-    line, persistence = block.take("lb_algo", "lvs_sched"), block.take("persistence_timeout")
+    line = block.take("lb_algo", "lvs_sched")
+    persistence = block.take("persistence_timeout")
     scheduler = line.value if line else "wlc"
     if persistence and persistence.arguments != ["0"]:
         persistence.note(Kind.CHANGED, "the algorithm ip-hash keeps a client on one backend")

@@ -66,7 +66,8 @@ def _group(node: str, block: Directive, members: list[Directive], scripts: Scrip
     for instance in members:
         priority, delay = _precedence(instance)
         if instance is members[0]:
-            group.priority, group.preempt_delay = priority, delay
+            group.priority = priority
+            group.preempt_delay = delay
         elif (priority, delay) != (group.priority, group.preempt_delay):
             text = f"the priority and preemption of {members[0].value} apply to the sync group"
             instance.note(Kind.CHANGED, text)

@@ -33,7 +33,8 @@ class Scripts:
     """The scripts that one node's configuration defines."""
 
     def __init__(self, root: Directive, default_user: list[str], draft: ConfigDraft) -> None:
-        self._default_user, self._draft = default_user, draft
+        self._default_user = default_user
+        self._draft = draft
         self._definitions = {
             (block.keyword, block.value): block
             for block in root.children

@@ -47,14 +47,18 @@ class Reader:
     def __init__(self, notes: Notes) -> None:
         self._notes = notes
         self._conditions: dict[Location, tuple[str, bool]] = {}
-        self._node, self._directory, self._count = "", Path(), 0
+        self._node = ""
+        self._directory = Path()
+        self._count = 0
         self._parameters: dict[str, str] = {}
         self._open: list[Path] = []
         self._contents: dict[Path, bytes] = {}
 
     def read(self, path: Path, node: str) -> Directive:
         """Return the directives that apply with `--config-id node`. Raises InputError."""
-        self._node, self._directory, self._count = node, path.parent, 0
+        self._node = node
+        self._directory = path.parent
+        self._count = 0
         self._parameters = {"_INSTANCE": node}
         return parse_blocks(_parser(), str(path), list(self._file(path, None)), self._notes)
 
@@ -129,7 +133,8 @@ class Reader:
         # The operator may have copied /etc/keepalived of each node to a directory of its own.
         base = Path(location.file).parent
         if pattern.startswith(_DEFAULT_DIRECTORY):
-            base, pattern = self._directory, pattern.removeprefix(_DEFAULT_DIRECTORY)
+            base = self._directory
+            pattern = pattern.removeprefix(_DEFAULT_DIRECTORY)
         if "\0" in pattern:
             raise InputError(location, "the file name contains a null byte")
         if not re.search(r"[*?\[{]", pattern):
@@ -166,7 +171,8 @@ def _repetition(text: str, location: Location) -> tuple[str, Iterator[str], str]
     if not (match := _SEQUENCE.fullmatch(text)):
         return None
     numbers = [int(number) for number in match[3].split(",")[1:]]
-    start, end = numbers[0] if len(numbers) > 1 else 1, numbers[-1]
+    start = numbers[0] if len(numbers) > 1 else 1
+    end = numbers[-1]
     step = numbers[1] if len(numbers) > 2 else 1 if start <= end else -1
     if not step:
         raise InputError(location, "the step of ~SEQ must not be 0")

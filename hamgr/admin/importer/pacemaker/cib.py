@@ -176,7 +176,8 @@ def read_configuration(path: Path, notes: Notes) -> Element:
 
 def report_unhandled(root: Element, explain: Callable[[Element], tuple[Kind, str]]) -> None:
     """Note each element and attribute below `root` that the translation has not handled."""
-    pending, seen = [root], {root}
+    pending = [root]
+    seen = {root}
     while pending:
         element = pending.pop()
         for name in element.attributes.keys() - element.read - {*_DESCRIPTIVE}:
@@ -213,7 +214,8 @@ def _resolve_references(root: Element) -> None:
 class _Builder(ContentHandler):
     def __init__(self, locate: Callable[[], Location], notes: Notes) -> None:
         super().__init__()
-        self.locate, self._notes = locate, notes
+        self.locate = locate
+        self._notes = notes
         self.stack = [Element(Location(""), "", {}, notes)]
 
     def startElement(self, name: str, attrs: AttributesImpl) -> None:

@@ -48,7 +48,8 @@ class Constraints:
         *,
         is_symmetric: bool,
     ) -> None:
-        self._draft, self._resources = draft, resources
+        self._draft = draft
+        self._resources = resources
         self._locations = Locations(draft.hosts, is_symmetric=is_symmetric)
         self._links: list[_Link] = []
         self._held: dict[Resource, str] = {}
@@ -78,10 +79,12 @@ class Constraints:
         )
         independent = 0
         for group, spec in zip(self._groups, specs, strict=True):
-            table, nodes = group.table, [*spec.nodes]
+            table = group.table
+            nodes = [*spec.nodes]
             if not (group.is_clone or any(item.mandatory for item in spec.colocate_with)):
                 # Pacemaker spreads resources with equal scores. hamgr takes the first node.
-                start, independent = independent % len(nodes), independent + 1
+                start = independent % len(nodes)
+                independent = independent + 1
                 nodes = nodes[start:] + nodes[:start]
             table.set("nodes", nodes)
             table.set("mode", "clone" if group.is_clone else None)
@@ -112,7 +115,8 @@ class Constraints:
 
     def _merge(self, order: _Link) -> bool:
         """Merge the two groups of an order if that keeps all constraints. Return whether it did."""
-        first, then = order.target, order.dependent
+        first = order.target
+        then = order.dependent
         inner = [link for link in self._links if {link.dependent, link.target} == {first, then}]
         total = reduce(add_scores, (link.score or 0 for link in inner))
         if total < MANDATORY or not first.can_append(then):
@@ -207,7 +211,8 @@ class Constraints:
         )
 
     def _add_colocation(self, constraint: Element) -> None:
-        score, sets = constraint.score(constraint.get("score", "0")), self._sets(constraint, "role")
+        score = constraint.score(constraint.get("score", "0"))
+        sets = self._sets(constraint, "role")
         if constraint.get("node-attribute", "#uname") != "#uname":
             constraint.discard(Kind.DROPPED, "hamgr colocates by node, not by attribute")
             return

@@ -58,7 +58,8 @@ def read_corosync(path: Path, notes: Notes) -> Corosync:
         if not line.lstrip().startswith("#")
     ]
     root = parse_blocks(Lark(_GRAMMAR, parser="lalr"), str(path), lines, notes)
-    name, token_s = "", DEFAULT_TOKEN_S
+    name = ""
+    token_s = DEFAULT_TOKEN_S
     for totem in root.take_all("totem"):
         name = _value(totem, "cluster_name")
         if token := totem.take("token"):

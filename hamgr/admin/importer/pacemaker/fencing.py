@@ -88,7 +88,8 @@ def _levels(
 ) -> list[list[str]]:
     """Return the devices of each level of a node."""
     attributes = draft.nodes[node].values.get("attributes", {})
-    by_name, by_attribute = [], []
+    by_name = []
+    by_attribute = []
     for level in sorted(levels, key=lambda level: level.score(level.get("index", "1"))):
         level.get("devices")
         if level.get("target-pattern"):

@@ -22,7 +22,8 @@ class Locations:
     """The sum of the location constraints of each group."""
 
     def __init__(self, nodes: Sequence[str], *, is_symmetric: bool) -> None:
-        self._nodes, self._is_symmetric = nodes, is_symmetric
+        self._nodes = nodes
+        self._is_symmetric = is_symmetric
         self._scores: dict[tuple[Resource, bool], dict[str, int]] = {}
         """The scores by node, for all instances of a group (False) or its primary (True)."""
         self._rules: dict[Resource, dict[str, str]] = {}
@@ -70,10 +71,12 @@ class Locations:
         """Apply the constraints of `then` to `first` too. Return False if they contradict."""
         nodes, prefer = self.settings(first)
         allowed, more = self.settings(then)
-        rules, more_rules = self.attribute_rules(first), self.attribute_rules(then)
+        rules = self.attribute_rules(first)
+        more_rules = self.attribute_rules(then)
         merged: dict[str, int | str] = {}
         for node in nodes:
-            own, other = prefer.get(node, 0), more.get(node, 0)
+            own = prefer.get(node, 0)
+            other = more.get(node, 0)
             if node not in allowed or isinstance(own, str) or isinstance(other, str):
                 merged[node] = "never"
             elif own + other:

@@ -85,7 +85,8 @@ class Resources:
     def _add(self, element: Element) -> None:
         name = unique_name(element.id.removesuffix("-clone"), [group.name for group in self.groups])
         table = Table(f"{element.tag} {element.id} ({element.location})")
-        resource, meta = Resource(element, name, table), NameValuePairs("meta_attributes", element)
+        resource = Resource(element, name, table)
+        meta = NameValuePairs("meta_attributes", element)
         if element.tag in ("clone", "master"):
             resource.is_promotable = meta.boolean("promotable", element.tag == "master")
             resource.is_clone = not resource.is_promotable
@@ -161,7 +162,8 @@ class Resources:
         if resource.is_clone or resource.is_promotable:
             primitive.discard(Kind.DROPPED, "a VIP cannot be cloned; use a balancer")
             return False
-        address, prefix = parameters.text(key), parameters.text("cidr_netmask", "netmask")
+        address = parameters.text(key)
+        prefix = parameters.text("cidr_netmask", "netmask")
         try:
             vip = str(ip_interface(f"{address}/{prefix}" if prefix else address))
         except ValueError:
@@ -250,7 +252,8 @@ class _Operation:
     """An <op>, whose properties can be attributes, meta attributes or defaults."""
 
     def __init__(self, element: Element, defaults: list[Element]) -> None:
-        self.element, self.name = element, element.get("name")
+        self.element = element
+        self.name = element.get("name")
         self._meta = NameValuePairs("meta_attributes", element, *defaults)
         element.get("role")
         if self.seconds("start-delay"):

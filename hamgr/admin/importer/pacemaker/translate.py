@@ -129,7 +129,8 @@ def _require_fencing(groups: list[Resource]) -> None:
 
 def _explain(element: Element) -> tuple[Kind, str]:
     """Return the note for an element that the translation has not used."""
-    name, value = element.get("name", element.tag), element.get("value").lower()
+    name = element.get("name", element.tag)
+    value = element.get("value").lower()
     if element.tag == "nvpair":
         if name in _INTERNAL:
             return Kind.UNNEEDED, "it concerns only the workings of Pacemaker"

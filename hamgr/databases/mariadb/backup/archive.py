@@ -67,7 +67,8 @@ class LogArchive:
     """The repository of a service with a `backup` table."""
 
     def __init__(self, configure: Configure) -> None:
-        self.settings, self._configure = parse(configure.settings), configure
+        self.settings = parse(configure.settings)
+        self._configure = configure
         self.data = Path(self.settings.data_directory)
         if (table := self.settings.backup) is None:
             raise ServerError("the service has no `backup` table; add one to the configuration")
@@ -184,7 +185,8 @@ class LogArchive:
         """
         await run_blocking(self.require_logs)
         async with self.locked():
-            catalog, history = await self.read_own(), (await run_blocking(self.ancestry)).history
+            catalog = await self.read_own()
+            history = (await run_blocking(self.ancestry)).history
             now = int(time.time())
             entry = ArchiveEntry(
                 end=binlog.new_marker(), time=now, history=history, era=catalog.era_at(now)
@@ -248,7 +250,8 @@ def free_space(settings: MariadbSettings) -> None:
         until = math.inf
         if settings.backup:
             until = state.archived(session).get(str(settings.backup.checksum), 0)
-        statuses, count = [each.stat() for each in logs], 0
+        statuses = [each.stat() for each in logs]
+        count = 0
         excess = (sum(each.st_size for each in statuses) - shutil.disk_usage(data).free) / 2
         while count < len(logs) - 1 and (excess > 0 or statuses[count].st_mtime < until - KEPT_S):
             excess -= statuses[count].st_size

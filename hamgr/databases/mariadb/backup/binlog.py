@@ -22,8 +22,12 @@ from hamgr.databases.mariadb.options import BINARY_LOG
 _MAGIC = b"\xfebin"
 _HEADER = struct.Struct("<IB4xI6x")
 """The time, the type and the size of an event."""
-_STOP, _ROTATE, _WRITE_ROWS, _GTID = 3, 4, 23, 162
-_GTID_FLAGS_OFFSET, _IS_DDL = 12, 32
+_STOP = 3
+_ROTATE = 4
+_WRITE_ROWS = 23
+_GTID = 162
+_GTID_FLAGS_OFFSET = 12
+_IS_DDL = 32
 _MARKER = re.compile(rb"marker-[0-9a-f]{32}")
 _MARKER_BYTES_MAX = 128
 
@@ -122,7 +126,9 @@ def _number(file: Path) -> int:
 @lru_cache(maxsize=4096)
 def _scan(path: Path, *_version: int) -> tuple[list[tuple[str, int]], bool]:
     """Return the markers of a file, and whether the server has closed it."""
-    found, begin, kind = [], 0, 0
+    found = []
+    begin = 0
+    kind = 0
     with open(path, "rb") as file:
         for offset, _, kind, size in _events(file, len(_MAGIC)):
             if kind == _GTID:

@@ -125,7 +125,8 @@ class SnapshotCatalog:
         raise periods.outside(target, known)
 
     def _chain(self, marker: str, at: float) -> list[ArchiveEntry]:
-        backups, logs = {each.end: each for each in self.backups if each.time < at}, []
+        backups = {each.end: each for each in self.backups if each.time < at}
+        logs = []
         while marker not in backups:
             if marker not in self.logs:
                 return []

@@ -92,7 +92,8 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
 async def _store_backup(
     archive: LogArchive, directory: Path, content: retention.ContentCount | None, progress: Progress
 ) -> str:
-    settings, target = archive.settings, f"--target-dir={directory / DATA}"
+    settings = archive.settings
+    target = f"--target-dir={directory / DATA}"
 
     async def run(*arguments: str) -> None:
         argv = (_PROGRAM, *arguments, target, "--open-files-limit=65535")
@@ -116,13 +117,15 @@ async def _store_backup(
     # Include the logs up to a new marker in the backup. All members log that marker, so the logs of
     # any member can continue the backup from there.
     _, entry = await archive.store_logs(is_final=True)
-    start, end = backup_position(directory, archive.data), binlog.locate(archive.data, entry.end)
+    start = backup_position(directory, archive.data)
+    end = binlog.locate(archive.data, entry.end)
     if end is None:
         raise ServerError("the server has restarted during the backup; repeat it")
     (directory / LOGS).mkdir()
     binlog.collect(start.file, end.file, directory / LOGS)
     await run("--prepare")
-    copied, original = DataDirectory(directory / DATA), DataDirectory(archive.data)
+    copied = DataDirectory(directory / DATA)
+    original = DataDirectory(archive.data)
     if omitted := copied.incomplete_tables() - original.incomplete_tables():
         raise ServerError(f"{_PROGRAM} has omitted the table {min(omitted)}; repeat the backup")
     progress("storing the backup")
@@ -139,7 +142,8 @@ async def copy_safely(archive: LogArchive, copy: Callable[[], Awaitable[None]]) 
     That program then fails, or omits a table that precedes the backup's position in the log.
     """
     [(name, offset, *_)] = await archive.query("SHOW MASTER STATUS")
-    began, was_donor = binlog.LogPosition(archive.data / name, offset), await archive.query(_DONOR)
+    began = binlog.LogPosition(archive.data / name, offset)
+    was_donor = await archive.query(_DONOR)
 
     async def was_protected() -> bool:
         if not (was_donor or await archive.query(_DONOR)):
@@ -182,7 +186,8 @@ async def drill(archive: LogArchive, progress: Progress) -> str:
     began = time.monotonic()
     progress("archiving a new commit")
     await archive.query(state.HEARTBEAT)
-    committed, target = await archive.query(_BEATS), math.floor(time.time()) + 1
+    committed = await archive.query(_BEATS)
+    target = math.floor(time.time()) + 1
     await asyncio.sleep(target - time.time() + 0.01)
     await archive.store_logs()
     chain = (await archive.read()).choose(target)

@@ -72,7 +72,8 @@ class PrivateServer:
     """The commands for the restored data below a directory."""
 
     def __init__(self, settings: MariadbSettings, directory: Path) -> None:
-        data, socket = str(directory / DATA), str(directory / "mysqld.sock")
+        data = str(directory / DATA)
+        socket = str(directory / "mysqld.sock")
         self.settings = replace(settings, data_directory=data, socket=socket, backup=None)
         self.client = ("mariadb", "--no-defaults", f"--socket={socket}", f"--user={settings.user}")
         own = dict.fromkeys(options.OTHER_DIRECTORIES, data) | {
@@ -107,7 +108,9 @@ class LogRecovery:
     def __init__(
         self, archive: LogArchive, chain: Sequence[ArchiveEntry], target: int | None
     ) -> None:
-        self._archive, self._chain, self._target = archive, chain, target
+        self._archive = archive
+        self._chain = chain
+        self._target = target
 
     async def run(
         self,

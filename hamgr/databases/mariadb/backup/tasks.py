@@ -79,12 +79,14 @@ class LogMonitor(ArchiveMonitor):
         try:
             catalog, entry = await archive.store_logs()
         except MissingRepository:
-            self._period, self._last_backup = None, 0
+            self._period = None
+            self._last_backup = 0
             await archive.create()
             catalog, entry = await archive.store_logs()
         self._set_period(next(reversed(catalog.of_era(entry.era).periods), None))
         self._last_backup = catalog.backups[-1].time if catalog.backups else 0
-        self._needs_backup, self._error = entry.end not in catalog.bases, ""
+        self._needs_backup = entry.end not in catalog.bases
+        self._error = ""
         if not catalog.backups:
             self._error = NO_BACKUP
         elif self._needs_backup:
@@ -102,7 +104,9 @@ class MariadbBackups(BackupTasks):
     ) -> None:
         """The member's steps hold `acting`."""
         super().__init__()
-        self._server, self._member, self._acting = server, member, acting
+        self._server = server
+        self._member = member
+        self._acting = acting
         self._monitor = LogMonitor(server)
         self._access = AccessCheck(
             lambda: server.settings.backup, self._check_access, _ACCESS_CHECK_EVERY
@@ -125,7 +129,8 @@ class MariadbBackups(BackupTasks):
 
     def role(self) -> tuple[object, bool, bool]:
         """Return the values at whose change `update` is due."""
-        report, table = self._member.report, self._server.settings.backup
+        report = self._member.report
+        table = self._server.settings.backup
         is_replica = report.server.phase is ServerPhase.REPLICA
         return table, bool(table and report.is_valid_primary), bool(table and is_replica)
 
@@ -180,7 +185,8 @@ class MariadbBackups(BackupTasks):
 
     async def _inspect(self, task: Task, progress: Progress) -> TaskResult:
         archive = LogArchive(self._server.config)
-        catalog, ancestry = await self._read_catalog(archive, task), None
+        catalog = await self._read_catalog(archive, task)
+        ancestry = None
         # Go on without the ancestry if the server is down: a copy needs no running server.
         with suppress(ServerError):
             ancestry = await run_blocking(archive.ancestry)
@@ -294,13 +300,15 @@ class MariadbBackups(BackupTasks):
 
     async def _install(self, task: Task, staged: Staged, progress: Progress) -> None:
         """Have the member bootstrap the cluster with the staged data (rule M27)."""
-        member, server = self._member, self._server
+        member = self._member
+        server = self._server
         self._require_ready(task)
         # Do not install the data of a cancelled task: the other thread is about to remove it.
         if self._running[task.id].cancelling():
             raise ServerError("the command was cancelled")
         log.warning("replacing the database with a backup, at an operator's request")
-        self._installing, server.staged = task.id, staged
+        self._installing = task.id
+        server.staged = staged
         member.restore(time.monotonic_ns())
         progress("restarting the cluster with the restored data")
         while member.report.is_restoring or member.report.action is Action.BOOTSTRAP:  # noqa: ASYNC110
@@ -308,7 +316,8 @@ class MariadbBackups(BackupTasks):
         # Take the lock before reading the result: an interrupted step may still be moving the
         # files.
         async with self._acting:
-            is_installed, server.staged = server.staged is None, None
+            is_installed = server.staged is None
+            server.staged = None
         if not is_installed:
             raise ServerError(
                 "the cluster has not restarted from this member, so the data was not replaced; see "

@@ -140,7 +140,9 @@ class Catalog:
     """The contents of a stanza, as of the last `refresh`."""
 
     def __init__(self, repository: Repository, stanza: Stanza, programs: Path) -> None:
-        self.repository, self.stanza, self.programs = repository, stanza, programs
+        self.repository = repository
+        self.stanza = stanza
+        self.programs = programs
         if debian_version_of(programs):
             self.programs = DEBIAN_PROGRAMS / stanza.db[-1].version / "bin"
         self.segments: dict[str, str] = {}
@@ -200,7 +202,8 @@ class Catalog:
 
     async def refresh(self, since: str = "") -> None:
         """List the repository: all of it, or only the WAL files from the one named `since`."""
-        repository, stanza = self.repository, self.stanza
+        repository = self.repository
+        stanza = self.stanza
         if stanza.backup and not since:
             self._deleted = await repository.incomplete_backups(stanza.backup)
         if not since:
@@ -244,7 +247,8 @@ class Catalog:
 
     async def describe_fork(self, lineage: Lineage) -> str:
         """Say where and when the newest timeline of a lineage has left its parent."""
-        timeline, offset = lineage.timeline, lineage.starts[-1]
+        timeline = lineage.timeline
+        offset = lineage.starts[-1]
         at = await self.repository.archived_at(self.stanza, history_name(timeline))
         return (
             f"another server has archived timeline {timeline}"
@@ -339,12 +343,14 @@ class Catalog:
 
         The result is not before the end of the backup. A record that spans two files is missed.
         """
-        start, size = parse_lsn(chain.backup.lsn.stop or ""), self._segment_bytes
+        start = parse_lsn(chain.backup.lsn.stop or "")
+        size = self._segment_bytes
         for offset in range((end - 1) // size * size, start - size, -size):
             name = chain.lineage.file_at(offset, size)
             limit = [f"--end={format_lsn(end)}"] if end < offset + size else []
             with tempfile.TemporaryDirectory(dir=self.repository.directory) as directory:
-                file, program = Path(directory, name), self.programs / "pg_waldump"
+                file = Path(directory, name)
+                program = self.programs / "pg_waldump"
                 if not await self.repository.fetch(self.stanza, self.segments[name], file):
                     raise ServerError(f"the WAL file {name} is damaged; choose an earlier time")
                 line = await execute("sh", "-c", _LAST_END, program, *limit, file)
@@ -398,14 +404,16 @@ class Catalog:
         return name in self.segments and name not in self._damaged
 
     async def _chains(self, state: ArchiveState, along: Lineage | None) -> list[Chain]:
-        conflicts, creations = state.by_timeline(CONFLICT), self._all_creations(state)
+        conflicts = state.by_timeline(CONFLICT)
+        creations = self._all_creations(state)
         chains: list[Chain] = []
         known: dict[tuple[int, int], int] = {}
         for backup in reversed(self.backups):
             name = backup.archive.stop or ""
             if not (self._is_usable(name) and backup.lsn.start and backup.lsn.stop):
                 continue
-            start, stop = parse_lsn(backup.lsn.start), parse_lsn(backup.lsn.stop)
+            start = parse_lsn(backup.lsn.start)
+            stop = parse_lsn(backup.lsn.stop)
             lineage = along or await self._continuation(timeline_of(name), stop)
             if lineage is None or lineage.timeline_at(stop - 1) != timeline_of(name):
                 continue

@@ -30,8 +30,11 @@ async def request_backup(
 
     The numbers are those of the full backups that expiry keeps. None omits the first expiry.
     """
-    repository, layout, service = files.repository(), files.layout, files.service
-    backup, path = repository.settings, f"hamgr/{repository.stanza}"
+    repository = files.repository()
+    layout = files.layout
+    service = files.service
+    backup = repository.settings
+    path = f"hamgr/{repository.stanza}"
     port = backup.options.get("tls-server-port", TLS_PORT)
     has_ipv6 = any(ip_address(each).version == 6 for each in service.addresses[service.node])
     server = asyncio.create_task(
@@ -45,7 +48,8 @@ async def request_backup(
             timeout_s=None,
         )
     )
-    name, began = secrets.token_hex(8), time.monotonic()
+    name = secrets.token_hex(8)
+    began = time.monotonic()
     fields = (name, kind, kept_after, service.node, port, files.settings.port)
     lines = (*fields, layout.sockets, layout.data, kept_before or "")
     request = "".join(f"{each}\n" for each in lines).encode()

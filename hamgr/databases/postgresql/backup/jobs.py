@@ -48,7 +48,8 @@ async def back_up(
     files: ServerFiles, state: ArchiveState, arguments: Sequence[str], progress: Progress
 ) -> str:
     """Take a backup, and return a line that describes it. Raises ServerError or OSError."""
-    repository, gap = files.repository(), state[GAP]
+    repository = files.repository()
+    gap = state[GAP]
     stanza = await repository.read_stanza()
     if stanza is None:
         job.require_request(arguments)
@@ -166,7 +167,8 @@ async def _is_outdated(files: ServerFiles, full: BackupInfo) -> bool:
 
 async def drill(files: ServerFiles, state: ArchiveState, progress: Progress) -> str:
     """Commit, restore that commit, and return a line that says so. Raises like `back_up`."""
-    layout, began = files.layout, time.monotonic()
+    layout = files.layout
+    began = time.monotonic()
     progress("archiving a new commit")
     with closing(PostgresqlSession(files.local_conninfo)) as session:
         [(transaction,)] = await session.query("SELECT pg_current_xact_id()::text")

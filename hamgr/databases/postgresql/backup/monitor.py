@@ -77,7 +77,9 @@ class BackupMonitor(ArchiveMonitor):
     """Runs while the server is the primary."""
 
     def __init__(self, files: ServerFiles, archiver: Archiver) -> None:
-        self._files, self._spool, self._state = files, archiver.spool, archiver.state
+        self._files = files
+        self._spool = archiver.spool
+        self._state = archiver.state
         self._layout = files.layout
         super().__init__(files.service.name, files.directory, lambda: files.settings.backup)
 
@@ -85,7 +87,8 @@ class BackupMonitor(ArchiveMonitor):
         super()._reset()
         self._catalog: Catalog | None = None
         self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
-        self._verified_file, self._listed_at = "", 0.0
+        self._verified_file = ""
+        self._listed_at = 0.0
         self._step = "waits for a replica"
         self._began = time.monotonic()
         self._state.own.pop(keys.HAS_COPIED, None)
@@ -111,7 +114,8 @@ class BackupMonitor(ArchiveMonitor):
         return self._state[keys.GAP]
 
     async def _round(self, session: PostgresqlSession) -> None:
-        files, repository = self._files, self._files.repository()
+        files = self._files
+        repository = self._files.repository()
         await self._wait_for_replica(session)
         primary = await self.read_primary(session)
         await self.tablespaces.check(session)
@@ -149,21 +153,21 @@ class BackupMonitor(ArchiveMonitor):
         archived = min((primary.offset, *(wal_file_offset(name, size) for name in waiting)))
         await catalog.refresh("" if has_copied else self._verified_file)
         await self.tablespaces.check(session)
-        chains, stray = await catalog.chains(self._state), await catalog.stray()
+        chains = await catalog.chains(self._state)
+        stray = await catalog.stray()
         # Let the operator judge a stray timeline: a recovery without a target leaves a history that
         # cannot be told from that of a promotion.
         error = stray and f"{await catalog.describe_fork(stray)}; {ignore_advice(stray)}"
         self._conclude(chains, primary, archived)
         if error:
-            self._error, self._verified_file = error, ""
+            self._error = error
+            self._verified_file = ""
 
     async def _describe_foreign(
         self, session: PostgresqlSession, catalog: Catalog, primary: Primary
     ) -> str:
-        newest, has_used = (
-            await catalog.lineage(max(catalog.timelines)),
-            self.has_used(catalog.repository),
-        )
+        newest = await catalog.lineage(max(catalog.timelines))
+        has_used = self.has_used(catalog.repository)
         is_same_system = catalog.stanza.db[-1].system == primary.system
         if has_used and is_same_system and newest.last_restore > primary.lineage.last_restore:
             return (
@@ -228,9 +232,11 @@ class BackupMonitor(ArchiveMonitor):
         with suppress(ProgramError):
             if self._error and await repository.restore_archive_info():
                 log.warning("restored the deleted archive.info; check the lifecycle rules")
-        stanza, catalog = await repository.read_stanza(), self._catalog
+        stanza = await repository.read_stanza()
+        catalog = self._catalog
         if stanza is None:
-            self._period, self._last_backup = None, 0
+            self._period = None
+            self._last_backup = 0
             if self.has_used(repository):
                 raise ServerError(DISAPPEARED.format(repository.settings.repository))
             await repository.create_stanza()
@@ -239,7 +245,9 @@ class BackupMonitor(ArchiveMonitor):
             self._listed_at = time.monotonic()
             return self._catalog
         if stanza != catalog.stanza or time.monotonic() - self._listed_at > FULL_LISTING_S:
-            catalog.stanza, self._verified_file, self._listed_at = stanza, "", time.monotonic()
+            catalog.stanza = stanza
+            self._verified_file = ""
+            self._listed_at = time.monotonic()
         await catalog.refresh(self._verified_file)
         return catalog
 
@@ -257,7 +265,8 @@ class BackupMonitor(ArchiveMonitor):
         """Return whether another cluster has written the repository. Raises like `Catalog`."""
         if catalog.stanza.db[-1].system != primary.system:
             return not self._begins_history(catalog, primary)
-        own, archived = primary.lineage, await catalog.lineage(max(catalog.timelines))
+        own = primary.lineage
+        archived = await catalog.lineage(max(catalog.timelines))
         if catalog.owners.get(own.key) is False:
             return True  # The first site has kept the repository.
         if archived.last_restore != own.last_restore:
@@ -266,13 +275,15 @@ class BackupMonitor(ArchiveMonitor):
             return False
         # Machines from one image can share a system identifier, so also check that the newest
         # archived WAL file belongs to this server's history.
-        newest, size = max(catalog.segments), primary.segment_bytes
+        newest = max(catalog.segments)
+        size = primary.segment_bytes
         offset = wal_file_offset(newest, size)
         return offset + size > primary.offset or own.file_at(offset, size) != newest
 
     async def _copy_missing(self, catalog: Catalog, primary: Primary) -> bool:
         """Archive the files that only pg_wal has. Return whether there were any."""
-        lineage, size = primary.lineage, primary.segment_bytes
+        lineage = primary.lineage
+        size = primary.segment_bytes
         names = [history_name(t) for t in lineage.timelines if t not in catalog.timelines]
         if not names and await catalog.lineage(lineage.timeline) != lineage:
             names.append(history_name(lineage.timeline))

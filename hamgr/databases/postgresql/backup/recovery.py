@@ -47,7 +47,8 @@ WAL_BYTES = 256 * MB
 """The space that a recovery is expected to need for WAL."""
 FREE_BYTES_MIN = 2 * volumes.RESERVE
 """A recovery ends if a disk has less space, because the database may be using the same disk."""
-AUTO_FILE, SAVED_AUTO_FILE = "postgresql.auto.conf", "postgresql.auto.conf.restored"
+AUTO_FILE = "postgresql.auto.conf"
+SAVED_AUTO_FILE = "postgresql.auto.conf.restored"
 ISOLATED = {
     "listen_addresses": "",
     "archive_mode": "off",
@@ -83,10 +84,12 @@ class BackupRecovery:
     def __init__(
         self, files: ServerFiles, catalog: Catalog, chain: Chain, target: float | None
     ) -> None:
-        self.catalog, self.chain = catalog, chain
+        self.catalog = catalog
+        self.chain = chain
         self.parameters: dict[str, object] = dict(ISOLATED)
         """What any server for the restored data needs."""
-        self._files, self._target = files, target
+        self._files = files
+        self._target = target
         self._stopped_at: float | None = None
         """The Unix time of the transaction before which the last recovery to a time has stopped."""
 
@@ -220,7 +223,8 @@ class BackupRecovery:
         (data / "standby.signal").unlink(missing_ok=True)
         (data / "recovery.signal").touch()
         control = await ControlData.read(self.catalog.programs, data)
-        prepared, name = 0, "max_prepared_transactions"
+        prepared = 0
+        name = "max_prepared_transactions"
         # Use the present limit if it is higher than the backup's: it may have been raised since,
         # and the replay would then need it.
         with suppress(ServerError, ValueError):
@@ -234,7 +238,8 @@ class BackupRecovery:
 
         Most have none, so a library that cannot be loaded must not prevent the recovery.
         """
-        name, path = "shared_preload_libraries", "dynamic_library_path"
+        name = "shared_preload_libraries"
+        path = "dynamic_library_path"
         present = str(self._files.settings.parameters.get(name, ""))
         # Point -D at the restored data, because the real data directory may be missing.
         with suppress(ServerError):
@@ -301,7 +306,8 @@ class BackupRecovery:
         self, data: Path, target: Mapping[str, object], progress: Progress
     ) -> AsyncIterator[PostgresqlSession]:
         """Run the recovery, yield a session, and shut the server down."""
-        files, count = self._files, 0
+        files = self._files
+        count = 0
         self._stopped_at = None
 
         def on_line(line: str) -> None:

@@ -13,12 +13,14 @@ class TablespaceWatch:
     """Watches a server for as long as it is the primary."""
 
     def __init__(self, data: Path, state: ArchiveState) -> None:
-        self._directory, self._state = data / "pg_tblspc", state
+        self._directory = data / "pg_tblspc"
+        self._state = state
         self._seen: tuple[int, set[int]] | None = None
 
     async def check(self, session: PostgresqlSession) -> None:
         """Record a creation since the last check on any primary. Raises ServerError or OSError."""
-        state, began = self._state, int(time.time())
+        state = self._state
+        began = int(time.time())
         # Commit a transaction. A recovery to `began` stops at this commit, and so never replays the
         # creation of a later tablespace.
         await session.query("SELECT pg_current_xact_id()::text")

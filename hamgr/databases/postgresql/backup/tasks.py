@@ -43,8 +43,11 @@ class PostgresBackups:
     def __init__(
         self, files: ServerFiles, state: ArchiveState, monitor: BackupMonitor, repairs: Repairs
     ) -> None:
-        self._files, self._layout, self._state = files, files.layout, state
-        self._monitor, self._repairs = monitor, repairs
+        self._files = files
+        self._layout = files.layout
+        self._state = state
+        self._monitor = monitor
+        self._repairs = repairs
         self._copy_thread: ServerThread | None = None
         self._conversion: Conversion | None = None
         self._predecessor = b""
@@ -64,11 +67,14 @@ class PostgresBackups:
         if task.kind is TaskKind.IGNORE:
             await self._ignore(task)
             return TaskResult()
-        catalog, chains, listed = await self._read_catalog(task), [], []
+        catalog = await self._read_catalog(task)
+        chains = []
+        listed = []
         if task.kind is TaskKind.CHECK:
             recovery = await self._prepare(task, catalog)
             await self._plan(recovery)
-            chains, listed = [recovery.chain], [recovery.chain.backup]
+            chains = [recovery.chain]
+            listed = [recovery.chain.backup]
         else:
             for backup in {each.database.id: each for each in catalog.stanza.backup}.values():
                 history = await catalog.as_of(backup)
@@ -85,8 +91,10 @@ class PostgresBackups:
         self, task: Task, used_timeline: int, progress: Progress, release: Release
     ) -> int:
         """Prepare data for `Install`, and return its timeline. Raises ServerError or OSError."""
-        layout, catalog = self._layout, await self._read_catalog(task)
-        recovery, is_foreign = await self._prepare(task, catalog), await self._is_foreign(catalog)
+        layout = self._layout
+        catalog = await self._read_catalog(task)
+        recovery = await self._prepare(task, catalog)
+        is_foreign = await self._is_foreign(catalog)
         if is_foreign and not task.is_old_site_down:
             raise ServerError(FOREIGN)
         async with self._repairs.lock:
@@ -142,7 +150,8 @@ class PostgresBackups:
             write_file(self._layout.staging / PREDECESSOR_FILE, self._predecessor)
 
     async def _ignore(self, task: Task) -> None:
-        catalog, number = await self._read_catalog(task), task.timeline
+        catalog = await self._read_catalog(task)
+        number = task.timeline
         if number not in catalog.timelines:
             raise ServerError(f"timeline {number} is not in the repository, or is already ignored")
         lineage = await catalog.lineage(number)
@@ -215,7 +224,8 @@ class PostgresBackups:
 
     async def _plan(self, recovery: BackupRecovery) -> dict[str, Path]:
         """Return the location of each link, and check the space."""
-        layout, tablespaces = self._layout, await recovery.tablespaces()
+        layout = self._layout
+        tablespaces = await recovery.tablespaces()
         version = int(recovery.catalog.stanza.db[-1].version)
 
         def plan() -> dict[str, Path]:
@@ -232,7 +242,8 @@ class PostgresBackups:
 
     def _complete_staging(self, is_foreign: bool) -> None:
         """Give the staged data the present configuration, and mark it as a replica's."""
-        data, staging = self._layout.data, self._layout.staging
+        data = self._layout.data
+        staging = self._layout.staging
         (staging / SAVED_AUTO_FILE).rename(staging / AUTO_FILE)
         for name in _CONFIG_FILES:
             if (data / name).exists() and not (is_foreign and (staging / name).exists()):
@@ -242,7 +253,8 @@ class PostgresBackups:
             sync_directory((staging / directory).resolve())
 
     async def _copy(self, task: Task, progress: Progress) -> TaskResult:
-        files, layout = self._files, self._layout
+        files = self._files
+        layout = self._layout
         directory = await run_blocking(Path(task.directory).resolve)
         user = files.settings.user
         if task.port == files.settings.port:

@@ -42,9 +42,13 @@ class Conversion:
     """One run of pg_upgrade. The caller has reserved the staging directory."""
 
     def __init__(self, files: ServerFiles, version: int, progress: Progress) -> None:
-        self._files, self._layout, self._progress = files, files.layout, progress
-        self._version, self._programs = version, DEBIAN_PROGRAMS / str(version) / "bin"
-        self._old, self._new = files.layout.sibling(rebuild.UNCONVERTED), files.layout.staging
+        self._files = files
+        self._layout = files.layout
+        self._progress = progress
+        self._version = version
+        self._programs = DEBIAN_PROGRAMS / str(version) / "bin"
+        self._old = files.layout.sibling(rebuild.UNCONVERTED)
+        self._new = files.layout.staging
         self._parameters: dict[str, object] = {**ISOLATED, "wal_log_hints": "on", "fsync": "off"}
         # Keep this low, because the next start takes the recorded value as a minimum.
         self._parameters["max_connections"] = 10
@@ -52,7 +56,8 @@ class Conversion:
 
     async def check(self) -> None:
         """Refuse if the running server could not be converted, or not start afterwards."""
-        files, layout = self._files, self._layout
+        files = self._files
+        layout = self._layout
         if not 0 < layout.version < self._version:
             raise ServerError(
                 f"hamgr upgrades only from an older version in {DEBIAN_PROGRAMS}, but the server "
@@ -73,7 +78,9 @@ class Conversion:
 
     async def rehearse(self) -> float:
         """Convert a backup of the running server, and discard it. Predict the pause in seconds."""
-        files, layout, began = self._files, self._layout, time.monotonic()
+        files = self._files
+        layout = self._layout
+        began = time.monotonic()
         copy_s = 0.0
 
         async def work() -> None:
@@ -117,7 +124,8 @@ class Conversion:
 
     async def _copy(self) -> None:
         """Copy everything but the slots, and the WAL before the last checkpoint."""
-        layout, old = self._layout, self._old
+        layout = self._layout
+        old = self._old
         control = await ControlData.read(layout.bin, layout.data)
         size = control.segment_bytes
         first = control.location("Latest checkpoint's REDO location") // size * size
@@ -134,7 +142,10 @@ class Conversion:
             await run("cp", "-RL", "--reflink=auto", "--preserve=mode", *sources, target)
 
     async def _convert(self, timeline: int) -> None:
-        layout, old, new, user = self._layout, self._old, self._new, self._files.settings.user
+        layout = self._layout
+        old = self._old
+        new = self._new
+        user = self._files.settings.user
         for name in _INHERITED:
             self._parameters[name] = await self._files.read(name)
         for name in ("standby.signal", "postmaster.pid", AUTO_FILE):
@@ -204,7 +215,8 @@ class Conversion:
         with tempfile.TemporaryDirectory(dir=files.directory) as name:
             parameters = {**self._parameters, "unix_socket_directories": name, "port": 5432}
             configure_server(files, data, data, parameters)
-            pg_ctl, log = (programs / "pg_ctl", "-D", data, *_WAIT), Path(name, "log")
+            pg_ctl = (programs / "pg_ctl", "-D", data, *_WAIT)
+            log = Path(name, "log")
             try:
                 await execute(
                     *(*pg_ctl, "--log", log, "start"),

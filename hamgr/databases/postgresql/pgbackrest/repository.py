@@ -30,7 +30,9 @@ _TO_FILE = ("sh", "-c", 'exec "$@" >"$0"')
 _FROM_FILE = ("sh", "-c", 'exec "$@" <"$0"')
 
 # Exit statuses (src/build/error/error.yaml in pgBackRest).
-OTHER_DATABASE, OTHER_CONTENT, WRONG_HOST = 44, 45, 72
+OTHER_DATABASE = 44
+OTHER_CONTENT = 45
+WRONG_HOST = 72
 _UNDECRYPTABLE = 95
 
 # Status codes of `pgbackrest info`.
@@ -48,7 +50,8 @@ class ProgramError(ServerError):
 
     def __init__(self, output: str, status: int) -> None:
         super().__init__(first_error(output))
-        self.output, self.status = output, status
+        self.output = output
+        self.status = status
 
 
 execute = partial(programs.execute, error=ProgramError)
@@ -189,7 +192,9 @@ class Repository:
     """One stanza, as the generated configuration in `directory` describes it."""
 
     def __init__(self, backup: BackupSettings, directory: Path, stanza: str) -> None:
-        self.settings, self.directory, self.stanza = backup, directory, stanza
+        self.settings = backup
+        self.directory = directory
+        self.stanza = stanza
         self.command = settings.command(directory, stanza)
         self._saved_info = directory / f"archive.info-{backup.checksum}"
 

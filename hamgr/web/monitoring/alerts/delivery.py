@@ -79,9 +79,11 @@ def _fingerprint(destination: str) -> str:
 
 def receivers(settings: AlertSettings, slowness: float = 1.0) -> list[Receiver]:
     """Return the receivers, given the `slowness` of the timing. Raises IntegrationError."""
-    found, limit_s = [], ATTEMPT_TIMEOUT_S * slowness
+    found = []
+    limit_s = ATTEMPT_TIMEOUT_S * slowness
     if settings.command is not None:
-        program, send = settings.command[0], partial(_run_command, settings.command, limit_s)
+        program = settings.command[0]
+        send = partial(_run_command, settings.command, limit_s)
         found.append(Receiver(program, send, fingerprint=_fingerprint(" ".join(settings.command))))
     if settings.urls_file:
         if find_spec("apprise") is None:
@@ -165,7 +167,9 @@ class Outbox:
             self._has_work.clear()
 
     async def _deliver(self, queued: _Queued) -> None:
-        notice, failures, name = queued.notice, 0, self._receiver.name
+        notice = queued.notice
+        failures = 0
+        name = self._receiver.name
         while queued.is_current():
             started = time.monotonic()
             # The receiver may have refused a digest for its length.
@@ -195,7 +199,8 @@ class Outbox:
 
     def _with_following(self, first: _Queued) -> list[_Queued]:
         """Return `first` and the notices that fit into its digest, which leave the queue."""
-        batch, queue = [first], self._queue
+        batch = [first]
+        queue = self._queue
         while self._receiver.takes_digests and queue and queue[0].series == first.series:
             if len(digest([each.notice for each in (*batch, queue[0])]).text) > DIGEST_MAX:
                 break
@@ -244,10 +249,8 @@ async def _run(
         )
     except OSError as error:
         return f"cannot run {argv[0]}: {error.strerror}"
-    limit, work = (
-        CommandLimit(process.pid, limit_s),
-        asyncio.create_task(process.communicate(stdin)),
-    )
+    limit = CommandLimit(process.pid, limit_s)
+    work = asyncio.create_task(process.communicate(stdin))
     try:
         while not (await asyncio.wait([work], timeout=SAMPLE_S))[0]:
             if limit.is_exceeded():

@@ -189,7 +189,8 @@ def _conditions(observation: PollResult) -> Iterator[tuple[str, AlertCondition]]
         if entry.kind is EntryKind.OUTAGE and entry.ended == observation.time
     }
     for cause in by_cause(observation.status.problems):
-        link, text = f"{TROUBLESHOOTING}#{cause.problem.code}", _cause_text(cause)
+        link = f"{TROUBLESHOOTING}#{cause.problem.code}"
+        text = _cause_text(cause)
         for problem in (cause.problem, *cause.consequences):
             if problem.code is ProblemCode.MAINTENANCE:
                 continue  # An operator has asked for it.

@@ -59,8 +59,10 @@ class AlertPolicy:
     def __init__(
         self, cluster: str, delay_s: float, receiver: int = 0, fingerprint: str = ""
     ) -> None:
-        self._receiver, self._fingerprint = receiver, fingerprint
-        self._cluster, self._delay_s = cluster, delay_s
+        self._receiver = receiver
+        self._fingerprint = fingerprint
+        self._cluster = cluster
+        self._delay_s = delay_s
         self.published = DeliveryRecord()
         """The record for the other nodes. It omits notices that no receiver has accepted yet."""
         self.can_send = False
@@ -110,7 +112,9 @@ class AlertPolicy:
         due = list(self._contact_notices(observation, now_s - self._contact_changed_at))
         self._adopt_record(observation)
         if not in_contact:
-            self._present_since, self._absent_since, self._no_sender_since = {}, {}, None
+            self._present_since = {}
+            self._absent_since = {}
+            self._no_sender_since = None
             return due
         self._elect(observation, now_s)
         current = conditions(observation)
@@ -137,7 +141,8 @@ class AlertPolicy:
     def recovery_notice(self, observation: PollResult) -> Notice:
         """Return the notice with which this node tests a receiver that it could not reach."""
         node = self._node or observation.host
-        key, text = f"delivery_restored/{node}", f"{node} can deliver alerts again"
+        key = f"delivery_restored/{node}"
+        text = f"{node} can deliver alerts again"
         return self._notice(observation, state="event", key=key, severity="info", text=text)
 
     def _repeat_for_new_receiver(self, current: dict[str, AlertCondition]) -> None:
@@ -193,7 +198,8 @@ class AlertPolicy:
     def _event_notices(self, observation: PollResult) -> Iterator[Due]:
         groups = {group.name for group in observation.status.groups}
         for entry in sorted(observation.entries, key=lambda each: (each.epoch, each.ended)):
-            group, record = entry.subject, self._record
+            group = entry.subject
+            record = self._record
             if group not in groups or observation.time - entry.ended > EVENT_AGE_MAX_S:
                 continue
             is_new = entry.ended > record.restarts.get(group, 0) + _SAME_EVENT_S
@@ -219,7 +225,8 @@ class AlertPolicy:
     def _late_notices(
         self, observation: PollResult, current: dict[str, AlertCondition]
     ) -> Iterator[Due]:
-        record, now = self._record, observation.time
+        record = self._record
+        now = observation.time
         since = max(record.complete_until or self._started_at, now - EVENT_AGE_MAX_S)
         minimum_s = self._delay_s + _SAME_EVENT_S
         known = {*record.firing, *record.included, *current}
@@ -270,7 +277,8 @@ class AlertPolicy:
 
     def _is_reported(self, key: str, current: dict[str, AlertCondition], now_s: float) -> bool:
         """Return whether a firing alert has told of a condition, with at least its severity."""
-        record, condition = self._record, current[key]
+        record = self._record
+        condition = current[key]
         is_critical = condition.severity == "critical"
         sent = record.critical if is_critical else record.firing
         alert = record.included.get(key, "")
@@ -294,7 +302,8 @@ class AlertPolicy:
         It has the key of the most severe one, so that its recovery notice marks the end of an
         outage even if the cause, such as a lost node, remains.
         """
-        record, cause = self._record, current[key].cause
+        record = self._record
+        cause = current[key].cause
         related = [name for name, each in current.items() if cause and each.cause == cause]
         if len({*record.included, *related}) > FIRING_MAX:
             related = []
