@@ -569,7 +569,7 @@ def _is_new_node(root: Path) -> bool:
 def _check_memory(config: Config, local: NodeName) -> None:
     """Refuse a machine that would run out of memory once it has users. Raises ProvisionError."""
     from hamgr.adapters.machine import read_machine
-    from hamgr.config.apps.sizing import missing_memory
+    from hamgr.config.sizing import missing_memory
 
     for problem in missing_memory(config, local, read_machine()):
         raise ProvisionError(f"{problem}; after a change of the settings, write a new bundle")

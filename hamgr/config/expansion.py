@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
+from hamgr.config import sizing
 from hamgr.config.apps import application as names
-from hamgr.config.apps import sizing
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
 from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, RESTARTING, TESTING

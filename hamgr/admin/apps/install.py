@@ -32,7 +32,8 @@ from hamgr.admin.provision import files
 from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
-from hamgr.config.apps import prerequisites, sizing
+from hamgr.config import sizing
+from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application, backup_file
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
 from hamgr.config.apps.table import (

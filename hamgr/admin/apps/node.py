@@ -23,7 +23,8 @@ from hamgr.admin.apps import generated, shipped
 from hamgr.admin.apps.generated import GeneratedFile
 from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.admin.provision import files, host
-from hamgr.config.apps import prerequisites, sizing
+from hamgr.config import sizing
+from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import (
     ADOPTED_SUFFIX,
     COPIES,

@@ -27,7 +27,8 @@ from hamgr.adapters.net.desired import resolve
 from hamgr.adapters.net.interfaces import NetworkState
 from hamgr.adapters.net.rtnetlink import Rtnetlink
 from hamgr.adapters.net.vip import GroupNetwork
-from hamgr.config.apps import prerequisites, sizing
+from hamgr.config import sizing
+from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import GROUP_SUFFIXES, ROOT
 from hamgr.config.apps.software import missing_files
 from hamgr.config.apps.table import MARIADB

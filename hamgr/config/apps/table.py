@@ -139,7 +139,7 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
 
 
 class StoredSize(Struct, frozen=True, kw_only=True):
-    """The smallest node, and what `config.apps.sizing` has derived from it. 0 means no value."""
+    """The smallest node, and what `config.sizing` has derived from it. 0 means no value."""
 
     cores: int = 0
     memory_mib: int = 0

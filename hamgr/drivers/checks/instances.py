@@ -9,8 +9,7 @@ from collections.abc import Callable
 from enum import StrEnum, auto
 
 from hamgr.adapters.attributes.store import Attributes, Lifetime
-from hamgr.drivers.checks.settings import broken_attribute, passing_attribute
-from hamgr.drivers.settings import ServiceKey
+from hamgr.drivers.checks.settings import CheckedService, broken_attribute, passing_attribute
 from hamgr.model.topology import ClusterTopology
 from hamgr.model.types import CheckState, NodeName
 
@@ -37,15 +36,15 @@ class CloneInstances:
         self._node = node
         self._attributes = attributes
         self._topology = topology
-        self._comparisons: dict[ServiceKey, asyncio.Task[None]] = {}
-        self._restarts: dict[ServiceKey, asyncio.Task[None]] = {}
+        self._comparisons: dict[CheckedService, asyncio.Task[None]] = {}
+        self._restarts: dict[CheckedService, asyncio.Task[None]] = {}
 
     def close(self) -> None:
         """End the background work."""
         for task in (*self._comparisons.values(), *self._restarts.values()):
             task.cancel()
 
-    def publish(self, service: ServiceKey, state: CheckState) -> None:
+    def publish(self, service: CheckedService, state: CheckState) -> None:
         """Announce the combined state of a service's `pool_checks`.
 
         PENDING withdraws a pass, but not a failure: a restart does not repair broken code.
@@ -59,7 +58,7 @@ class CloneInstances:
         elif state is not CheckState.PENDING and service not in self._comparisons:
             self._comparisons[service] = asyncio.create_task(self._compare(service))
 
-    async def _compare(self, service: ServiceKey) -> None:
+    async def _compare(self, service: CheckedService) -> None:
         """Mark the failing instance as broken for as long as another one works."""
         shared_at = time.monotonic()
         while True:
@@ -70,28 +69,28 @@ class CloneInstances:
             self._set(broken_attribute(service), "1" if is_broken else None)
             await asyncio.sleep(POLL_S)
 
-    def _passes_elsewhere(self, service: ServiceKey) -> bool:
+    def _passes_elsewhere(self, service: CheckedService) -> bool:
         group, _ = service
         instances = self._topology().instances(group) or ()
         name = passing_attribute(service)
         return any(each.up and self._get(each.node, name) for each in instances)
 
     def restart_in_turn(
-        self, service: ServiceKey, is_hung: Callable[[], bool], restart: Callable[[], None]
+        self, service: CheckedService, is_hung: Callable[[], bool], restart: Callable[[], None]
     ) -> None:
         """Call `restart` when no other node restarts the service, if it is still hung then."""
         if service not in self._restarts or self._restarts[service].done():
             turn = self._take_turn(service, is_hung, restart)
             self._restarts[service] = asyncio.create_task(turn)
 
-    def end_turn(self, service: ServiceKey) -> None:
+    def end_turn(self, service: CheckedService) -> None:
         """Let the next node restart, because the start on this node has ended."""
         if turn := self._restarts.pop(service, None):
             turn.cancel()
         self._set(_restart_attribute(service), None)
 
     async def _take_turn(
-        self, service: ServiceKey, is_hung: Callable[[], bool], restart: Callable[[], None]
+        self, service: CheckedService, is_hung: Callable[[], bool], restart: Callable[[], None]
     ) -> None:
         name = _restart_attribute(service)
         # Of two nodes that ask at the same time, each sees the other's request after this pause.
@@ -123,5 +122,5 @@ class CloneInstances:
             self._attributes.set(self._node, name, value and str(value), Lifetime.REBOOT)
 
 
-def _restart_attribute(service: ServiceKey) -> str:
+def _restart_attribute(service: CheckedService) -> str:
     return f"restart-{'@'.join(service)}"

@@ -22,12 +22,12 @@ from hamgr.drivers.checks.instances import CloneInstances
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import (
     Check,
+    CheckedService,
     CheckSample,
     ChecksConfig,
     PrimaryRun,
     QueriedDatabase,
 )
-from hamgr.drivers.settings import ServiceKey
 from hamgr.model.events import CheckChanged, ServiceChanged
 from hamgr.model.types import SECOND, CheckState, GroupName, NodeName, ObservedState, ServiceName
 from hamgr.ports import CheckStatus, Post
@@ -167,14 +167,14 @@ class CheckManager:
             for task in tasks.values():
                 task.cancel()
 
-    def begin_start(self, service: ServiceKey) -> None:
+    def begin_start(self, service: CheckedService) -> None:
         """Withdraw the results of a service's `pool_checks`, which describe its former process."""
         for entry in self._pool_entries(service).values():
             entry.starts += 1
             entry.history.reset()
         self._publish(service)
 
-    async def sample_pool_checks(self, service: ServiceKey, within_s: float) -> None:
+    async def sample_pool_checks(self, service: CheckedService, within_s: float) -> None:
         """Sample a started service's `pool_checks` once, so that it can get users once it is up.
 
         The start does not depend on the result. Otherwise a fault of the checked page alone would
@@ -186,21 +186,21 @@ class CheckManager:
                     sample = await self._sample(use, entry.check)
                     self._monitor(use, entry, sample)
 
-    def end_start(self, service: ServiceKey, *, has_failed: bool) -> None:
+    def end_start(self, service: CheckedService, *, has_failed: bool) -> None:
         """Record the end of a service's start. One that has failed cannot pass its checks."""
         if self._instances is not None:
             self._instances.end_turn(service)
             if has_failed and self._pool_entries(service):
                 self._instances.publish(service, CheckState.FAILING)
 
-    def _pool_entries(self, service: ServiceKey) -> dict[Use, _Entry]:
+    def _pool_entries(self, service: CheckedService) -> dict[Use, _Entry]:
         return {
             use: entry
             for use, entry in self._entries.items()
             if use.selects_backends and (use.group, use.service) == service
         }
 
-    def _publish(self, service: ServiceKey) -> None:
+    def _publish(self, service: CheckedService) -> None:
         states = {entry.history.state for entry in self._pool_entries(service).values()}
         if states and self._instances is not None:
             self._instances.publish(service, min(states, key=_WORST_FIRST.index))

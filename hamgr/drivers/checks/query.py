@@ -71,7 +71,7 @@ def _postgresql(probe: QueryProbe, password: str) -> tuple[object, ...] | None:
 def _mysql(probe: QueryProbe, password: str) -> tuple[object, ...] | None:
     import pymysql
 
-    class UnverifiedConnection(pymysql.Connection):  # type: ignore[type-arg]
+    class UnverifiedConnection(pymysql.Connection):
         def _create_ssl_ctx(self, options: object) -> ssl.SSLContext:
             # PyMySQL would spend 0.1 s on loading the system's CAs, and then not use them.
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -27,6 +27,8 @@ BODY_BYTES_MAX = 64 * 1024
 BATCH_TIMEOUT_S = 1.6
 SERVER_TIMEOUT_S = 4.0
 
+CheckedService = tuple[GroupName, str]
+"""The names of a service's group and of the service."""
 TlsFiles = tuple[str | None, str | None, str | None]
 """`ca_file`, `cert_file` and `key_file` of [zookeeper]."""
 
@@ -118,12 +120,12 @@ class Check(Struct, frozen=True, kw_only=True):
         return int(max(self.interval, self.timeout + self.busy_timeout))
 
 
-def passing_attribute(service: tuple[GroupName, str]) -> str:
+def passing_attribute(service: CheckedService) -> str:
     """Return the name of the attribute that a node has while a service's `pool_checks` pass."""
     return f"passing-{'@'.join(service)}"
 
 
-def broken_attribute(service: tuple[GroupName, str]) -> str:
+def broken_attribute(service: CheckedService) -> str:
     """Return the name of the attribute that is "1" while they fail, but pass on another node."""
     return f"broken-{'@'.join(service)}"
 

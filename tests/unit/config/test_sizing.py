@@ -11,7 +11,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.admin.apps.generated import generated_files
 from hamgr.admin.apps.install import AppChanges, AppDraft, validated
 from hamgr.admin.apps.secrets import AppSecrets
-from hamgr.config.apps import sizing
+from hamgr.config import sizing
 from hamgr.config.apps.stored import with_current_profiles, with_stored
 from hamgr.config.apps.table import REMOVED, RUNNING, StoredAdoption
 from hamgr.config.load import parse
