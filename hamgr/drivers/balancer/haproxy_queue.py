@@ -35,6 +35,9 @@ SERVER_VARIABLE = "txn.hamgr_server"
 _SERVER_HEADER = "X-Hamgr-Server"
 _UNAVAILABLE_HEADER = "X-Hamgr-Unavailable"
 _UPLOAD_HEADER = "X-Hamgr-Upload"
+_INTERRUPTED = 425
+"""The status by which `entry` asks `users` to repeat a request whose server was lost. With 502,
+`users` would also multiply the attempts that `pool` has made for a request that crashes servers."""
 _CHECK_PATH = "/.hamgr-queue"
 _UPLOAD_BYTES = 12_000
 """A larger request may not fit into HAProxy's buffer of 16 kB, and can then stall in a worker."""
@@ -42,7 +45,7 @@ _CLIENT_BUCKETS = 251
 """Clients whose addresses have the same remainder share their limit."""
 _UPLOAD_BUCKETS = 61
 _BUSY_PAGE = (
-    "<!DOCTYPE html><html lang=en><title>Busy</title><h1>Busy</h1>"
+    "<!DOCTYPE html><html lang=en><title>No answer</title><h1>No answer</h1>"
     "<p>This application could not answer your request. Please try again in a minute."
 )
 
@@ -122,6 +125,11 @@ class HaproxyQueue:
         yield from self._forwarding_lines()
         # A failed connection is repeated with the next server, so the own stages come last.
         yield from ("balance first", "retries 3", "option redispatch 1")
+        if self.settings.retry_requests:
+            yield f"retry-on conn-failure {_INTERRUPTED}"
+            yield "http-request disable-l7-retry unless { method GET HEAD OPTIONS }"
+        is_interrupted = f"{{ status {_INTERRUPTED} }} !{{ var({SERVER_VARIABLE}) -m found }}"
+        yield f"http-after-response set-status 502 if {is_interrupted}"
         yield from (f"option httpchk GET {_CHECK_PATH}", "timeout check 2s")
         for node, address in self.peers.items():
             endpoint = format_endpoint(address, self.settings.queue_port)
@@ -184,8 +192,10 @@ class HaproxyQueue:
             f"hdr Retry-After 30 hdr Cache-Control no-store hdr {BUSY_HEADER} 1"
         )
         is_early = f"{{ date(0,ms),sub(txn.hamgr_began) lt {self._queue_ms * 9 // 10} }}"
+        is_own = f"{{ res.hdr({BUSY_HEADER}) -m found }}"
+        yield f"http-after-response set-status 503 if {is_own}"
+        yield f"http-after-response set-status {_INTERRUPTED} if {is_own} {is_early}"
         yield f"http-after-response del-header {BUSY_HEADER} if {is_early}"
-        yield f"http-after-response set-status 503 if {{ res.hdr({BUSY_HEADER}) -m found }}"
         # One client's stalled uploads must not make the status say that workers are lacking.
         yield f"http-request set-var(txn.hamgr_upload) req.hdr_cnt({_UPLOAD_HEADER})"
         yield f"http-after-response del-header {BUSY_HEADER} if {{ var(txn.hamgr_upload) -m bool }}"

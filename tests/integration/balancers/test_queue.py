@@ -297,3 +297,18 @@ def test_proxies_share_one_queue_and_survive_its_loss(app):
     first.process.kill()
     first.process.wait()
     assert {proxy.get(body=b"record").status for proxy in others} == {200}
+
+
+def test_only_a_safe_request_is_repeated_after_an_interruption(app):
+    proxy = Proxy(app)
+    page = proxy.send("/slow")
+    form = proxy.send("/slow", body=b"form")
+    app.wait_running(2)
+    with socket.socket(socket.AF_UNIX) as api:
+        api.connect(str(proxy.haproxy.directory / "api.sock"))
+        api.sendall(b"shutdown sessions server web:total-3/bucket1\n")
+        api.recv(100)
+    assert form.getresponse().status == 502
+    app.proceed.set()
+    assert page.getresponse().status == 200
+    assert len(app.paths) == 3
