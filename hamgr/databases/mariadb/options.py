@@ -103,6 +103,22 @@ def common(settings: MariadbSettings) -> list[str]:
     ]
 
 
+def common_for_member(settings: MariadbSettings) -> list[str]:
+    """Return `common` without the parameters that a member reads from its `option_file`."""
+    in_file = _file_arguments(settings)
+    return [each for each in common(settings) if each not in in_file]
+
+
+def _file_arguments(settings: MariadbSettings) -> list[str]:
+    """Return the parameters that must not be on a member's command line.
+
+    Galera's script passes the size of the buffer pool from there to mariadb-backup, which rejects
+    it. No member could then get a full copy.
+    """
+    pattern = re.compile(r"--(loose.)?innodb.buffer.pool.size=\w+")
+    return [each for each in arguments(settings.parameters) if pattern.fullmatch(each)]
+
+
 def offline(settings: MariadbSettings) -> list[str]:
     """Return the arguments of a server that has no network and runs nothing by itself."""
     return [
@@ -216,8 +232,10 @@ def option_file(settings: MariadbSettings, ca: Path, pem: Path) -> str:
         *(r"debian-.*\.flag", ".*_upgrade_info"),
     )
     pattern = r"\|".join(f".*/{name}$".replace(r"\.", "[.]") for name in kept)
+    parameters = "".join(f"{each.removeprefix('--')}\n" for each in _file_arguments(settings))
     return (
         f"!include {settings.config_file}\n"
+        f"[mysqld]\n{parameters}"
         "[sst]\n"
         f"transferfmt=socat\nencrypt=4\ntca={ca}\ntcert={pem}\ntkey={pem}\n"
         f"sst-log-archive=0\nsst-syslog=-1\ncpat='{pattern}'\n"

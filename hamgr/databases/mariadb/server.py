@@ -522,7 +522,7 @@ class MariadbServer(SelfElectingServer):
         await self.launch(
             [
                 f"--defaults-file={file}",
-                *await run_blocking(lambda: options.common(settings)),
+                *await run_blocking(lambda: options.common_for_member(settings)),
                 *options.member(settings, self.config, *files, votes=votes),
                 f"--wsrep_cluster_name={cluster}",
                 f"--wsrep_cluster_address={options.cluster_address(settings, self.config)}",

@@ -166,3 +166,11 @@ def test_marked_data_is_the_source_of_copies_and_is_never_overwritten():
     assert choose("ab", marked, {"a": report("a", ServerPhase.PRIMARY)}).step is None
     peers = {"b": report("b", ServerPhase.PRIMARY, "m:1"), "c": report("c", ServerPhase.REPLICA)}
     assert choose("abc", plain, peers).step.source.node == "b"
+
+
+def test_size_of_the_buffer_pool_reaches_a_member_only_through_its_option_file(tmp_path):
+    parameters = {"innodb_buffer_pool_size": "2G", "max_connections": 9}
+    settings = MariadbSettings(data_directory=str(tmp_path), parameters=parameters)
+    omitted = {*options.common(settings)} - {*options.common_for_member(settings)}
+    assert omitted == {"--innodb_buffer_pool_size=2G"}
+    assert "[mysqld]\ninnodb_buffer_pool_size=2G\n" in options.option_file(settings, Path(), Path())
