@@ -90,9 +90,7 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
         if former is not None and former.driver != service.driver:
             former = None  # A placeholder stood in for the driver.
         driver = as_change_test(registry.resolve(service.driver))
-        adopt = partial(driver.test_adoption, service, node, secret_values(service))
-        if service.group in adopted and service.driver == MARIADB:
-            adopt = partial(_despite_unit, adopt)
+        adopt = _adoption_test(new, service, node)
         test = partial(_test_driver, service, former, directory / str(index), adopt)
         found = run_as(driver.test_user(service.settings), test)
         errors = (
@@ -105,6 +103,16 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
         notes += (f"{name}: {note}" for note in found.notes)
     all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
     return Findings(all_errors, notes)
+
+
+def _adoption_test(
+    config: Config, service: Service, node: NodeName
+) -> Callable[[], Iterable[Diagnosis]]:
+    driver = as_change_test(registry.resolve(service.driver))
+    adopt = partial(driver.test_adoption, service, node, secret_values(service))
+    apps = config.applications.values()
+    is_adopted = any(app.old_server and app.group("db") == service.group for app in apps)
+    return partial(_despite_unit, adopt) if is_adopted and service.driver == MARIADB else adopt
 
 
 def _despite_unit(adopt: Callable[[], Iterable[Diagnosis]]) -> Iterable[Diagnosis]:
@@ -189,16 +197,15 @@ def examine_adoption(config: Config, node: NodeName) -> Findings:
         if node not in service.nodes or not driver.offer(service.settings).is_database:
             continue
         if not any(driver.missing_prerequisites([service])):  # The agent reports those.
-            test = partial(_test_adoption, service, node, secret_values(service))
+            test = partial(_test_adoption, _adoption_test(config, service, node))
             found = run_as(as_change_test(driver).test_user(service.settings), test)
             errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
             notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
     return Findings(errors, notes)
 
 
-def _test_adoption(service: Service, node: NodeName, secrets: dict[str, str]) -> Findings:
-    driver = as_change_test(registry.resolve(service.driver))
-    return findings(list(driver.test_adoption(service, node, secrets)))
+def _test_adoption(adopt: Callable[[], Iterable[Diagnosis]]) -> Findings:
+    return findings(list(adopt()))
 
 
 def secret_values(service: Service) -> dict[str, str]:
