@@ -31,7 +31,12 @@ SETTLE_S = 120.0
 """The time in which a node must catch up after a reboot, or after it has handed a group over."""
 _RUNNING = 'the operation "{}" is running; `hamgr operation wait` shows the progress'
 _OF_UPGRADES = (Code.NODE_INELIGIBLE, Code.NO_SUCCESSOR, Code.APP_SETUP, Code.PENDING_RESTART)
-_OF_INSTALLATIONS = (Code.APP_SETUP, Code.CONFIG_MISMATCH, Code.NOT_RECOVERABLE)
+_OF_INSTALLATIONS = (
+    Code.APP_SETUP,
+    Code.CONFIG_MISMATCH,
+    Code.NOT_RECOVERABLE,
+    Code.ARCHIVE_FAILING,
+)
 _OF_INSTANCES = (
     Code.NODE_INELIGIBLE,
     Code.SERVICE_PROBLEM,

@@ -11,7 +11,7 @@ from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.event_log import PLANNED, EntryKind
 from hamgr.model.reasons import Code
 from hamgr.model.types import SECOND, CheckState, MemberState
-from hamgr.ports import AnnouncedWork, CheckStatus
+from hamgr.ports import AnnouncedWork, CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
@@ -121,3 +121,11 @@ def test_downtime_is_an_incident_only_if_it_overruns(ended, is_planned):
     ]
     [incident] = incidents(entries, {"crm": [Interval(0, ended, "down")]}, 1000)
     assert incident.is_planned == is_planned
+
+
+def test_replica_may_be_unable_to_archive_while_backups_are_being_added():
+    agent = agent_with()
+    details = {"crm-db": {"db": ServiceDetails(archive_error="archiving needs a restart")}}
+    agent = replace(agent, service_details=agent.service_details | details)
+    assert unplanned(agent)
+    assert not unplanned(replace(agent, announcements=(AnnouncedWork(app="crm"),)))
