@@ -3,13 +3,13 @@
 HAProxy limits and queues requests only in front of a server. Each limit is therefore a stage whose
 servers are the next stage, reached through a Unix socket of the same process:
 
-    users -> entry -> [uploads] -> clients -> total -> pool -> the application's servers
+    users -> entry -> [uploads -> bodies] -> clients -> total -> pool -> the application's servers
 
 `users` receives a request's headers and small body, so a client that stalls there occupies nothing.
 The `users` of all nodes pass their requests to the `entry` of one node, which makes the limits hold
 for the whole cluster. Without that node, each uses its own.
 
-The three stages with limits work in TCP mode, with one connection for each request. If the user
+The stages with limits work in TCP mode, with one connection for each request. If the user
 gives up, they drop a waiting request, but count a running one until the server has answered. In
 HTTP mode, HAProxy would do both or neither. Users who reload a slow report would then either fill
 the queue with requests that nobody awaits, or pile up requests in the server until it seems hung.
@@ -41,6 +41,8 @@ _INTERRUPTED = 425
 _CHECK_PATH = "/.hamgr-queue"
 _UPLOAD_BYTES = 12_000
 """A larger request may not fit into HAProxy's buffer of 16 kB, and can then stall in a worker."""
+_DOWNLOAD_BYTES = 8_000_000
+"""The kernel's buffers take about half of this, and an application's scripts must be smaller."""
 _CLIENT_BUCKETS = 251
 """Clients whose addresses have the same remainder share their limit."""
 _UPLOAD_BUCKETS = 61
@@ -56,6 +58,9 @@ class QueueStage(StrEnum):
     USERS = auto()
     ENTRY = auto()
     UPLOADS = auto()
+    """The large requests of each client."""
+    BODIES = auto()
+    """The large requests of all clients."""
     CLIENTS = auto()
     TOTAL = auto()
     POOL = auto()
@@ -67,9 +72,14 @@ def client_limit(capacity: int) -> int:
     return max(1, capacity - reserve)
 
 
-def upload_limit(capacity: int) -> int:
-    """Return how many of them may receive large bodies, which leaves workers for its pages."""
+def client_transfer_limit(capacity: int) -> int:
+    """Return how many of them may transfer large bodies in one direction for one address."""
     return max(1, capacity // 2)
+
+
+def transfer_limit(capacity: int) -> int:
+    """Return the same for all addresses together."""
+    return max(1, capacity * 2 // 3)
 
 
 class _Limit(NamedTuple):
@@ -80,7 +90,8 @@ class _Limit(NamedTuple):
 
 
 _LIMITS = (
-    _Limit(QueueStage.UPLOADS, QueueStage.CLIENTS, _UPLOAD_BUCKETS, upload_limit),
+    _Limit(QueueStage.UPLOADS, QueueStage.BODIES, _UPLOAD_BUCKETS, client_transfer_limit),
+    _Limit(QueueStage.BODIES, QueueStage.CLIENTS, 1, transfer_limit),
     _Limit(QueueStage.CLIENTS, QueueStage.TOTAL, _CLIENT_BUCKETS, client_limit),
     _Limit(QueueStage.TOTAL, QueueStage.POOL, 1, lambda capacity: capacity),
 )
@@ -161,6 +172,7 @@ class HaproxyQueue:
     def sections(self) -> Sections:
         """Return the stages between the users' listener and the backend `pool`."""
         sections = {f"listen {self.name(QueueStage.ENTRY)}": [*self._entry_lines()]}
+        sections[f"backend {self.pool}:downloads"] = [self._table()]
         for limit in _LIMITS:
             sections |= self._limit_sections(limit)
         sections[f"frontend {self.name(QueueStage.POOL)}"] = [
@@ -174,8 +186,7 @@ class HaproxyQueue:
 
     def _entry_lines(self) -> Iterator[str]:
         yield from self._listening_lines(QueueStage.ENTRY)
-        clients = 4 * self.settings.max_connections
-        yield f"stick-table type ipv6 size {clients} expire 10s store conn_cur"
+        yield self._table()
         if self.peers:
             is_ipv6 = any(":" in address for address in self.peers.values())
             endpoint = format_endpoint("::" if is_ipv6 else "0.0.0.0", self.settings.queue_port)
@@ -184,6 +195,7 @@ class HaproxyQueue:
         yield f"monitor fail if {{ nbsrv({self.pool}) eq 0 }}"
         yield from self._forwarding_lines()
         yield "http-request set-src src,ipmask(32,64)"  # One IPv6 client has a whole subnet.
+        yield from self._download_lines()
         # A TCP stage can refuse a request only by closing its connection, which gives status 502
         # here. A server that dies has the same effect, and only the waiting time tells them apart.
         yield "http-request set-var(txn.hamgr_began) date(0,ms)"
@@ -203,6 +215,28 @@ class HaproxyQueue:
         yield f"use-server {QueueStage.UPLOADS} if {{ req.hdr({_UPLOAD_HEADER}) -m found }}"
         yield f"server {QueueStage.UPLOADS} {self._target(QueueStage.UPLOADS)} weight 0"
         yield f"server {QueueStage.CLIENTS} {self._target(QueueStage.CLIENTS)}"
+
+    def _table(self) -> str:
+        clients = 4 * self.settings.max_connections
+        return f"stick-table type ipv6 size {clients} expire 10s store conn_cur"
+
+    def _download_lines(self) -> Iterator[str]:
+        """Yield the rules that keep slow downloads from occupying all workers.
+
+        Only the response shows its size. It has a worker by then, so it is refused and not queued.
+        """
+        is_large = f"{{ method GET }} {{ res.hdr_val(content-length) gt {_DOWNLOAD_BYTES} }}"
+        yield f"http-response track-sc0 src table {self.pool}:downloads if {is_large}"
+        yield f"http-response track-sc1 ipv6(::1) table {self.pool}:downloads if {is_large}"
+        refusal = (
+            "http-response return status 429 hdr Retry-After 30 content-type text/plain "
+            'string "Too many large downloads are running. Please try again in a minute."'
+        )
+        for count in range(1, self.server_count + 1):
+            capacity = count * self.settings.max_requests
+            applies = f"{{ nbsrv({self.pool}) eq {count} }}"
+            yield f"{refusal} if {applies} {{ sc0_conn_cur gt {client_transfer_limit(capacity)} }}"
+            yield f"{refusal} if {applies} {{ sc1_conn_cur gt {transfer_limit(capacity)} }}"
 
     def _limit_sections(self, limit: _Limit) -> Sections:
         """Return a stage with one backend for each number of servers that can be up."""

@@ -22,6 +22,7 @@ from hamgr.model.traffic import BUSY_HEADER
 from hamgr.model.types import SECOND
 from tests.integration.balancers.support import NODES, free_port, process
 from tests.integration.field.support import wait_until
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.affected
 
@@ -73,9 +74,10 @@ class Application:
             self.proceed.wait()
         with self._lock:
             self.running[node] -= 1
-        body = bytes(LARGE) if request.path == "/large" else body
+        body = bytes(LARGE) if request.path in ("/large", "/stream") else body
         request.send_response(200)
-        request.send_header("Content-Length", str(len(body)))
+        if request.path != "/stream":
+            request.send_header("Content-Length", str(len(body)))
         request.send_header("Client", request.headers.get_all("X-Forwarded-For", [])[-1])
         request.end_headers()
         request.wfile.write(body)
@@ -232,7 +234,7 @@ def test_stalled_requests_do_not_block_even_their_own_address(app, place):
 
 def test_stalled_responses_do_not_block_other_addresses(app):
     proxy = Proxy(app)
-    proxy.stall(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n", 50)
+    proxy.stall(b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n", 50)
     proxy.wait_queued(50 - (CAPACITY - 1))
     assert len(proxy.get("/large", VISITOR).read()) == LARGE
 
@@ -312,3 +314,31 @@ def test_only_a_safe_request_is_repeated_after_an_interruption(app):
     app.proceed.set()
     assert page.getresponse().status == 200
     assert len(app.paths) == 3
+
+
+def test_slow_downloads_leave_workers_for_pages(app):
+    proxy = Proxy(app)
+    of_office = [proxy.get("/large") for _ in range(2 * CAPACITY)]
+    of_others = [proxy.get("/large", source) for source in ADDRESSES[1:]]
+    assert [each.status for each in of_office].count(200) == CAPACITY // 2
+    assert [each.status for each in of_others[:2]] == [200, 429]
+    assert proxy.get().status == 200
+    assert len(of_office[0].read()) == LARGE
+    wait_until(lambda: proxy.get("/large").status == 200, "a further download")
+
+
+def test_slow_uploads_of_many_clients_leave_workers_for_pages(app):
+    proxy = Proxy(app)
+    uploads = [proxy.send("/slow", source, bytes(20_000)) for source in ADDRESSES]
+    app.wait_running(CAPACITY * 2 // 3)
+    assert proxy.get().status == 200
+    app.proceed.set()
+    assert {each.getresponse().status for each in uploads} == {200}
+
+
+@known_limitation("L322")
+def test_slow_streams_of_several_clients_leave_a_worker(app):
+    proxy = Proxy(app, queue_timeout=SECOND)
+    streams = [proxy.get("/stream", source) for source in ADDRESSES[:CAPACITY]]
+    assert {each.status for each in streams} == {200}
+    expect(proxy.get().status == 200, "a page is served beside slow responses of unknown size")
