@@ -7,7 +7,7 @@ import tomllib
 
 from tests.integration.install import images
 
-PACKAGES = ("postgresql", "pgbouncer", "haproxy")
+PACKAGES = ("postgresql", "pgbouncer", "haproxy", "nginx-light")
 
 
 def dependencies() -> set[str]:

@@ -33,6 +33,7 @@ class Product(ABC):
     """The argument of `hamgr app install`."""
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl", "glusterfs-client"),
+        "nginx-light",
         *("e2fsprogs", "redis-server", "pgbackrest", "zstd", "restic"),
     )
     """The Debian packages of the nodes' image. Each other set needs another image."""
@@ -310,7 +311,7 @@ class Odoo(Product):
     profile = "odoo"
     packages = (
         *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
-        *("pgbackrest", "zstd", "restic", "nginx-light"),  # NGINX serves the single server.
+        *("pgbackrest", "zstd", "restic", "nginx-light"),
         *odoo_cache.DEPENDENCIES,
     )
     options = "--set settings.workers=2"
@@ -454,6 +455,7 @@ class Wordpress(Product):
     profile = "wordpress"
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
+        "nginx-light",
         "restic",
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
     )
