@@ -22,6 +22,7 @@ from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.jobs import JobReply, JobRequest, JobStatus
+from hamgr.model.operation import TaskReport
 from hamgr.model.probes import Expectations, ProbeStatus
 from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
 from hamgr.model.restarts import RestartFacts
@@ -737,6 +738,7 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """That change has failed, and the first of `problems` says why."""
     copy_url: str = ""
     """The URL of the restored copy that runs on this node."""
+    task: TaskReport | None = None
 
 
 AGENT_SUBJECT = "hamgr"

@@ -9,15 +9,15 @@ from typing import Any
 
 import click
 
-from hamgr.admin.apps.adopt import AppAdoption, exclusive, starting_point
-from hamgr.admin.apps.certificate import expiry
-from hamgr.admin.apps.install import ALERTS_FILE, AppChanges, AppDraft
-from hamgr.admin.apps.old_installation import OldFacts
-from hamgr.admin.apps.secrets import AppError
-from hamgr.admin.operations.apps import RestartApp, StopApp
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
+from hamgr.app.drafts.adoption import AppAdoption, exclusive, starting_point
+from hamgr.app.drafts.certificate import expiry
+from hamgr.app.drafts.changes import ALERTS_FILE, AppChanges, AppDraft
+from hamgr.app.node.old_installation import OldFacts
+from hamgr.app.restart import RestartApp, StopApp
+from hamgr.app.secrets import AppError
 from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.app_differences import differences, require_same_options

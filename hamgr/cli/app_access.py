@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
-from hamgr.admin.apps.install import AppChanges
-from hamgr.admin.apps.secrets import AppError
 from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
 from hamgr.admin.provision.files import ProvisionError
+from hamgr.app.drafts.changes import AppChanges
+from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN
 from hamgr.client.agent import AgentDown, AgentRefused

@@ -5,9 +5,9 @@ from pathlib import Path
 import click
 
 from hamgr.admin import backups
-from hamgr.admin.apps.backup import CREATE
-from hamgr.admin.apps.repository import AppRepository
-from hamgr.admin.apps.secrets import AppError
+from hamgr.app.node.backup import CREATE
+from hamgr.app.node.repository import AppRepository
+from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
 from hamgr.cli.backup import accept_deletion_option

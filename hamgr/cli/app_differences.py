@@ -3,10 +3,10 @@
 import json
 from collections.abc import Iterator, Mapping
 
-from hamgr.admin.apps.certificate import expiry
-from hamgr.admin.apps.install import ALERTS_FILE, AppDraft, validated
-from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
-from hamgr.admin.changes.applications import with_keys
+from hamgr.app.drafts.certificate import expiry
+from hamgr.app.drafts.changes import ALERTS_FILE, AppDraft, validated
+from hamgr.app.edits import with_keys
+from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.load import to_tables
 from hamgr.config.schema import Config

@@ -7,13 +7,13 @@ import click
 from click.core import ParameterSource
 
 from hamgr.admin import backups
-from hamgr.admin.apps import copy as copies
-from hamgr.admin.apps.copy import AppCopy
-from hamgr.admin.apps.database import read_application
-from hamgr.admin.apps.repository import AppRepository
-from hamgr.admin.apps.restore import caveat
-from hamgr.admin.apps.secrets import AppError
-from hamgr.admin.operations.app_restore import RestoreApp
+from hamgr.app.node import copy as copies
+from hamgr.app.node.copy import AppCopy
+from hamgr.app.node.database import read_application
+from hamgr.app.node.repository import AppRepository
+from hamgr.app.node.staged_files import caveat
+from hamgr.app.restore import RestoreApp
+from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
 from hamgr.cli.backup import check_restore, replica_warnings, restore_options, time_option

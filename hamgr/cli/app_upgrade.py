@@ -5,8 +5,8 @@ from typing import Any
 
 import click
 
-from hamgr.admin.apps.secrets import AppError
-from hamgr.admin.operations.app_upgrade import DowngradeApp, UpgradeApp
+from hamgr.app.secrets import AppError
+from hamgr.app.upgrade import DowngradeApp, UpgradeApp
 from hamgr.cli import screen
 from hamgr.cli.app_access import app_changes, installed, name_argument
 from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation

@@ -7,9 +7,9 @@ from typing import Any
 
 import click
 
-from hamgr.admin.apps.install import BACKUP_FILE_KEYS, AppDraft, hosts_of
-from hamgr.admin.apps.lost_site import OLD_CONFIGURATION, AppRecovery, LostSite
-from hamgr.admin.apps.secrets import AppError
+from hamgr.app.drafts.changes import BACKUP_FILE_KEYS, AppDraft, hosts_of
+from hamgr.app.drafts.lost_site import OLD_CONFIGURATION, AppRecovery, LostSite
+from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.app import ask_s3_keys, summary
 from hamgr.cli.app_access import app_changes

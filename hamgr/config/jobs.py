@@ -97,7 +97,7 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
             yield JobConfig(
                 group=group,
                 name=FILES_JOB,
-                command=(sys.executable, "-I", "-m", "hamgr.admin.apps.backup", app.name),
+                command=(sys.executable, "-I", "-m", "hamgr.app.node.backup", app.name),
                 # Each interval must contain a whole run, also if a failover delays one.
                 schedule=f"every {backup.files_interval // SECOND // 2}s",
                 timeout=int(backup.timeout),
@@ -107,15 +107,15 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 is_from_driver=True,
             )
         if app in apps and not (app.is_installed or app.is_adopting):
-            yield _app_job(app, SETUP, "hamgr.admin.apps.database")
+            yield _app_job(app, SETUP, "hamgr.app.node.database")
 
 
 def _backup_jobs(app: Application, drill: JobConfig) -> Iterator[JobConfig]:
     """Yield an application's restore, upgrade and drill. The last replaces the database's."""
-    yield _app_job(app, RESTORE_JOB, "hamgr.admin.apps.restore")
+    yield _app_job(app, RESTORE_JOB, "hamgr.app.node.staged_files")
     if app.backup:
-        yield _app_job(app, UPGRADE_JOB, "hamgr.admin.apps.upgrade")
-        own = _app_job(app, drill.name, "hamgr.admin.apps.drill")
+        yield _app_job(app, UPGRADE_JOB, "hamgr.app.node.migration")
+        own = _app_job(app, drill.name, "hamgr.app.node.drill")
         schedule = drill.schedule if app.is_installed else ""
         drill = replace(
             drill, command=own.command, user=own.user, secrets=own.secrets, schedule=schedule

@@ -1,9 +1,11 @@
 """The stored state of an operation: a task of several steps that the cluster runs (rule 35)."""
 
 from enum import StrEnum, auto
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
+
+from hamgr.model.errors import Finding
 
 TIMEOUT_MAX_S = 86400
 Timeout = Annotated[float, Meta(ge=1, le=TIMEOUT_MAX_S)]
@@ -29,12 +31,46 @@ class OperationState(StrEnum):
         return self in (OperationState.PENDING, OperationState.RUNNING)
 
 
+class StepProgress(Struct, frozen=True, kw_only=True):
+    """How far a long step has come."""
+
+    done: int
+    total: int
+    unit: Literal["bytes", "files"]
+    remaining_s: int | None = None
+    """The estimated time until the end, or None if the rate is not known yet."""
+
+
+class TaskOrder(Struct, frozen=True, kw_only=True):
+    """The work that an operation has asked one node to do (rule 35.12)."""
+
+    id: str
+    request: dict[str, Any]
+    """One of the types in `hamgr.app.tasks`."""
+
+
+class TaskReport(Struct, frozen=True, kw_only=True):
+    """What a node's status says about the last `TaskOrder` that the node has begun."""
+
+    id: str
+    progress: StepProgress | None = None
+    is_finished: bool = False
+    result: Any = None
+    """A value of the request's result type, if the task has succeeded."""
+    error: Finding | None = None
+
+
 class Checkpoint(Struct, frozen=True, kw_only=True):
     """Everything that another node needs to continue an operation."""
 
     state: OperationState = OperationState.PENDING
     results: dict[str, str] = {}
     """The result of each finished step, by its name."""
+    data: dict[str, Any] = {}
+    """The typed state of a procedure of `hamgr.app`, which alone decodes it."""
+    task: TaskOrder | None = None
+    progress: StepProgress | None = None
+    """That of the current step, if the step can measure it."""
     log: tuple[str, ...] = ()
     """A line for each step that has begun."""
     detail: str = ""
@@ -47,6 +83,10 @@ class Checkpoint(Struct, frozen=True, kw_only=True):
     """Each "APPLICATION/NODE" that may keep its former software for now (rule 35.11)."""
     planned_until: int = 0
     """The Unix time until which an outage of the operation's application is planned."""
+    setup_until: int = 0
+    """The Unix time until which the warnings of the application's installation are planned."""
+    unused: tuple[str, ...] = ()
+    """The groups that need not serve until `setup_until`, because they have no users yet."""
     restarting: dict[str, str] = {}
     """The groups of the latest restart, each with its node, or with "" if it stops on all."""
     ended_at: int = 0

@@ -14,8 +14,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from hamgr.admin.apps import repository
-from hamgr.admin.apps.backup import CREATE
+from hamgr.app.node import repository
+from hamgr.app.node.backup import CREATE
 from tests.support.file_backups import SavedApplication
 
 FILES, FILES_PER_DIRECTORY = 100_000, 400

@@ -62,7 +62,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/adapters/watchdog": ("vm", "agent"),
     "hamgr/adapters/zookeeper": ("zookeeper", "security"),
     "hamgr/admin": ("lab", "operations", "field"),
-    "hamgr/admin/apps": ("app", "upgrade"),
+    "hamgr/app": ("app", "upgrade"),
     "hamgr/admin/changes/forecast.py": ("agent", "lab", "operations"),
     "hamgr/admin/doctor": ("install",),
     "hamgr/admin/drill": ("drills",),

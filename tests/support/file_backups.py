@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from hamgr.admin.apps.backup import AppBackupRun
-from hamgr.admin.apps.repository import AppRepository, SavedConfiguration
-from hamgr.admin.apps.secrets import AppSecrets
+from hamgr.app.node.backup import AppBackupRun
+from hamgr.app.node.repository import AppRepository, SavedConfiguration
+from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.profile import MAIN_FILE
 from hamgr.config.apps.table import App, AppFiles, StoredApp
@@ -75,5 +75,5 @@ class SavedApplication:
             version=self.version,
             packages={},
         )
-        with patch("hamgr.admin.apps.repository.require_mounted"):
+        with patch("hamgr.app.node.repository.require_mounted"):
             return list(self.job().run(saved, arguments))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from hamgr.adapters.process.modules import run_module
 
-WORKER_MODULE = "hamgr.admin.operations.worker"
+WORKER_MODULE = "hamgr.procedures"
 
 
 class ProcedureProcess:

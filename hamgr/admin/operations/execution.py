@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import text_hash
+from hamgr.model.errors import HamgrError
+from hamgr.model.operation import StepProgress
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind, RequestState
 from hamgr.status.inputs import StatusInputs
@@ -31,7 +33,7 @@ Obstacle = Callable[[StatusInputs], str]
 """Returns what a step still waits for, or "". It may raise OperationError."""
 
 
-class OperationError(Exception):
+class OperationError(HamgrError):
     """An operation cannot begin or continue. The message gives the cause and the remedy."""
 
 
@@ -56,6 +58,8 @@ class OperationAttempt:
         self.id = request.id
         self.by = request.by
         self.title = request.operation.title
+        self.progress: StepProgress | None = None
+        """An obstacle can set this, and `poll` then stores it with the obstacle's text."""
         self._prefix = ""
 
     @contextlib.contextmanager
@@ -115,9 +119,11 @@ class OperationAttempt:
         while (detail := obstacle(self.inputs())) and time.monotonic() < began + within_s:
             if time.monotonic() >= shown + DETAIL_INTERVAL_S:
                 shown = time.monotonic()
-                self.save(detail=detail[:DETAIL_LENGTH_MAX])
+                self.save(detail=detail[:DETAIL_LENGTH_MAX], progress=self.progress)
             self._continue()
             time.sleep(POLL_S)
+        self.progress = None
+        self.checkpoint = replace(self.checkpoint, progress=None)
         return detail
 
     def request(self, text: str, kind: RequestKind, retry_s: float = 0, **fields: Any) -> str:

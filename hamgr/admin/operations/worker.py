@@ -1,7 +1,7 @@
-"""The program that runs an operation. Its arguments are the run directory and the ID."""
+"""Runs one attempt of an operation: its check, its steps, and after a failure their undoing."""
 
-import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -14,7 +14,6 @@ from hamgr.admin.operations.execution import (
     find_request,
 )
 from hamgr.admin.operations.procedure import Procedure
-from hamgr.admin.operations.registry import PROCEDURES
 from hamgr.client import agent
 from hamgr.model.operation import Operation, OperationState
 from hamgr.model.records import BEGIN_WITHIN_S
@@ -24,22 +23,22 @@ CHECK_S = 2.0
 """How long a check is repeated, because a busy node can miss one request for its status."""
 
 
-def execute(run_dir: Path, name: str) -> None:
+def execute(run_dir: Path, name: str, known: Sequence[type[Procedure]]) -> None:
     """Run or continue an operation, and store its result. Raises AgentDown or AgentRefused."""
     request = find_request(StatusInputs.from_agent(agent.status(run_dir)), name)
     if request and request.operation and request.operation_state is OperationState.RUNNING:
         run = OperationAttempt(run_dir, request)
-        state, detail = _outcome(run, request.operation, request.submitted_at)
+        state, detail = _outcome(run, request.operation, known)
         run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX], ended_at=int(time.time()) + 1)
 
 
 def _outcome(
-    run: OperationAttempt, operation: Operation, submitted_at: int
+    run: OperationAttempt, operation: Operation, known: Sequence[type[Procedure]]
 ) -> tuple[OperationState, str]:
     try:
-        procedure = _procedure(operation)
+        procedure = _procedure(operation, known)
         if not run.checkpoint.log:
-            _check_age(submitted_at)
+            _check_age(run.submitted_at)
         run.remember("check", lambda: _check(run, procedure))
     except OperationCancelledError as error:
         return OperationState.CANCELLED, str(error)
@@ -59,8 +58,8 @@ def _outcome(
     return state, "; ".join(filter(None, (run.checkpoint.failure, remainder)))
 
 
-def _procedure(operation: Operation) -> Procedure:
-    for kind in PROCEDURES:
+def _procedure(operation: Operation, known: Sequence[type[Procedure]]) -> Procedure:
+    for kind in known:
         if kind.name == operation.name:
             try:
                 return msgspec.convert(operation.arguments, kind)
@@ -87,7 +86,3 @@ def _check(run: OperationAttempt, procedure: Procedure) -> None:
 
     if refusal := run.poll(obstacle, CHECK_S):
         raise OperationError(refusal)
-
-
-if __name__ == "__main__":
-    execute(Path(sys.argv[1]), sys.argv[2])

@@ -28,7 +28,7 @@ from hamgr.ports import AppReport
 POLL_S = 0.2
 RETRY_S = 30.0
 _IN_UNIT = ("/usr/bin/systemd-run", "--quiet", "--wait", "--collect", "--property=UMask=0077")
-_PROGRAM = (sys.executable, "-I", "-m", "hamgr.admin.apps.software")
+_PROGRAM = (sys.executable, "-I", "-m", "hamgr.app.node.software")
 _REASON = "its software is being changed for `hamgr app upgrade`"
 
 

@@ -54,6 +54,8 @@ RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
+TASK_JOB = "task"
+"""The job of the group "db" in which the primary's node works for an operation."""
 RESTORE_JOB = "restore"
 UPGRADE_JOB = "upgrade"
 

@@ -16,7 +16,7 @@ from hamgr.options.permissions import unsafe_path
 from hamgr.options.schedule import Schedule
 from hamgr.options.values import LongTimeSpan, Scalar, TimeSpan
 
-SHIPPED = Path(__file__).parent / "profiles"
+SHIPPED = Path(__file__).parents[2] / "app/profiles"
 MAIN_FILE = "profile.toml"
 MAIN_SERVER = "web"
 WORKERS = "workers"

@@ -176,7 +176,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     database_version: int = 0
     """PostgreSQL's major version, so that installing another one does not hide the data."""
     secrets: str = ""
-    """See `admin.apps.secrets`."""
+    """See `app.secrets`."""
     site: int = 0
     """The Unix time of `hamgr init --from-backup`. The site with the latest owns the backups."""
     size: StoredSize = StoredSize()

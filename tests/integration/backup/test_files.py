@@ -12,9 +12,9 @@ import pytest
 from msgspec import structs
 
 from hamgr.adapters.restic import Restic
-from hamgr.admin.apps import backup, repository
-from hamgr.admin.apps.backup import ALLOW_EMPTY, CREATE
-from hamgr.admin.apps.secrets import AppError
+from hamgr.app.node import backup, repository
+from hamgr.app.node.backup import ALLOW_EMPTY, CREATE
+from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import URGENT
 from hamgr.model.database.backups import RECOVERABLE_UNTIL
 from hamgr.model.retention import ACCEPT_DELETION, DAY_S

@@ -8,7 +8,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from hamgr.admin.apps.install import AppChanges
+from hamgr.app.drafts.changes import AppChanges
 from hamgr.cli import app, app_backup, lost_site, screen
 from hamgr.model.database.backups import Period, TaskResult
 from hamgr.model.jobs import RunState

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hamgr.adapters import certificates
-from hamgr.admin.apps import install
-from hamgr.admin.apps.install import AppChanges, validated
-from hamgr.admin.apps.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.app.drafts import changes as install
+from hamgr.app.drafts.changes import AppChanges, validated
+from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.cli import app, screen
 from hamgr.cli.main import EX_USAGE, main
 from hamgr.config.apps.application import Application

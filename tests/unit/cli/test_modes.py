@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
-from hamgr.admin.apps.install import AppChanges
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.groups import RestartGroup
+from hamgr.app.drafts.changes import AppChanges
 from hamgr.cli import app_restore, backup, group
 from hamgr.cli.main import EX_USAGE, main
 from hamgr.config.load import parse

@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.machine import read_machine
-from hamgr.admin.apps.generated import generated_files
-from hamgr.admin.apps.install import AppChanges, AppDraft, validated
-from hamgr.admin.apps.secrets import AppSecrets
+from hamgr.app.drafts.changes import AppChanges, AppDraft, validated
+from hamgr.app.node.generated import generated_files
+from hamgr.app.secrets import AppSecrets
 from hamgr.config import sizing
 from hamgr.config.apps.stored import with_current_profiles, with_stored
 from hamgr.config.apps.table import REMOVED, RUNNING, StoredAdoption

@@ -15,6 +15,7 @@ from hamgr.control import AgentStatus, ProcessStatus
 from hamgr.engine.inspect import leader_term, snapshot
 from hamgr.model.records import Request
 from hamgr.model.types import MILLISECOND, SECOND, Role
+from hamgr.procedures import PROCEDURES
 from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.engine.script_runner import _spec
 
@@ -54,7 +55,7 @@ class Operated(Cluster):
         name = self.ask("operation", operation=procedure.as_operation(20))
         while self.request(name).state == "open":
             try:
-                worker.execute(Path(), name)
+                worker.execute(Path(), name, PROCEDURES)
             except WorkerKilledError:
                 self.log("", "WORKER killed")
             self.advance(100 * MILLISECOND)

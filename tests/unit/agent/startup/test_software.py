@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from hamgr.admin.changes.applications import with_release
 from hamgr.agent.startup import software
+from hamgr.app.edits import with_release
 from hamgr.config.apps.software import NodeSoftware
 from hamgr.config.apps.table import StoredRelease
 from hamgr.model.operation import Checkpoint

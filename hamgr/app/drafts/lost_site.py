@@ -1,0 +1,225 @@
+"""The steps of `hamgr init --from-backup`, which installs an application from its repository.
+
+They are those of `hamgr app install`, with the saved secrets and a restore for the initialization.
+"""
+
+import time
+import tomllib
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+from msgspec import structs
+
+from hamgr.admin.operations import tracking
+from hamgr.admin.provision import files
+from hamgr.app.drafts.certificate import with_certificate
+from hamgr.app.drafts.changes import (
+    ALERTS_FILE,
+    BACKUP_FILE_KEYS,
+    AppChanges,
+    AppDraft,
+    backup_copies,
+    hosts_of,
+    validated,
+)
+from hamgr.app.edits import with_keys
+from hamgr.app.node.repository import AppRepository, SavedConfiguration
+from hamgr.app.restore import RestoreApp
+from hamgr.app.secrets import AppError, seal, sealed_key, secrets_key, unseal
+from hamgr.config.apps.application import backup_file
+from hamgr.config.apps.stored import with_stored, without_stored
+from hamgr.config.apps.table import REMOVED, AppBackup, StoredAdoption, StoredApp
+from hamgr.config.expansion import generated_names
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.files import write_file
+from hamgr.model.operation import OperationState
+from hamgr.options.backup import validate
+from hamgr.options.convert import convert
+from hamgr.options.issues import Issues
+
+OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
+_PORTABLE_TABLES = ("alerts", "log", "upgrades")
+"""The other tables can name addresses, devices or programs that only the old machines had."""
+_SITE_TABLES = ("cluster", "node", "zookeeper", "heartbeat", "address")
+"""`hamgr init` writes these anew."""
+
+
+@dataclass(frozen=True)
+class LostSite:
+    """What a repository says about the site that has written it."""
+
+    access: Mapping[str, Any]
+    """The keys of the `backup` table by which the new nodes reach the repository."""
+    texts: Mapping[str, str]
+    """The files that those name, by path."""
+    saved: SavedConfiguration
+    config: Config
+    saved_at: float
+    site: int
+    """The number with which the new cluster takes over the repository."""
+
+    @classmethod
+    def read(cls, access: Mapping[str, Any], texts: Mapping[str, str]) -> "LostSite":
+        """Read the repository without changing it. Raises AppError or OSError."""
+        issues = Issues({})
+        if backup := convert(AppBackup, dict(access), issues, ("backup",)):
+            validate(backup, ("backup",), issues)
+        if backup is None or issues.errors:
+            raise AppError("\n".join(f"{each.key}: {each.text}" for each in issues.errors))
+        repository = AppRepository(backup, texts)
+        saved = repository.configuration()
+        if (config := parse(saved.document, placeholders=True).config) is None:
+            version = saved.packages.get("hamgr")
+            raise AppError(f"the saved configuration is not valid here; install hamgr {version}")
+        site = max(int(time.time()), repository.site + 1)
+        return cls(access, texts, saved, config, repository.saved_at, site)
+
+    @cached_property
+    def tree(self) -> dict[str, Any]:
+        """The tables that the operator had written."""
+        return tomllib.loads(without_stored(self.saved.document))
+
+    def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
+        """Return the tables that the new cluster takes over, by path. No fence device is."""
+        name = self.saved.app
+        tree = self.tree
+        app = self.config.application(name)
+        own = {key: value for key, value in tree["app"][name].items() if key != "nodes"}
+        policy = {
+            key: value
+            for key, value in own["backup"].items()
+            if key not in BACKUP_FILE_KEYS and not key.startswith("s3_")
+        }
+        paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
+        own |= {"nodes": hosts, "backup": {**policy, **self.access, **paths}}
+        if app.adoption.port and isinstance(own.get("database"), dict):
+            own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
+        tables: dict[tuple[str, ...], dict[str, Any]] = {("app", name): own}
+        tables |= {(key,): tree[key] for key in _PORTABLE_TABLES if key in tree}
+        # Omit `urls_file` for now. `AppChanges.open` adds it once the nodes have that file.
+        alerts = {k: v for k, v in tables.pop(("alerts",), {}).items() if k != "urls_file"}
+        if "alerts" in tree and "command" not in alerts:
+            tables["alerts",] = alerts
+        generated = generated_names(structs.replace(self.config, app={name: app.table}))
+        # Drop `fencing`: the new site lacks the old one's fence devices, for which the group would
+        # wait. Drop the placement too if the nodes differ.
+        dropped = {"fencing", *(() if hosts == [*app.nodes] else ("nodes", "prefer"))}
+        for kind, names in generated.items():
+            for each in sorted(names & tree.get(kind, {}).keys()):
+                tables[kind, each] = {k: v for k, v in tree[kind][each].items() if k not in dropped}
+        return tables
+
+    def omitted(self, hosts: list[str]) -> list[str]:
+        """Return the names of the operator's tables that `tables` lacks."""
+        paths = (
+            path
+            for key, table in self.tree.items()
+            if key not in _SITE_TABLES
+            for path in (
+                [(key, each) for each in table]
+                if key in ("app", "group", "check", "fence")
+                else [(key,)]
+            )
+        )
+        taken = self.tables(hosts)
+        return [".".join(path) for path in paths if path not in taken]
+
+    def state(self) -> StoredApp:
+        """Return the application's state at the new site, which has no old installation."""
+        app = self.config.application(self.saved.app)
+        old = app.adoption
+        adoption = StoredAdoption(
+            product=old.product, database=old.database, user=old.user, directories=old.directories
+        )
+        return StoredApp(
+            stage=REMOVED,
+            user_id=app.state.user_id,
+            database_version=app.state.database_version,
+            site=self.site,
+            adoption=adoption,
+        )
+
+
+class AppRecovery(AppChanges):
+    """Adds the application of a lost site to the local cluster."""
+
+    def recovery_draft(self, lost: LostSite, keys: Mapping[str, object]) -> AppDraft:
+        """Return the saved application, with further `keys` in its table.
+
+        If it is installed already, the draft changes nothing.
+        """
+        text, old, revision = self.applied()
+        name = lost.saved.app
+        key = secrets_key(old)
+        state = lost.state()
+        if present := old.stored.app.get(name):
+            known = unseal(present.secrets, key, name)
+            if known.identity != lost.saved.secrets.identity:
+                raise AppError(f"this cluster has another application {name}; use fresh nodes")
+            if name in old.app and old.application(name).is_installed:
+                return AppDraft(name, text, old, known, revision)
+            state = structs.replace(state, stage=present.stage)
+        tree: Any = tomlkit.parse(without_stored(text))
+        for path, table in lost.tables(hosts_of(old)).items():
+            parent = (
+                tree.setdefault(path[0], tomlkit.table(is_super_table=True)) if path[1:] else tree
+            )
+            if path[1:] or path[0] not in tree:
+                parent[path[-1]] = table
+        text = with_keys(tomlkit.dumps(tree), ("app", name), keys)
+        profile = lost.config.app[name].profile
+        stored = structs.replace(
+            old.stored,
+            key=sealed_key(old, key),
+            app=old.stored.app | {name: state},
+            profile=old.stored.profile | {profile: lost.config.stored.profile[profile]},
+        )
+        app = validated(with_stored(text, stored)).application(name)
+        paths = ((k, lost.access[k]) for k in BACKUP_FILE_KEYS if k in lost.access)
+        given = {backup_file(name, k): lost.texts[path] for k, path in paths}
+        secrets = lost.saved.secrets
+        # Prefer the files at this site to the saved copies: the operator may have put new
+        # credentials at the old paths.
+        unused = lost.config.app[name].backup.values()
+        copies = {path: text for path, text in secrets.copies.items() if path not in unused}
+        copies |= lost.saved.files
+        for file in lost.saved.files:
+            with suppress(OSError, UnicodeError):
+                copies[file] = Path(file).read_text()
+        copies |= given
+        if receivers := lost.saved.files.get(lost.config.alerts.urls_file):
+            copies[ALERTS_FILE] = receivers
+        secrets = structs.replace(secrets, copies=copies | backup_copies(app, copies))
+        try:
+            secrets = with_certificate(app, secrets, renew=False)
+        except AppError as error:
+            # The saved certificate has expired, or the host name has changed.
+            self.progress(f"hamgr issues a certificate, because the old one is unusable ({error})")
+            app = replace(app, table=structs.replace(app.table, certificate=""))
+            secrets = with_certificate(app, secrets, renew=True)
+        state = structs.replace(state, secrets=seal(secrets, key, name))
+        text = with_stored(text, structs.replace(stored, app=stored.app | {name: state}))
+        return AppDraft(name, text, validated(text), secrets, revision)
+
+    def restore(self, draft: AppDraft, lost: LostSite, *, accepts_version: bool) -> str:
+        """Restore the latest data, and return the result's description."""
+        write_file(OLD_CONFIGURATION, without_stored(lost.saved.document).encode())
+        procedure = RestoreApp(draft.name, accepts_version=accepts_version, is_old_site_down=True)
+        shown = set[str]()
+        began = tracking.begin(self.run_dir, procedure.as_operation(self.timeout_s))
+        for report in tracking.follow(self.run_dir, began):
+            for line in (each for each in report.log if each not in shown):
+                shown.add(line)
+                self.progress(line)
+        if report.state is not OperationState.DONE:
+            raise AppError(
+                f"the restore is not finished ({report.state}): {report.reason}\nremove the cause, "
+                "and repeat this command"
+            )
+        return report.reason

@@ -1,0 +1,68 @@
+"""The edits of an application's tables in the text of a configuration. No I/O."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import tomlkit
+from msgspec.structs import replace
+
+from hamgr.config.apps.stored import with_stored, without_stored
+from hamgr.config.apps.table import StoredRelease
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+
+
+def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
+    """Return a configuration without its stored section, in which a table has these keys."""
+    tree = tomlkit.parse(without_stored(text))
+    target: Any = tree
+    for step in table:
+        target = target.setdefault(step, tomlkit.table(is_super_table=step != table[-1]))
+    for key, value in keys.items():
+        outer, _, inner = key.partition(".")
+        if not inner:
+            target[outer] = value
+            continue
+        present = target.get(outer)
+        if not isinstance(present, dict):
+            target[outer] = tomlkit.inline_table()
+            if present:
+                target[outer]["product"] = present  # Only `database` has a short form.
+        target[outer][inner] = value
+    return tomlkit.dumps(tree)
+
+
+def with_release(text: str, name: str, number: str, release: StoredRelease) -> str:
+    """Return a valid configuration with a further release and its settings, unless it has that."""
+    app = (config := _parsed(text)).application(name)
+    if number in app.releases:
+        return text
+    present = app.settings
+    release = replace(release, former_settings={key: present[key] for key in release.settings})
+    return _edited(text, config, name, release.settings, app.stored_releases | {number: release})
+
+
+def without_release(text: str, name: str, number: str) -> str:
+    """Undo `with_release`, unless that has been done."""
+    releases = (config := _parsed(text)).application(name).stored_releases
+    if (release := releases.pop(number, None)) is None:
+        return text
+    return _edited(text, config, name, release.former_settings, releases)
+
+
+def _parsed(text: str) -> Config:
+    config = parse(text, placeholders=True).config
+    assert config is not None, "the nodes use this configuration"
+    return config
+
+
+def _edited(
+    text: str,
+    config: Config,
+    name: str,
+    settings: Mapping[str, object],
+    releases: dict[str, StoredRelease],
+) -> str:
+    text = with_keys(text, ("app", name), {f"settings.{key}": settings[key] for key in settings})
+    state = replace(config.stored.app[name], releases=releases)
+    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))

@@ -1,0 +1,27 @@
+"""The request by which all procedures judge a server of the application."""
+
+import http.client
+
+from hamgr.config.apps.application import Application
+from hamgr.drivers.checks.probes import ProbeError, probe_http
+from hamgr.drivers.checks.settings import Probe
+
+
+def check_health(app: Application, origin: str) -> str:
+    """Send the profile's health request to "SCHEME://ADDRESS:PORT". Return its error, or ""."""
+    health = app.profile.health
+    request = Probe(
+        kind="http",
+        target=origin + app.render(health.path),
+        timeout_s=30,
+        status=health.status,
+        body=health.body,
+        host=app.url.removeprefix("https://"),
+        verify=False,
+        headers={"X-Forwarded-Proto": "https"},  # A server may redirect other requests.
+    )
+    try:
+        probe_http(request)
+    except (ProbeError, OSError, http.client.HTTPException) as error:
+        return str(error) or repr(error)
+    return ""

@@ -1,0 +1,432 @@
+"""The job that saves an application's directories and configuration, and expires old backups.
+
+Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [urgent]
+
+A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
+of the previous one. Any file that exists for that long in the period is thus in a snapshot.
+"""
+
+import errno
+import hashlib
+import os
+import re
+import sys
+import time
+from collections.abc import Container, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from urllib.parse import quote
+
+from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
+
+from hamgr import __version__
+from hamgr.adapters.restic import (
+    LockedRepository,
+    MissingRepository,
+    ResticError,
+    ResticSnapshot,
+    decoded,
+    tag_options,
+)
+from hamgr.adapters.store import load_configuration
+from hamgr.admin.provision import bundle, files
+from hamgr.app.node import repository as stored
+from hamgr.app.node.repository import (
+    CONFIGURATION,
+    CONFIGURATION_FILE,
+    COUNTS,
+    FILES,
+    RESTORE_PREFIX,
+    AppRepository,
+    SavedConfiguration,
+)
+from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import KEY_FILE, REPORT, URGENT, Application
+from hamgr.config.load import parse
+from hamgr.config.revisions import split_header
+from hamgr.config.schema import Config
+from hamgr.files import write_file
+from hamgr.model import retention
+from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
+from hamgr.model.types import SECOND
+from hamgr.options.times import format_time
+from hamgr.ports import AppReport
+
+# The job's arguments, which only an operator's command gives.
+CREATE = "create"
+ALLOW_EMPTY = "allow-empty"
+
+HOUR_S = 3600
+REDUNDANT_MAX = 500
+"""A removal locks the repository, so the job collects about a day's snapshots for it."""
+_RECOUNT_SHARE = 0.05
+"""A count lists a whole directory, so it waits until this share of its files may have changed."""
+_REPACK = "--max-repack-size=1G"
+"""Limits how long a removal delays the next backup."""
+_OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
+"""A private copy of another group's mount would keep its device from moving to another node."""
+_WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
+"""Otherwise the application could have root read any file, by replacing a directory with a link
+during the scan. The command fails unless the file system is mounted."""
+
+
+class _Summary(Struct):
+    snapshot_id: str
+    files_new: int = 0
+    files_changed: int = 0
+    files_unmodified: int = 0
+    total_files_processed: int = 0
+
+
+class _Error(Struct):
+    item: str
+
+
+class _Growth(Struct):
+    """What this node knows about its recent snapshots. Without it, fewer are thinned."""
+
+    last: str = ""
+    files: int = 0
+    has_only_added: bool = False
+    """`last` has all files of its predecessor, unchanged."""
+    redundant: list[str] = []
+    """The snapshots of which that is true, and also of their successors. No restore needs them."""
+    uncounted: dict[str, int] = {}
+    """By directory, if known: the files added, changed or deleted anywhere since its last count."""
+
+
+class AppBackupRun:
+    """One run. The methods raise AppError or OSError."""
+
+    def __init__(self, app: Application, secrets: AppSecrets) -> None:
+        assert app.backup is not None
+        self._app = app
+        self._secrets = secrets
+        self._settings = app.backup
+        self._repository = AppRepository(app.backup, secrets.copies, app)
+        self._restic = self._repository.restic
+        self._interval_s = app.backup.files_interval / SECOND
+        self._growth_file = stored.CACHE / app.name / "growth.json"
+        self._growth = _Growth()
+        with suppress(OSError, DecodeError):
+            self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
+
+    def run(self, saved: SavedConfiguration, arguments: Container[str]) -> Iterator[str]:
+        """Save and expire, and yield the lines of the job's output."""
+        if CREATE in arguments:
+            self._repository.create()
+        try:
+            self._repository.require_owner(self._app, self._secrets)
+        except MissingRepository as error:
+            # Do not create the repository unasked: the path may be an empty mount point, and the
+            # backups would then go to this node's own disk.
+            raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
+        if URGENT in arguments:
+            lines = [*self._save_files(arguments)]
+            yield f"hamgr-value snapshot={self._growth.last}"
+            yield from self._with_shrinkage(lines)
+            return
+        try:
+            self._save_configuration(saved)
+            restores = self._restores()
+            lines = [*self._save_files(arguments)]
+            # Save the file count only if no restore has replaced the files during the scan. Such a
+            # scan describes neither the former files nor the restored ones.
+            if self._app.saved_directories and restores == self._restores():
+                self._save_count(restores, is_accepted=ACCEPT_DELETION in arguments)
+        except ResticError:
+            # The repository may be full, so try to make room for the next run.
+            with suppress(ResticError):
+                self.remove_obsolete(
+                    time.time(), is_urgent=True, is_accepted=ACCEPT_DELETION in arguments
+                )
+            raise
+        yield from self._with_shrinkage(lines)
+        with suppress(LockedRepository):
+            self.remove_obsolete(time.time())
+
+    def _restores(self) -> tuple[str, ...]:
+        """Return the directories of the restores that have put all their files into place."""
+        begun = (each.parent for each in Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old"))
+        return tuple(
+            sorted(quote(os.fsencode(each.name)) for each in begun if not any(each.glob("new/*")))
+        )
+
+    def _save_count(self, restores: tuple[str, ...], *, is_accepted: bool) -> None:
+        """Count the new snapshot's directories of which enough may have changed to matter."""
+        last = next(reversed(self._repository.counts()), ContentCount(counts={}))
+        is_forced = is_accepted or restores != last.restores
+        names = self._app.saved_directories
+        uncounted = self._growth.uncounted
+
+        def is_due(name: str) -> bool:
+            if is_forced or name not in uncounted or name not in last.counts:
+                return True
+            changes_min = max(last.counts[name] * _RECOUNT_SHARE, FILE_UNIT.loss_min / 2)
+            return uncounted[name] >= changes_min
+
+        due = [name for name in names if is_due(name)]
+        if not due:
+            return
+        counts = {name: last.counts[name] for name in names if name not in due}
+        counts |= self._repository.count_files(self._growth.last, due)
+        if is_forced or counts != last.counts:
+            count = ContentCount(counts=counts, restores=restores, is_accepted=is_accepted)
+            content = json.encode(count)
+            command = self._backup(part=COUNTS, content=content.decode())
+            self._restic.run(*command, "--stdin", stdin=content)
+            del self._repository.snapshots
+        self._store_growth(replace(self._growth, uncounted=uncounted | dict.fromkeys(due, 0)))
+
+    def _shrinkage(self) -> Shrinkage | None:
+        """Return the unresolved loss among the directories that the profile still has."""
+        names = self._app.saved_directories
+        history = (
+            replace(each, counts={name: each.counts.get(name, 0) for name in names})
+            for each in self._repository.counts()
+        )
+        return retention.find_shrinkage(history, FILE_UNIT)
+
+    def _with_shrinkage(self, lines: list[str]) -> list[str]:
+        if shrinkage := self._shrinkage():
+            return [*lines[:-1], shrinkage.job_value, shrinkage.added_to(lines[-1])]
+        return lines
+
+    def _backup(self, part: str, **tags: object) -> list[str]:
+        serial = self._repository.next_serial(part)
+        own = tag_options(site=self._app.state.site, part=part, serial=serial, **tags)
+        return ["backup", "--quiet", "--json", f"--host={self._secrets.identity}", *own]
+
+    def _save_configuration(self, saved: SavedConfiguration) -> None:
+        content = json.encode(saved, order="sorted")
+        checksum = hashlib.sha256(content).hexdigest()
+        if checksum in (each.value("sum") for each in self._repository.part(CONFIGURATION)[-1:]):
+            return
+        command = self._backup(part=CONFIGURATION, sum=checksum, version=saved.version)
+        self._restic.run(
+            *command, "--stdin", f"--stdin-filename={CONFIGURATION_FILE}", stdin=content
+        )
+
+    def _save_files(self, arguments: Container[str]) -> Iterator[str]:
+        app = self._app
+        if not app.saved_directories:
+            yield "the configuration is saved"
+            return
+        last = self._last()
+        used = self._used_directories()
+        if last and ALLOW_EMPTY not in arguments and ACCEPT_DELETION not in arguments:
+            for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
+                raise AppError(
+                    f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
+                    "backup --accept-deletion`"
+                )
+        lines = self._continue_period(used)
+        if not lines:
+            began = time.time()
+            lines = [self._scan(used, since="", timeout_s=None)]
+            # This snapshot continues no recoverable period. If time allows, take a second one at
+            # once, which begins the next period.
+            if URGENT not in arguments and time.time() - began < self._interval_s / 2:
+                del self._repository.snapshots
+                # Report the first snapshot's result: the second's would say that no file is new.
+                lines = [*self._continue_period(used)[:-1], *lines]
+        yield from lines
+
+    def _last(self) -> ResticSnapshot | None:
+        return next(reversed(self._repository.part(FILES)), None)
+
+    def _continue_period(self, used: set[str]) -> list[str]:
+        """Take a snapshot if it can end in time. Return the job's output, or else nothing."""
+        last = self._last()
+        began = time.time()
+        if last is None or not 0 <= began - last.began < self._interval_s:
+            return []
+        # End the period if a restore has replaced the files since the last snapshot: the files that
+        # were uploaded just before that restore are in no backup.
+        replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
+        if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
+            return []
+        since = last.value("since") or str(int(began))
+        deadline = last.began + self._interval_s
+        try:
+            result = self._scan(used, since, deadline - time.time())
+        except ResticError:
+            if time.time() < deadline:
+                raise
+            return []
+        own = (each.began for each in self._repository.part(FILES) if each.value("since") == since)
+        return [
+            f"hamgr-value {RECOVERABLE_FROM}={format_time(int(next(own, began)))}",
+            f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(began))}",
+            result,
+        ]
+
+    def _scan(self, used: set[str], since: str, timeout_s: float | None) -> str:
+        """Take a snapshot, and describe it. `since` identifies its period, and is "" for none."""
+        app = self._app
+        last = self._last()
+        output = self._restic.run(
+            *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
+            *([f"--parent={last.id}"] if last else []),
+            *("--", *(n for n in app.saved_directories if os.path.lexists(f"{app.files}/{n}"))),
+            prefix=(*_OWN_MOUNTS, "sh", "-c", _WITHOUT_LINKS, app.files),
+            timeout_s=timeout_s,
+            on_error=partial(_refuse_incomplete, app.files),
+        )
+        summary = decoded(output.strip().rpartition("\n")[2], _Summary)
+        self._note_growth(last, summary)
+        return (
+            f"saved {summary.total_files_processed} files, of which "
+            f"{summary.files_new + summary.files_changed} are new or changed"
+        )
+
+    def _used_directories(self) -> set[str]:
+        """Return the directories that are not empty."""
+        mount = self._app.files
+        used = set[str]()
+        if not os.path.ismount(mount):
+            raise AppError(f"{mount} is not mounted; see `hamgr status`")
+        if not os.access(mount, os.W_OK):
+            raise AppError(f"root could not restore {mount}; export it with no_root_squash")
+        for name in self._app.saved_directories:
+            path = f"{mount}/{name}"
+            if os.path.islink(path):
+                raise AppError(f"{path} is a symbolic link; replace it with a directory")
+            with suppress(FileNotFoundError), os.scandir(path) as entries:
+                used.update([name] if next(entries, None) else [])
+        return used
+
+    def _note_growth(self, parent: ResticSnapshot | None, new: _Summary) -> None:
+        old = self._growth
+        is_next = parent is not None and parent.id[:8] == old.last
+        has_only_added = is_next and (new.files_changed, new.files_unmodified) == (0, old.files)
+        existing = {each.id[:8] for each in self._repository.snapshots}
+        redundant = [each for each in old.redundant if each in existing]
+        redundant += [old.last] if has_only_added and old.has_only_added else []
+        uncounted = {}
+        if is_next:
+            changes = new.files_new + old.files - new.files_unmodified
+            uncounted = {name: count + changes for name, count in old.uncounted.items()}
+        self._store_growth(
+            _Growth(
+                last=new.snapshot_id[:8],
+                files=new.total_files_processed,
+                has_only_added=has_only_added,
+                redundant=redundant,
+                uncounted=uncounted,
+            )
+        )
+
+    def _store_growth(self, growth: _Growth) -> None:
+        self._growth = growth
+        with suppress(OSError):
+            write_file(self._growth_file, json.encode(self._growth), durable=False)
+
+    def _expired(self, now: float, days: int) -> list[ResticSnapshot]:
+        """Return the snapshots that no restore within a retention of `days` needs."""
+        repository = self._repository
+        start = retention.retention_start((each.began for each in repository.snapshots), now, days)
+        expired = []
+        for name in (FILES, CONFIGURATION, COUNTS):
+            part = repository.part(name)
+            count = retention.expired_count([each.began for each in part], start, now)
+            # Keep one more: a restore to the start of the retention needs two earlier snapshots.
+            if name != COUNTS:
+                count = max(0, count - 1)
+            expired += part[:count]
+        return expired
+
+    def remove_obsolete(
+        self, now: float, *, is_urgent: bool = False, is_accepted: bool = False
+    ) -> None:
+        """Remove what no restore within the retention needs, if enough has accumulated.
+
+        Nothing expires during a shrinkage, unless that `is_accepted`.
+        """
+        saved = self._repository.part(FILES)
+        days = self._settings.retention_days
+        expired = self._expired(now, days) if is_accepted or not self._shrinkage() else []
+        is_due = is_urgent or bool(self._expired(now, days + 1))
+        # Thin out the redundant snapshots, but keep the first and last of each period. Also keep
+        # one in each hour, which limits how many files from after its target a restore adds.
+        redundant = [
+            each
+            for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
+            if each.id[:8] in self._growth.redundant
+            and before.value("since") == after.value("since")
+            and before.began // HOUR_S == each.began // HOUR_S
+        ]
+        if (is_due and expired) or len(redundant) > REDUNDANT_MAX:
+            self._restic.remove(sorted({each.id for each in (*expired, *redundant)}), _REPACK)
+
+
+def _refuse_incomplete(mount: str, line: str) -> None:
+    """Raise before restic completes a snapshot that lacks a file which still exists."""
+    if "does not exist, skipping" in line:
+        raise AppError("a directory has disappeared during the backup; check the file system")
+    try:
+        item = json.decode(line, type=_Error).item
+    except DecodeError:
+        return
+    if re.search(r'"Err":2\b|no such file', line):
+        return
+    # Examine the file to learn the cause, which restic 0.14 omits from some errors.
+    try:
+        os.lstat(os.path.join(mount, item))
+    except OSError as error:
+        if error.errno == errno.ENOENT and os.path.ismount(mount):
+            return
+    # Name the file only in the log: the error appears in the status, and a file name can be a
+    # user's data.
+    sys.stderr.write(line)
+    raise AppError("a file cannot be read; `hamgr app logs` names it")
+
+
+def saved_configuration(
+    text: str, config: Config, app: Application, secrets: AppSecrets
+) -> SavedConfiguration:
+    """Collect from this node what a recovery of the site needs."""
+    paths = bundle.shared_files(config).keys() - {*bundle.required_files(config), KEY_FILE}
+    paths |= {config.alerts.urls_file} - {""}
+    texts = {}
+    version = ""
+    for path in paths:
+        # Skip a secret that this node cannot read: only the nodes of its group need to have it.
+        with suppress(OSError, UnicodeError):
+            texts[path] = Path(path).read_text()
+    with suppress(OSError, DecodeError, KeyError):
+        version = json.decode(REPORT.read_bytes(), type=dict[str, AppReport])[app.name].version
+    software = {name: prerequisites.package_version(name) for name in prerequisites.packages(app)}
+    return SavedConfiguration(
+        app=app.name,
+        document=text,
+        secrets=secrets,
+        files=texts,
+        version=version,
+        packages={"hamgr": __version__, **software},
+    )
+
+
+def main(name: str, *arguments: str) -> None:
+    """Run the job. The last line of the output is the result. Exit with status 1 on failure."""
+    os.nice(0 if URGENT in arguments else 10)
+    try:
+        text = split_header(load_configuration(Path(files.APPLIED).parent).document).document
+        config = parse(text, placeholders=True).config
+        app = config.applications.get(name) if config else None
+        if config is None or app is None or app.backup is None:
+            raise AppError(f"this node has not stored the `backup` table of {name}; try again")
+        secrets = unseal(app.state.secrets, secrets_key(config), name)
+        saved = saved_configuration(text, config, app, secrets)
+        for line in AppBackupRun(app, secrets).run(saved, arguments):
+            os.write(1, f"{line}\n".encode())
+    except (AppError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

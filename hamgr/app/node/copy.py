@@ -1,0 +1,398 @@
+"""A second instance of an application, restored from the backups onto this node.
+
+A person's copy, the drill and the rehearsal of an upgrade all use it. Its processes are transient
+units in a network namespace that has only a loopback interface. They use production's ports and
+paths, over which the copy's files are mounted. One unit owns the namespace: when it stops, so do
+the others, and the copy's directory is removed.
+"""
+
+import os
+import pwd
+import re
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from msgspec import structs
+
+from hamgr.adapters.process.syscalls import setns
+from hamgr.admin import backups
+from hamgr.app.health import check_health
+from hamgr.app.node import generated
+from hamgr.app.node import staged_files as restore
+from hamgr.app.node.database import LocalServer, await_pooler, run_step
+from hamgr.app.node.mirror import as_user
+from hamgr.app.node.setup import NodeFiles
+from hamgr.app.secrets import AppError, AppSecrets
+from hamgr.client import agent
+from hamgr.client.agent import Progress
+from hamgr.client.database import DatabaseClient
+from hamgr.config.apps.application import (
+    COPIES,
+    DATABASE_PASSWORD,
+    POOLER_OFFSET,
+    RUN_ROOT,
+    Application,
+    bracketed,
+)
+from hamgr.config.apps.prerequisites import output
+from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
+from hamgr.config.schema import Config
+from hamgr.databases.backup.scratch import copy_reserve
+from hamgr.files import make_directory, write_file
+from hamgr.model.database.backups import TaskKind
+from hamgr.model.types import SECOND
+from hamgr.options.permissions import unsafe_path
+
+DATABASE_START_S = 180.0
+_GUARD = """
+while [ $(($(stat --file-system --format='%a * %S' "$1"))) -gt "$2" ]; do sleep 2; done
+echo "removing the copy, because the disk of $1 is almost full"
+systemctl stop --no-block "$3"; sleep infinity
+"""
+_READ_ONLY = (
+    *("ProtectSystem=strict", "ProtectHome=read-only", "NoNewPrivileges=yes", "PrivateIPC=yes"),
+    *("TemporaryFileSystem=/dev/shm:mode=1777", "KillSignal=SIGKILL"),
+)
+_NO_UNIX_SOCKETS = (
+    # Forbid Unix sockets: a read-only mount would still let the copy connect to the socket of
+    # production's database or mail server.
+    "RestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK",
+    "SystemCallArchitectures=native",
+)
+_OWN_PROCESSES = ("/usr/bin/unshare", "--pid", "--fork", "--mount-proc", "--")
+"""Production has the same user, who could signal its processes, and reach its files in /proc."""
+
+
+def obstacle(app: Application) -> str:
+    """Return why the application cannot run as a copy, or ""."""
+    for name, process in (app.profile.server | app.profile.service).items():
+        if process.unit:
+            return f"a copy cannot run {process.unit}; give {name} a `command` in the profile"
+    return ""
+
+
+def remove(app: Application, kind: str = "copy") -> bool:
+    """Remove a copy from this node. Return whether there was one."""
+    return not subprocess.run(
+        ["systemctl", "stop", app.copy_unit(kind)], capture_output=True, check=False
+    ).returncode
+
+
+@dataclass(kw_only=True)
+class AppCopy:
+    """One copy. The methods need root, and raise AppError, OSError and those of `admin.backups`.
+
+        with copy.created():
+            copy.restore_files(target); copy.restore_database(target); copy.start()
+
+    A copy with a `listener` outlives the block, unless that fails.
+    """
+
+    config: Config
+    app: Application
+    """It may have other settings or images than production."""
+    secrets: AppSecrets
+    progress: Progress
+    kind: str = "copy"
+    """A node can have one copy of each kind."""
+    listener: tuple[str, int] | None = None
+    """This node's address and port for a person."""
+    hostname: str = ""
+    """The name of that address."""
+    properties: Sequence[str] = ()
+    """Further settings for the application's units, such as a BindPaths= with other software."""
+    _namespace: str = field(init=False, default="")
+    _mounts: list[str] = field(init=False, default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._production = self.app
+        if self.listener:
+            host = self.hostname or bracketed(self.listener[0])
+            if host == self.app.hostname:
+                raise AppError(
+                    f"a browser would mix the cookies of {host}; give another --hostname"
+                )
+            table = structs.replace(self.app.table, hostname=host, https_port=self.listener[1])
+            self.app = replace(self.app, table=table)
+        self._values = {name: self.secrets.value(name) for name in self.app.secret_names}
+        self._unit = self.app.copy_unit(self.kind)
+        self._settings = self.config.group[self.app.group("db")].service[0].settings
+        parent = self.app.backup and self.app.backup.drill_directory
+        self.directory = Path(parent or COPIES, self._unit.removesuffix(".service"))
+        self.files = self.directory / "files"
+
+    @contextmanager
+    def created(self, bound_to: str = "") -> Iterator[None]:
+        """Create the empty copy. It is also removed when the unit `bound_to` stops."""
+        if not output("systemctl", "is-active", self._unit).returncode:
+            raise AppError(
+                "this node already has a copy; run `hamgr app restore --remove-copy` first"
+            )
+        if self.listener:
+            family = socket.AF_INET6 if ":" in self.listener[0] else socket.AF_INET
+            try:
+                socket.create_server(self.listener, family=family).close()
+            except OSError as error:
+                raise AppError(f"{error.strerror}; give another --port") from None
+        make_directory(self.directory.parent, 0o711)
+        if problem := unsafe_path(str(self.directory.parent)):
+            raise AppError(f"another user controls the place of the copy: {problem}")
+        limit = copy_reserve(self.directory.parent)
+        self._start_unit(
+            self._unit,
+            ("/bin/sh", "-c", _GUARD, "sh", str(self.directory.parent), str(limit), self._unit),
+            f"ExecStopPost=/bin/rm -rf --one-file-system {self.directory}",
+            f"RuntimeDirectory={RUN_ROOT.name}/{self._unit}",
+            *("PrivateNetwork=yes", "TimeoutStopSec=1h", f"BindsTo={bound_to}"),
+        )
+        is_kept = False
+        try:
+            pid = output("systemctl", "show", "--value", "--property=MainPID", self._unit).stdout
+            self._namespace = f"/proc/{pid.strip()}/ns/net"
+            if os.path.samefile(self._namespace, "/proc/self/ns/net"):
+                raise AppError("this node cannot create a network namespace, which a copy needs")
+            write_file(RUN_ROOT / self._unit / "url", self.app.url.encode(), durable=False)
+            shutil.rmtree(self.directory, ignore_errors=True)
+            self._write_files()
+            yield
+            is_kept = self.listener is not None
+        finally:
+            if not is_kept:
+                remove(self.app, self.kind)
+
+    def restore_files(self, target: float | None, *, accepts_version: bool = False) -> str:
+        """Restore the files as of a Unix time, or the latest. Return which can be missing."""
+        app = self._production
+        if not app.backup:
+            self._make_directory("files", app.user)
+            return "hamgr has no backups of the files" if app.profile.directory else ""
+        if app.profile.directory:
+            self.progress("restoring the files")
+        repository, point = restore.choose_point(
+            self.config, app, target, accepts_version=accepts_version
+        )
+        restore.restore_files(repository, point, self.files)
+        return restore.caveat(point)
+
+    def restore_database(self, target: float | None, backup: str = "") -> None:
+        """Restore the database, and start it on the port at which the application expects it."""
+        self.progress("restoring the database")
+        app = self.app
+        directory = self._make_directory("db", self._settings.user)
+        database = DatabaseClient.find(restore.RUN_DIR, app.group("db"))
+        port = app.port(POOLER_OFFSET)
+        # Listing the backups makes the primary archive its last commits, which the copy may need.
+        latest = backups.new_task(TaskKind.LIST, target=target)
+        backups.complete(database, backups.acting_member(database), latest)
+        place = {"directory": str(directory), "port": port, "serves_app": True}
+        task = backups.new_task(TaskKind.COPY, target=target, backup=backup, **place)
+        copy, _ = backups.complete(database, agent.status(restore.RUN_DIR).node, task)
+        own = (f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes")
+        self._start_part("database", copy.start_command, *_READ_ONLY, *own)
+
+        def database_obstacle() -> str:
+            probe = output(*copy.ready_command, user=copy.user)
+            return "it is starting" if probe.returncode else ""
+
+        self._await(database_obstacle, ["database"], DATABASE_START_S)
+        password = self._values[DATABASE_PASSWORD]
+        LocalServer(app, self._settings).of_copy(directory, port).set_owner(password)
+        with self.network():
+            await_pooler(app, password)
+
+    def start(self, steps: Sequence[ProfileStep] = ()) -> None:
+        """Start the services, run `neutralize` and `steps`, start the servers, and check them."""
+        app = self.app
+        profile = self.app.profile
+        if refusal := obstacle(app):
+            raise AppError(refusal)
+        self.progress("starting the application")
+        self._start_proxy()
+        for name in profile.service:
+            self._start_process(name)
+        for name, service in profile.service.items():
+            self._await(self._closed_port(name), [name], service.start_timeout / SECOND)
+        for step in (*profile.commands.neutralize, *steps):
+            run_step(app, step.run, step.stdin, self._values, self._step_command, self.progress)
+        servers = [name for name in profile.server if name in app.units]
+        for name in servers:
+            self._start_process(name)
+        origin = f"https://127.0.0.1:{app.table.https_port}"
+        limit_s = max(profile.server[name].start_timeout for name in servers) / SECOND
+        self._await(lambda: check_health(app, origin), ["proxy", *servers], limit_s)
+
+    @contextmanager
+    def network(self) -> Iterator[None]:
+        """Move this thread, and the programs that it starts, to the copy's network."""
+        with open("/proc/thread-self/ns/net") as outside, open(self._namespace) as inside:
+            setns(inside.fileno())
+            try:
+                yield
+            finally:
+                setns(outside.fileno())
+
+    # ---- Files
+
+    def _write_files(self) -> None:
+        """Generate the application's files with the copy's URL."""
+        app = self.app
+        root = self.directory / "root"
+        # Fail if the directory exists: in a sticky parent, another user may have created it.
+        self.directory.mkdir(0o700)
+        self.directory.chmod(0o711)
+        root.mkdir(0o700)
+        wanted = {
+            path: file
+            for path, file in generated.generated_files(app, self.secrets).items()
+            if not file.is_copy and not path.startswith(generated.UNITS)
+        }
+        list(NodeFiles(app.name, root).write(wanted, pwd.getpwnam(app.user).pw_gid))
+        paths = (app.directory, *(p for p in wanted if not p.startswith(f"{app.directory}/")))
+        self._mounts = [f"BindReadOnlyPaths={root}{path}:{path}" for path in paths]
+        home = self._make_directory("home", app.user)
+        # Copy production's home, because the `before` commands would take long to fill an empty
+        # one. Ignore the errors for sockets and for files that vanish meanwhile.
+        with as_user(pwd.getpwnam(app.user)), suppress(shutil.Error):
+            shutil.copytree(app.home, home, symlinks=True, dirs_exist_ok=True)
+        self._mounts.append(f"BindPaths={home}:{app.home}")
+        self._mounts += [f"BindPaths={self.files}:{app.files}"] if app.profile.directory else []
+        self._make_directory("tmp", app.user).chmod(0o1777)
+
+    def _make_directory(self, name: str, owner: str) -> Path:
+        (path := self.directory / name).mkdir(0o700)
+        shutil.chown(path, *pwd.getpwnam(owner)[2:4])
+        return path
+
+    # ---- Processes
+
+    def _start_process(self, name: str) -> None:
+        app = self.app
+        if before := app.processes[name].before:
+            command = self._step_command(app.argv(before, name), name)
+            run_step(app, before, "", self._values, lambda _: command, lambda _: None)
+        argv, properties = self._confined(app.argv(generated.command(app, name), name), name)
+        self._start_part(name, argv, *properties)
+
+    def _step_command(self, argv: list[str], process: str = "") -> list[str]:
+        argv, properties = self._confined(argv, process)
+        options = ("--wait", "--pipe", f"--unit={self._part('step')}")
+        return _systemd_run(options, (*self._membership, *properties), argv)
+
+    def _confined(self, argv: list[str], process: str) -> tuple[list[str], list[str]]:
+        """Return the command and the settings of a unit that reaches nothing but the copy."""
+        common = [*self._mounts, *self.properties]
+        if self.app.image(process):  # A container has only the volumes that the launcher names.
+            name = f"Environment=HAMGR_CONTAINER={self._part(process or 'step')}"
+            return argv, [*common, name, "KillMode=mixed", "TimeoutStopSec=5"]
+        temporary = (f"BindPaths={self.directory}/tmp:{path}" for path in ("/tmp", "/var/tmp"))
+        return [*_OWN_PROCESSES, *argv], [*common, *temporary, *_READ_ONLY, *_NO_UNIX_SOCKETS]
+
+    def _start_proxy(self) -> None:
+        file = self.directory / "haproxy.cfg"
+        options = list[str]()
+        write_file(file, "\n".join((*self._proxy_lines(), "")).encode(), durable=False)
+        # Let systemd open the listening socket: it does so outside the copy's network namespace,
+        # where users can reach it.
+        if self.listener:
+            listen = f"ListenStream={bracketed(self.listener[0])}:{self.listener[1]}"
+            options = [f"--socket-property={each}" for each in (listen, f"BindsTo={self._unit}")]
+        argv = ("/usr/sbin/haproxy", "-db", "-f", str(file))
+        unit = self._part("proxy")
+        _run(_systemd_run((f"--unit={unit}", *options), (*self._membership, *_READ_ONLY), argv))
+        _run(("systemctl", "start", unit))
+
+    def _proxy_lines(self) -> Iterator[str]:
+        app = self.app
+        proxy = self.app.profile.proxy
+        yield from ("global", "user haproxy", "group haproxy", "maxconn 200", "nbthread 1")
+        yield from ("defaults", "timeout connect 5s", "timeout client 1h", "timeout server 1h")
+        for name, port in app.local_ports.items():
+            yield from (f"listen {name}", "mode tcp", f"bind 127.0.0.1:{port}")
+            yield f"server only 127.0.0.1:{app.ports[name]}"
+        yield from (f"listen {MAIN_SERVER}", "mode http", "option forwardfor")
+        tls = f"ssl crt {self.directory}/root{app.certificate_file} ssl-min-ver TLSv1.2"
+        yield f"bind 127.0.0.1:{app.table.https_port} {tls}"
+        yield from [f"bind fd@3 {tls}"] if self.listener else ()
+        # Redirect to the copy's own host name. Cookies ignore ports, so under production's name the
+        # copy's cookies would replace production's.
+        host = app.url.removeprefix("https://")
+        yield f"http-request redirect prefix {app.url} unless {{ req.fhdr(host) -i {host} }}"
+        yield r"http-response replace-header Set-Cookie '(?i)(.*);\s*domain=[^;]*(.*)' '\1\2'"
+        yield "http-request set-header X-Forwarded-Proto https"
+        yield f"http-request set-header X-Forwarded-Host {host}"
+        # Rewrite redirects to production's URL, which the copied database can contain, so that a
+        # user of the copy does not end up in production.
+        production = rf"^https?://{re.escape(self._production.hostname)}(:\d+)?([/?].*)?$"
+        yield rf"http-response replace-header Location '{production}' '{app.url}\2'"
+        policy = "form-action 'self'; connect-src 'self' data: blob:"
+        yield f'http-response add-header Content-Security-Policy "{policy}"'
+        yield from map(app.render, proxy.directives)
+        routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
+        # HAProxy uses the first rule that matches, so a path must precede its prefixes.
+        for path, name in sorted(routes, reverse=True):
+            yield f"use-server {name} if {{ path {path} }} || {{ path_beg {path}/ }}"
+        for name in app.profile.server:
+            yield f"server {name} 127.0.0.1:{app.ports[name]} weight {int(name == MAIN_SERVER)}"
+
+    def _closed_port(self, name: str) -> Callable[[], str]:
+        def error() -> str:
+            with socket.socket() as probe:
+                return "its port is closed" if probe.connect_ex(("127.0.0.1", port)) else ""
+
+        port = self.app.ports[name]
+        return error
+
+    def _await(self, error: Callable[[], str], parts: Sequence[str], within_s: float) -> None:
+        """Wait until `error` returns "" in the copy's network, while the parts' units run."""
+        deadline = time.monotonic() + within_s
+        pause_s = 0.1
+        while True:
+            with self.network():
+                if not (cause := error()):
+                    return
+            states = output("systemctl", "is-active", *map(self._part, parts)).stdout.split()
+            ended = [part for part, state in zip(parts, states, strict=False) if state != "active"]
+            if ended or time.monotonic() > deadline:
+                part = (*ended, parts[-1])[0]
+                raise AppError(
+                    f"the copy's {part} {'has exited' if ended else f'does not work: {cause}'}; "
+                    f"see `journalctl -u {self._part(part)}`"
+                )
+            pause_s = min(1.0, pause_s * 1.3)
+            time.sleep(pause_s)
+
+    def _part(self, name: str) -> str:
+        return self._unit.replace(".service", f".{name}.service")
+
+    @property
+    def _membership(self) -> tuple[str, ...]:
+        return (
+            *(f"BindsTo={self._unit}", f"After={self._unit}"),
+            *(f"NetworkNamespacePath={self._namespace}", "Nice=10", "OOMScoreAdjust=500"),
+        )
+
+    def _start_part(self, name: str, argv: Sequence[str], *properties: str) -> None:
+        self._start_unit(self._part(name), argv, *self._membership, *properties)
+
+    def _start_unit(self, unit: str, argv: Sequence[str], *properties: str) -> None:
+        _run(_systemd_run((f"--unit={unit}", "--service-type=exec"), properties, argv))
+
+
+def _systemd_run(
+    options: Sequence[str], properties: Sequence[str], argv: Sequence[str]
+) -> list[str]:
+    settings = (f"--property={each}" for each in properties if not each.endswith("="))
+    command = (each.replace("$", "$$") for each in argv)  # systemd would expand a single $.
+    common = ("--quiet", "--collect", "--description=Copy of an application")
+    return ["systemd-run", *common, *options, *settings, "--", *command]
+
+
+def _run(argv: Sequence[str]) -> None:
+    if (result := output(*argv)).returncode:
+        raise AppError(f"the copy cannot start: {' '.join(result.stderr.split())}")

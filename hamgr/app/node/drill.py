@@ -1,0 +1,139 @@
+"""The restore drill of an application. It is a job on the primary's node, and runs as root.
+
+Usage: python -m hamgr.app.node.drill NAME
+"""
+
+import filecmp
+import math
+import os
+import pwd
+import random
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.adapters.restic import MissingRepository
+from hamgr.app.node import copy as copies
+from hamgr.app.node.copy import AppCopy
+from hamgr.app.node.database import query_as_owner, read_application, show
+from hamgr.app.node.mirror import as_user
+from hamgr.app.node.repository import FILES, AppRepository
+from hamgr.app.secrets import AppError
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.database import DatabaseError
+from hamgr.config.apps.application import DATABASE_PASSWORD, Application
+from hamgr.config.schema import Config
+from hamgr.model.jobs import job_unit_name
+from hamgr.options.times import format_time
+from hamgr.status.formatting import format_duration
+
+SAMPLE = 50
+FIRST_BACKUP_S = 600
+
+
+def drill(copy: AppCopy) -> str:
+    """Restore the present moment into a created copy, test it, and describe the result."""
+    app = copy.app
+    target = math.ceil(time.time())
+    time.sleep(max(0.0, target - time.time()))
+    files_s = _duration(lambda: copy.restore_files(target, accepts_version=True))
+    database_s = _duration(lambda: copy.restore_database(target))
+    for name in app.saved_directories:
+        _find_named_file(copy, name)
+    with as_user(pwd.getpwnam(app.user)):
+        names = regular_files(copy.files)
+        sample = random.sample(names, min(SAMPLE, len(names)))
+        equal = sum(_compare(copy.files / name, Path(app.files, name), target) for name in sample)
+        # Add the estimated time for writing all files to the shared directory, as a real restore
+        # does. That is slower per file than writing this copy.
+        if sample:
+            files_s += _writing_s(copy, sample) * len(names) / len(sample)
+    is_started = not copies.obstacle(app)
+    start_s = _duration(copy.start) if is_started else 0
+    verdict = "passed the health check" if is_started else "cannot be started, as it has a unit"
+    return (
+        f"a copy of {app.name} as of {format_time(target)} {verdict}; {equal} files compared; a "
+        f"restore would take about {format_duration(max(files_s, database_s) + start_s)}"
+    )
+
+
+def regular_files(directory: Path) -> list[Path]:
+    """Return relative paths. A link is omitted, because its target is not in the backup."""
+    found = (path for path in directory.rglob("*") if not path.is_symlink() and path.is_file())
+    return [path.relative_to(directory) for path in found]
+
+
+def _find_named_file(copy: AppCopy, directory: str) -> None:
+    """Require a file that a restored row names."""
+    app = copy.app
+    if query := app.profile.directory[directory].sample:
+        with copy.network():
+            name = query_as_owner(app, copy.secrets.value(DATABASE_PASSWORD), app.render(query))
+        path = f"{directory}/{name}"
+        if not name or (copy.files / path).exists():
+            return
+        if os.path.exists(f"{app.files}/{path}"):
+            raise AppError(f"the backups lack the file {path} of a row; run `hamgr app backup`")
+        raise AppError(
+            f"production and the latest backup lack the file {path} of a row; take it from "
+            "`hamgr app restore --copy`, or delete the row"
+        )
+
+
+def _compare(restored: Path, present: Path, target: float) -> bool:
+    """Return whether a file is equal to production's. Raise AppError unless that has changed."""
+    with suppress(FileNotFoundError):
+        if filecmp.cmp(restored, present, shallow=False):
+            return True
+        if present.stat().st_ctime < target:
+            raise AppError(f"the backup of {present} has another content; run `hamgr app backup`")
+    return False
+
+
+def _writing_s(copy: AppCopy, sample: list[Path]) -> float:
+    """Return how long the shared directory takes to create as many small files."""
+    (directory := Path(copy.app.files, ".hamgr-drill")).mkdir(0o700, exist_ok=True)
+    try:
+        return _duration(lambda: [(directory / str(n)).write_text("x") for n in range(len(sample))])
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+def _await_first_backup(config: Config, app: Application) -> None:
+    """The first drill follows the installation at once."""
+    if not app.is_installed:
+        raise AppError(f"{app.name} is not installed; run `hamgr app install`")
+    deadline = time.monotonic() + FIRST_BACKUP_S
+    while app.saved_directories and time.monotonic() < deadline:
+        with suppress(MissingRepository):
+            if AppRepository.open(config, app).part(FILES):
+                return
+        time.sleep(10)
+
+
+def _duration(action: Callable[[], object]) -> float:
+    began = time.monotonic()
+    action()
+    return time.monotonic() - began
+
+
+def main(name: str) -> None:
+    """Run the drill. Exit with status 1 on failure. The last line is the result."""
+    os.nice(10)
+    try:
+        config, app, secrets = read_application(name)
+        _await_first_backup(config, app)
+        copy = AppCopy(config=config, app=app, secrets=secrets, progress=show, kind="drill")
+        copies.remove(app, copy.kind)
+        with copy.created(job_unit_name(os.environ["HAMGR_GROUP"], os.environ["HAMGR_JOB"])):
+            result = drill(copy)
+        show(result)
+    except (AppError, OSError, DatabaseError, AgentDown, AgentRefused) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,437 @@
+"""Brings this node's users, files and units in line with the revision, and reports the result.
+
+hamgr-apps.service runs this module: before the agent uses a revision, at boot, after dpkg, and
+every few minutes. Each run does only what is missing, so an interrupted one needs no repair. A file
+that somebody else has changed is reported, and never overwritten or deleted.
+"""
+
+import errno
+import hashlib
+import os
+import pwd
+import shlex
+import sys
+from collections.abc import Container, Iterable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, json
+
+from hamgr.adapters.machine import read_machine
+from hamgr.adapters.store import StoredConfiguration, load_configuration, refuse_old_state
+from hamgr.admin.provision import files, host
+from hamgr.app.node import generated, shipped
+from hamgr.app.node.generated import GeneratedFile
+from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.config import sizing
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import (
+    ADOPTED_SUFFIX,
+    COPIES,
+    KEY_FILE,
+    NEXT_REVISION,
+    REPORT,
+    ROOT,
+    SHIPPED_SUFFIX,
+    Application,
+)
+from hamgr.config.apps.prerequisites import output
+from hamgr.config.apps.software import NodeSoftware, software_file
+from hamgr.config.apps.table import INITIALIZING, MARIADB
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
+from hamgr.model.types import NodeName
+from hamgr.options.secrets import WEB_DIRECTORY
+from hamgr.ports import AppReport
+
+_MANIFEST = "manifest.json"
+_VERSION_CHARS_MAX = 200
+
+
+class Manifest(Struct, kw_only=True):
+    """What hamgr has done for an application on this node."""
+
+    hashes: dict[str, str] = {}
+    """The SHA-256 of each file as hamgr has written it."""
+    copies: list[str] = []
+    """The paths in `hashes` that belong to the operator."""
+    links: dict[str, str] = {}
+    disabled: list[str] = []
+    """The units that were stopped once. The operator may enable them again."""
+
+
+class NodeFiles:
+    """The generated files of one application. Methods raise OSError and AppError."""
+
+    def __init__(self, name: str, root: Path = Path("/")) -> None:
+        self._root = root
+        self._file = root / f"{ROOT[1:]}/{name}/{_MANIFEST}"
+        try:
+            self._saved = self._file.read_bytes()
+            self.manifest = json.decode(self._saved, type=Manifest)
+        except (FileNotFoundError, DecodeError):
+            self._saved = b""
+            self.manifest = Manifest()
+        self.changed: list[str] = []
+        """The files that `write` has created or replaced."""
+
+    def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[str]:
+        """Create or update the files. Yield a problem for each that has been edited."""
+        for name, file in wanted.items():
+            path = self._root / name[1:]
+            content = file.text.encode()
+            found = _file_hash(path)
+            if found not in ("", _hash(content), self.manifest.hashes.get(name)):
+                # Leave an edited file alone, and report it. The receivers of alerts are the
+                # exception: the operator may edit them.
+                if Path(name).parent != WEB_DIRECTORY:
+                    yield _edited(name, file)
+                continue
+            if found != _hash(content):
+                make_directory(path.parent, 0o755)
+                write_file(path, content, file.mode)
+                self.changed.append(name)
+            if not file.is_copy:
+                _set_access(path, group if file.mode == 0o640 else os.getegid(), file.mode)
+            elif name not in self.manifest.copies:
+                self.manifest.copies.append(name)
+            self.manifest.hashes[name] = _hash(content)
+
+    def link(self, wanted: dict[str, str]) -> Iterator[str]:
+        """Create symbolic links in place of nothing or of an empty directory. Yield the others."""
+        for name, target in wanted.items():
+            path = self._root / name[1:]
+            if path.is_symlink() and os.readlink(path) == self.manifest.links.get(name) != target:
+                _delete(path)
+            make_directory(path.parent, 0o755)
+            with directory_of(path) as parent:
+                with suppress(OSError):
+                    os.rmdir(path.name, dir_fd=parent)
+                if not os.path.lexists(path):
+                    os.symlink(target, path.name, dir_fd=parent)
+                    sync_directory(path.parent)
+            if path.is_symlink() and os.readlink(path) == target:
+                self.manifest.links[name] = target
+            else:
+                yield f"{name} must be a link to {target}; move its files there, and remove it"
+
+    def keep_old(self, names: Iterable[str]) -> None:
+        """Rename what an adopted installation has in the place of generated files and links."""
+        for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
+            _set_aside(self._root / name[1:], ADOPTED_SUFFIX)
+
+    def keep_shipped(self, names: Iterable[str]) -> None:
+        """Rename the directories with files that are in the place of links."""
+        for name in names:
+            path = self._root / name[1:]
+            if path.is_dir() and not path.is_symlink() and any(path.iterdir()):
+                _set_aside(path, SHIPPED_SUFFIX)
+
+    def retain(self, paths: Container[str]) -> None:
+        """Delete the other files and links, unless they have been edited or are the operator's."""
+        manifest = self.manifest
+        for name in [each for each in manifest.hashes if each not in paths]:
+            path = self._root / name[1:]
+            if manifest.hashes.pop(name) == _file_hash(path) and name not in manifest.copies:
+                _delete(path)
+        for name in [each for each in manifest.links if each not in paths]:
+            path = self._root / name[1:]
+            target = manifest.links.pop(name)
+            if path.is_symlink() and os.readlink(path) == target:
+                _delete(path)
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether nothing has changed since the last complete run."""
+        return not self.changed and json.encode(self.manifest) == self._saved
+
+    def save(self) -> None:
+        """Record the manifest. An empty one is removed, with its directory if that is empty."""
+        if self.manifest.hashes:
+            make_directory(self._file.parent, 0o755)
+            write_file(self._file, json.encode(self.manifest))
+            return
+        with suppress(OSError):
+            self._file.unlink()
+            self._file.parent.rmdir()
+
+
+def _set_aside(path: Path, suffix: str) -> None:
+    kept = path.with_name(path.name + suffix)
+    if os.path.lexists(path) and not os.path.lexists(kept):
+        with directory_of(path) as parent:
+            _rename(parent, path.name, parent, kept.name)
+        sync_directory(path.parent)
+
+
+def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
+    """Rename an entry without following links. The parents are descriptors of directories."""
+    try:
+        os.rename(name, new_name, src_dir_fd=parent, dst_dir_fd=new_parent)
+        return
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+    # Move the entries one by one: an overlay file system cannot rename a directory of its image,
+    # but can rename the files in it.
+    with ExitStack() as stack:
+        source = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+        stack.callback(os.close, source)
+        os.mkdir(new_name, os.fstat(source).st_mode & 0o755, dir_fd=new_parent)
+        target = os.open(new_name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=new_parent)
+        stack.callback(os.close, target)
+        for entry in os.listdir(source):
+            _rename(source, entry, target, entry)
+        os.fsync(target)
+    os.rmdir(name, dir_fd=parent)
+
+
+def _edited(name: str, file: GeneratedFile) -> str:
+    if file.is_copy:
+        remedy = "delete it to get that again, or run `hamgr app configure` here to store this one"
+        return f"{name} differs from the copy in the revision; {remedy}"
+    return (
+        f"{name} has been edited; put the change into the profile or the [app] table, delete the "
+        "file, and run `systemctl start hamgr-apps`"
+    )
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def _file_hash(path: Path) -> str:
+    try:
+        return _hash(path.read_bytes())
+    except FileNotFoundError:
+        return ""
+
+
+def _delete(path: Path) -> None:
+    with directory_of(path) as parent:
+        os.unlink(path.name, dir_fd=parent)
+
+
+def _set_access(path: Path, group: int, mode: int) -> None:
+    # Follow no link: the application may be able to replace the file with one, and root would then
+    # change the access to the link's target.
+    with directory_of(path) as parent:
+        descriptor = os.open(path.name, os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+    try:
+        status = os.fstat(descriptor)
+        if (status.st_gid, status.st_mode & 0o777) != (group, mode) and status.st_nlink == 1:
+            os.fchown(descriptor, -1, group)
+            os.fchmod(descriptor, mode)
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, AppReport]:
+    """Set up all applications. With `may_delete`, also remove what is no longer configured."""
+    reports = {}
+    for name, app in config.applications.items():
+        try:
+            key = secrets_key(config)
+            secrets = unseal(app.state.secrets, key, name)
+            text = f"{key.hex()}\n".encode()
+            if _file_hash(Path(KEY_FILE)) != _hash(text):
+                make_directory(Path(ROOT), 0o755)
+                write_file(Path(KEY_FILE), text)
+            if node in app.nodes:
+                reports[name] = _set_up_member(config, app, node, secrets, may_delete)
+            else:
+                _set_up_witness(name, secrets)
+        except (OSError, AppError) as error:
+            reports[name] = AppReport(problems=(f"cannot be set up: {error}",))
+    for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
+        if manifest.parent.name not in config.applications:
+            _finish(NodeFiles(manifest.parent.name), (), may_delete)
+    for copy in COPIES.glob("*"):
+        # Remove the copies that a reboot has left behind. The command uses the name of the copy's
+        # unit, so systemd refuses it for a copy that still runs.
+        output("systemd-run", "--collect", f"--unit={copy.name}.service", "rm", "-rf", str(copy))
+    return reports
+
+
+def _set_up_witness(name: str, secrets: AppSecrets) -> None:
+    """Write only the receivers of alerts, which any node can send."""
+    copies = generated.copied_files(secrets).items()
+    if wanted := {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}:
+        own = NodeFiles(name)
+        list(own.write(wanted, 0))
+        _finish(own, wanted, may_delete=False)
+
+
+def _set_up_member(
+    config: Config, app: Application, node: NodeName, secrets: AppSecrets, may_delete: bool
+) -> AppReport:
+    problems = list(prerequisites.missing_software(app))
+    is_complete = not problems
+    problems += sizing.missing_memory(config, node, read_machine())
+    if not app.profile.user:
+        _create_user(app)
+    if (user := _user(app.user)) is None:
+        return AppReport(problems=tuple(problems))
+    _create_directory(app.home, user)
+    # On a node without a record, the operator has installed the software, so record all stored
+    # releases as present.
+    if not software_file(app).exists():
+        NodeSoftware(releases=app.stored_releases).save(app)
+    if app.product == MARIADB:
+        _create_mariadb_directories(config, app)
+    own = NodeFiles(app.name)
+    units = {*prerequisites.unprivileged_units(app)}
+    wanted = image_files(app) | generated.generated_files(app, secrets, units)
+    links = {} if app.image() else generated.links(app)
+    is_free = node in app.server_nodes
+    if not is_free:  # The old installation still needs its files and units.
+        links = {}
+        prefix = f"{app.directory}/"
+        wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
+    elif node == app.old_server:
+        own.keep_old([*links, *wanted.keys() & app.profile.templates])
+    elif not (app.is_installed and prerequisites.is_set_up(app)):
+        # On a node that has served users, the files could be theirs, so `link` reports them.
+        own.keep_shipped(links)
+    problems += (*own.link(links), *own.write(wanted, user.pw_gid))
+    if any(wanted[path].needs_restart for path in own.changed):
+        for marker in app.restart_markers:
+            with suppress(FileNotFoundError):  # The directory exists only while the unit runs.
+                write_file(marker, b"", durable=False)
+    _replace_units(app, own.manifest.disabled, is_free)
+    _finish(own, {*wanted, *links}, may_delete)
+    try:
+        version = _version(app) if is_complete else ""
+    except AppError as error:
+        version = ""
+        problems = [*problems, f"its version is unknown: {error}"]
+    user_id = user.pw_uid if app.profile.directory else None
+    content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
+    return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))
+
+
+def _create_mariadb_directories(config: Config, app: Application) -> None:
+    settings = config.group[app.group("db")].service[0].settings
+    if owner := _user(settings.user):
+        _create_directory(settings.data_directory, owner)
+        # Create this directory too, because a backup is written there before it is uploaded.
+        if place := app.database_backup.get("drill_directory"):
+            _create_directory(str(place), owner)
+
+
+def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None:
+    """Disable each unit once. Unless the node `is_free`, an old installation needs its own."""
+    database = prerequisites.MARIADB_UNIT
+    if app.old_server and app.product == MARIADB and database not in disabled:
+        # Ignore the result: `disable` fails if an earlier run has masked the unit.
+        output("systemctl", "disable", database)
+        # Masking prevents the next start, and leaves the old server running.
+        _run("systemctl", "mask", database)
+        disabled.append(database)
+    for unit in app.replaced_units if is_free else ():
+        if unit not in disabled and output("systemctl", "cat", unit).returncode == 0:
+            _run("systemctl", "disable", "--now", unit)
+            disabled.append(unit)
+        # hamgr runs this unit itself. It has the new settings now, so allow it to start again.
+        if unit in app.units.values():
+            generated.replaced_unit_file(unit).unlink(missing_ok=True)
+
+
+def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:
+    if may_delete:
+        own.retain(wanted)
+    if not own.is_saved:
+        # The manifest is saved last, so that an interrupted run repeats these steps.
+        _run("systemctl", "daemon-reload")
+        if any(Path(path).parent == WEB_DIRECTORY for path in own.changed):
+            _run("systemctl", "try-restart", "--no-block", "hamgr-web.service")
+        sync_tree(Path(generated.UNITS))
+        own.save()
+
+
+def _user(name: str) -> pwd.struct_passwd | None:
+    try:
+        return pwd.getpwnam(name)
+    except KeyError:
+        return None
+
+
+def _create_user(app: Application) -> None:
+    if _user(app.user) is None:
+        line = f'u {app.user} {app.state.user_id} "Application {app.name}" {app.home}'
+        _run("systemd-sysusers", "--inline", line)
+
+
+def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
+    path = Path(name)
+    make_directory(path, 0o750)
+    if path.stat().st_uid == 0 and not any(path.iterdir()):
+        os.chown(path, owner.pw_uid, owner.pw_gid)
+        sync_directory(path)
+
+
+def image_files(app: Application) -> dict[str, GeneratedFile]:
+    """Return the files by which a pull under the same tag counts as a new version."""
+    found = {}
+    for name in ("", *(name for name, each in app.processes.items() if each.image)):
+        if image := app.image(name):
+            path = Path(app.image_file(name))
+            text = output("podman", "image", "inspect", "--format={{.Id}}", image).stdout
+            # Keep the last image ID if Podman fails, or the failure would look like a new version.
+            if not text and path.exists():
+                text = path.read_text()
+            found[str(path)] = GeneratedFile(text, 0o644, needs_restart=False)
+    return found
+
+
+def _version(app: Application) -> str:
+    parts = [_run("podman", "inspect", "--format={{.Id}}", image)[:12] for image in app.images]
+    if (command := app.profile.commands.version) and not app.image():
+        parts.append(_run(*shlex.split(app.render(command)), user=app.user))
+    else:
+        parts += (prerequisites.package_version(app.render(p)) for p in app.profile.packages)
+    return " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
+
+
+def _run(*argv: str, user: str | None = None) -> str:
+    result = output(*argv, user=user)
+    if result.returncode:
+        cause = result.stderr.strip().rpartition("\n")[2]
+        raise AppError(f"`{shlex.join(argv)}` failed: {cause}; correct that")
+    return result.stdout
+
+
+def current_configuration(state_dir: Path) -> tuple[Config, bool]:
+    """Return the configuration to follow, and whether no other one is in use. Raises AppError."""
+    try:
+        saved = load_configuration(state_dir)
+        with suppress(FileNotFoundError):
+            saved = StoredConfiguration(0, NEXT_REVISION.read_text(), (saved.document,))
+        text = saved.document or Path(files.CONFIG).read_text()
+    except OSError as error:
+        raise AppError(f"cannot read the configuration: {error}") from None
+    if (config := parse(text, placeholders=True).config) is None:
+        raise AppError("the configuration is invalid; run `hamgr config check`")
+    return config, bool(saved.revision) and not saved.former
+
+
+def main(state_dir: Path) -> None:
+    """Set up this node, and write the report. Exit with status 1 if that is impossible."""
+    try:
+        refuse_old_state(state_dir)
+        followed = None
+        # Repeat until the configuration stays the same: hamgr-apps.path does not start this unit
+        # again for a change that happens while it runs.
+        while (saved := load_configuration(state_dir)) != followed:
+            followed = saved
+            config, is_only = current_configuration(state_dir)
+            reports = set_up(config, host.local_node(config, None), may_delete=is_only)
+            write_file(REPORT, json.encode(reports), durable=False)
+    except (OSError, AppError, files.ProvisionError) as error:
+        sys.exit(f"cannot set up the applications: {error}")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,63 @@
+"""The files that an application's software has at the `path` of a shared directory.
+
+Each node renames that directory to make room for the link, and keeps it. One node copies it into a
+new shared directory. A node that joins later copies nothing, because that would bring back the
+files that the application has deleted, such as an installer.
+"""
+
+import hashlib
+import os
+import pwd
+import shutil
+import stat
+from pathlib import Path
+
+from hamgr.app.node.mirror import Mirror, as_user, scan
+from hamgr.config.apps.application import Application
+from hamgr.files import sync_directory, sync_tree
+
+
+def fingerprint(app: Application) -> str:
+    """Return a hash of the names and sizes of this node's shipped files. Raises OSError."""
+    found = sorted(
+        (name, file, status.st_size)
+        for name, source in _sources(app).items()
+        for file, status in scan(source)
+        if not stat.S_ISDIR(status.st_mode)
+    )
+    return hashlib.sha256(ascii(found).encode()).hexdigest()[:16]
+
+
+def fill(app: Application, parent: Path, name: str) -> None:
+    """Add the shipped files that the directory `name` in `parent` lacks. No file is replaced.
+
+    Raises AppError or OSError. An interrupted call can be repeated.
+    """
+    source = _sources(app).get(name)
+    if source is None:
+        return
+    owner = pwd.getpwnam(app.user)
+    # Copy under a temporary name first: a repeated run keeps the files that exist, and so would
+    # keep a partial one.
+    scratch = parent / ".hamgr-shipped"
+    with as_user(owner):
+        shutil.rmtree(scratch, ignore_errors=True)
+        scratch.mkdir(0o700)
+    Mirror(source, scratch / name, owner, "shipped").update(is_final=True)
+    with as_user(owner):
+        sync_tree(scratch)
+        _move_missing(scratch / name, parent / name)
+        shutil.rmtree(scratch)
+
+
+def _sources(app: Application) -> dict[str, Path]:
+    return {name: Path(path) for name, path in app.shipped_paths.items() if os.path.isdir(path)}
+
+
+def _move_missing(source: Path, target: Path) -> None:
+    if not os.path.lexists(target):
+        source.rename(target)
+        sync_directory(target.parent)
+    elif target.is_dir() and source.is_dir() and not source.is_symlink():
+        for name in os.listdir(source):
+            _move_missing(source / name, target / name)

@@ -1,0 +1,165 @@
+"""Gives this node the releases of an application that its revision has (rule 35.11).
+
+Usage: python -m hamgr.app.node.software NAME
+
+The agent runs it under `lock_file`. The record is saved before each command, so the next run
+finishes or reverts whatever has been interrupted. The functions raise AppError, OSError, AgentDown
+and AgentRefused.
+"""
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+
+from hamgr.app.node.database import read_application
+from hamgr.app.node.staged_files import RUN_DIR
+from hamgr.app.secrets import AppError
+from hamgr.client import agent
+from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.config.apps.application import UNIT, Application
+from hamgr.config.apps.prerequisites import PATH
+from hamgr.config.apps.software import NodeSoftware, named_paths, read_software, software_file
+from hamgr.config.apps.table import StoredRelease
+from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_path
+from hamgr.status.inputs import StatusInputs
+
+DRAIN_S = 300
+COMMAND_S = 3600
+_SOFTWARE_DIRECTORIES = ("/", "/usr", "/usr/local", "/opt", "/srv", "/var/lib")
+
+
+def require_trusted(command: str) -> None:
+    """Refuse a shell command that names a file or a directory which another user controls."""
+    problems = [unsafe_arguments(["/bin/sh", "-c", command])]
+    for path in named_paths(command):
+        problems.append(unsafe_path(path))
+        if anyone_can_create(path):
+            problems.append(f"any user can create {path}; use another directory")
+    if problem := next(filter(None, problems), ""):
+        raise AppError(f"another user could have `{command}` run code as root: {problem}")
+
+
+def run_as_root(command: str) -> None:
+    """Run a shell command, and make its result survive a power cut."""
+    if not command:
+        return
+    require_trusted(command)
+    # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
+    # reading it would never end.
+    with open(os.memfd_create("output"), "w+", errors="replace") as output:
+        status = subprocess.call(
+            ["timeout", "--verbose", "--kill-after=60", str(COMMAND_S), "/bin/sh", "-ec", command],
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            env={
+                "PATH": PATH,
+                "HOME": "/root",
+                "LANG": "C.UTF-8",
+                "DEBIAN_FRONTEND": "noninteractive",
+                # Nobody could answer dpkg's question about an edited configuration file, so keep
+                # it. The first two flags are the defaults, which the variable replaces (dpkg(1)).
+                "DPKG_FORCE": "security-mac,downgrade,confdef,confold",
+            },
+            cwd="/",
+            umask=0o022,
+        )
+        output.seek(0)
+        text = output.read()
+        sys.stderr.write(text)
+    if status:
+        # Quote several lines, because dpkg and apt print the cause before their last line.
+        last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
+        raise AppError(f"`{command[:80]}` exited with status {status}: {last}".removesuffix(": "))
+    if subprocess.call(["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]):
+        raise AppError("the software cannot be written to the disk")
+
+
+class SoftwareSwitch:
+    """Changes the software of one application. The caller must hold `lock_file`."""
+
+    def __init__(self, app: Application) -> None:
+        self._app = app
+        self.state = read_software(software_file(app)) or NodeSoftware(releases=app.stored_releases)
+
+    def drain(self) -> None:
+        """Have the agent stop the application's processes here, and wait until it has."""
+        app = self._app
+        deadline = time.monotonic() + DRAIN_S
+        self.state.is_ready = False
+        self.state.save(app)
+        while True:
+            status = agent.status(RUN_DIR)
+            inputs = StatusInputs.from_agent(status)
+            running = [group for group in app.process_groups if inputs.nodes_running(group)]
+            if status.snapshot and status.apps[app.name].is_outdated and not running:
+                return
+            if time.monotonic() > deadline:
+                raise AppError(f"no other node has taken over {', '.join(running) or app.name}")
+            time.sleep(0.3)
+
+    def switch_to(self, wanted: Mapping[str, StoredRelease]) -> None:
+        """Revert the other releases, and install the missing ones. The node must be drained."""
+        state = self.state
+        for number in [each for each in reversed(state.releases) if each not in wanted]:
+            self._run(state.releases[number].revert)
+            del state.releases[number]
+            self._finish()
+        if state.is_unfinished:
+            state.releases.popitem()
+        for number in [each for each in wanted if each not in state.releases]:
+            state.releases[number] = wanted[number]
+            self._run(wanted[number].install)
+            self._finish()
+
+    def verify(self) -> None:
+        """Require complete software and files, and the version of the nodes that are up to date."""
+        name = self._app.name
+        if subprocess.call(["systemctl", "restart", UNIT]):
+            raise AppError(f"{UNIT} has failed")
+        status = agent.status(RUN_DIR, peers=True)
+        inputs = StatusInputs.from_agent(status)
+        if (own := status.apps[name]).problems[own.has_failed :]:
+            raise AppError(own.problems[own.has_failed])
+        versions = {
+            report.version
+            for peer in inputs.agents.values()
+            if peer.process.config_digest == status.process.config_digest
+            if (report := peer.apps.get(name)) and report.version and not report.is_outdated
+        }
+        if versions and own.version not in versions:
+            raise AppError(f"this node has version {own.version}, but others have {min(versions)}")
+
+    def _run(self, command: str) -> None:
+        self.state.is_unfinished = True
+        self.state.save(self._app)
+        run_as_root(command)
+
+    def _finish(self) -> None:
+        self.state.is_unfinished = False
+        self.state.save(self._app)
+
+
+def main(name: str) -> None:
+    """Bring this node up to date, and record the result. Exit with status 1 on failure."""
+    _, app, _ = read_application(name)
+    state = (switch := SoftwareSwitch(app)).state
+    try:
+        switch.drain()
+        switch.switch_to(app.stored_releases)
+        switch.verify()
+        state.is_ready = True
+        state.error = ""
+    except (AppError, OSError, AgentDown, AgentRefused) as error:
+        state.error = (
+            f"its software cannot be changed: {str(error).replace('; ', ': ')}; remove the cause, "
+            f"or install the right version by hand and delete {software_file(app)}"
+        )
+    state.save(app)
+    sys.exit(state.error or 0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

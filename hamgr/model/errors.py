@@ -1,0 +1,27 @@
+"""The form in which hamgr tells an operator that something is wrong."""
+
+from msgspec import Struct
+
+
+class Finding(Struct, frozen=True):
+    """What has happened and why, and what the operator should do about it."""
+
+    cause: str
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.cause}; {self.remedy}" if self.remedy else self.cause
+
+
+class HamgrError(Exception):
+    """The base of the errors that an operator can meet. Any other error of hamgr is a bug."""
+
+    def __init__(self, cause: str, remedy: str = "") -> None:
+        self.cause = cause
+        self.remedy = remedy
+        super().__init__(str(self.finding))
+
+    @property
+    def finding(self) -> Finding:
+        """The error as a value, which can be stored or sent to another node."""
+        return Finding(self.cause, self.remedy)

@@ -1,0 +1,46 @@
+"""The procedures that an operation can name, and the program that runs one.
+
+Usage: python -m hamgr.procedures RUN_DIRECTORY OPERATION_ID
+"""
+
+import sys
+from pathlib import Path
+
+from hamgr.admin.operations.database import RestartDatabase
+from hamgr.admin.operations.database_upgrade import UpgradeDatabase
+from hamgr.admin.operations.drill_cleanup import DrillCleanup
+from hamgr.admin.operations.groups import (
+    RestartGroup,
+    StartCluster,
+    StartGroup,
+    StopCluster,
+    StopGroup,
+)
+from hamgr.admin.operations.pending_restarts import RestartPending
+from hamgr.admin.operations.procedure import Procedure
+from hamgr.admin.operations.restore import RestoreDatabase
+from hamgr.admin.operations.worker import execute
+from hamgr.app.restart import RestartApp, StopApp
+from hamgr.app.restore import RestoreApp
+from hamgr.app.upgrade import DowngradeApp, UpgradeApp
+
+PROCEDURES: tuple[type[Procedure], ...] = (
+    StopGroup,
+    StartGroup,
+    RestartGroup,
+    StopCluster,
+    StartCluster,
+    RestartDatabase,
+    RestartPending,
+    RestoreDatabase,
+    UpgradeDatabase,
+    DrillCleanup,
+    StopApp,
+    RestartApp,
+    RestoreApp,
+    UpgradeApp,
+    DowngradeApp,
+)
+
+if __name__ == "__main__":
+    execute(Path(sys.argv[1]), sys.argv[2], PROCEDURES)

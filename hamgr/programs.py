@@ -1,0 +1,1 @@
+"""Runs other programs, outside the agent's event loop."""

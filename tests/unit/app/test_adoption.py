@@ -1,0 +1,111 @@
+"""The revisions through which `hamgr app adopt` goes."""
+
+from pathlib import Path
+from subprocess import CompletedProcess
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.app.node.old_installation import database_server, verify_directories
+from hamgr.app.node.setup import NodeFiles
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING, StoredAdoption
+from hamgr.config.diff import moved_services, unsupported_changes
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.model.spec import FORBIDDEN
+from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+SINGLE = StoredAdoption(
+    node="n2",
+    product="postgresql",
+    port=5432,
+    cluster="main",
+    database="Old-DB",
+    login="old",
+    user="app_crm",
+    units=("old.service",),
+    directories={"uploads": "/var/lib/notes/uploads"},
+)
+
+
+def adopted(text: str, adoption: StoredAdoption, stage: str, profile: str = COMPLETE) -> str:
+    stored = valid(stored_text(profile=profile)).stored
+    state = replace(stored.app["crm"], stage=stage, adoption=adoption)
+    return with_stored(text, replace(stored, app={"crm": state}))
+
+
+def single(stage: str, product: str = "postgresql", table: str = TABLE) -> str:
+    return adopted(stored_text(table), replace(SINGLE, product=product), stage)
+
+
+def assert_applicable(old: Config, new: Config) -> None:
+    assert (*unsupported_changes(old, new), *moved_services(old, new)) == ()
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_old_server_keeps_the_primary_and_the_users_until_the_cutover(product: str) -> None:
+    copying, testing, running = (valid(single(s, product)) for s in (COPYING, TESTING, RUNNING))
+    assert testing.application("crm").adoption == replace(SINGLE, product=product)
+    assert {*testing.group} - {*copying.group} == {"crm-app"}
+    assert {*running.group} - {*testing.group} == {"crm-jobs", "crm-proxy", "crm-address"}
+    assert testing.group["crm-db"].prefer == {"n1": FORBIDDEN, "n3": FORBIDDEN}
+    assert testing.group["crm-app"].nodes == ("n1", "n3")
+    assert not running.group["crm-db"].prefer and "n2" in running.group["crm-app"].nodes
+    assert len({str(c.group["crm-db"].service[0].settings) for c in (copying, running)}) == 1
+    assert_applicable(testing, running)
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_restart_of_the_old_database_waits_for_no_other_member(product: str) -> None:
+    restarting, copying = parse(single(RESTARTING, product)).config, valid(single(COPYING, product))
+    assert restarting is not None
+    assert {name: group.nodes for name, group in restarting.group.items()} == {"crm-db": ("n2",)}
+    assert restarting.group["crm-db"].service == copying.group["crm-db"].service
+    assert_applicable(restarting, copying)
+
+
+def test_table_cannot_name_another_database() -> None:
+    assert parse(single(RUNNING, table=f'{TABLE}database.name = "other"\n')).errors
+
+
+def test_optional_directory_exists_only_if_it_was_adopted() -> None:
+    profile = COMPLETE.replace("service.queue", "directory.uploads.optional = true\nservice.queue")
+    for adoption, expected in ((SINGLE, "true"), (StoredAdoption(), "false")):
+        app = valid(adopted(stored_text(), adoption, RUNNING, profile)).application("crm")
+        assert app.render("{{uses.uploads}}") == str(app.has_replicated_files).lower() == expected
+
+
+def test_old_file_is_kept_once(tmp_path: Path) -> None:
+    for text in ("old", "generated"):
+        (tmp_path / "site.conf").write_text(text)
+        NodeFiles("crm", tmp_path).keep_old(["/site.conf", "/missing"])
+    assert (tmp_path / "site.conf.before-hamgr").read_text() == "old"
+
+
+@pytest.mark.parametrize(
+    ("product", "is_replica"), [("postgresql", False), ("postgresql", True), ("mariadb", False)]
+)
+def test_superuser_never_runs_a_query_of_the_profile(
+    product: str, is_replica: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The suite app attacks a real server."""
+    sample = 'directory.uploads.sample = "SELECT file FROM uploads"\nservice.queue'
+    profile, adoption = COMPLETE.replace("service.queue", sample), replace(SINGLE, product=product)
+    config, is_confined = valid(adopted(stored_text(), adoption, TESTING, profile)), []
+
+    def run(argv: list[str], **given: Any) -> CompletedProcess[str]:
+        before, found, _ = given["input"].partition("FROM uploads")
+        if found:
+            has_login = {"--username=app_crm", "--user=hamgr_query"} & {*argv}
+            is_confined.append(bool(has_login) or "SECURITY DEFINER" in before)
+        assert "secret" not in " ".join(argv)
+        return CompletedProcess(argv, 0, "ft"[is_replica] * ("in_recovery" in before))
+
+    monkeypatch.setattr("subprocess.run", run)
+    app = config.application("crm")
+    verify_directories(app, database_server(app), "secret")
+    assert is_confined == [True]
