@@ -63,6 +63,37 @@ def run_operation(
     leader_wait_s: float = LEADER_WAIT_S,
 ) -> NoReturn:
     """Ask for confirmation, have the cluster run a procedure, print its progress, and exit."""
+    report = _submit(
+        procedure, timeout, run_dir, yes=yes, as_json=as_json, leader_wait_s=leader_wait_s
+    )
+    _exit(_watch(run_dir, report, as_json, no_wait=no_wait), as_json)
+
+
+def complete_operation(procedure: Procedure, *, timeout: float, run_dir: Path) -> OperationReport:
+    """Have the cluster run a procedure without confirmation, and print its progress.
+
+    Return the report if the operation is done; the caller prints the result. Otherwise print the
+    result and exit as `run_operation` does. `timeout` limits each wait, in seconds.
+    """
+    first = _submit(
+        procedure, timeout, run_dir, yes=True, as_json=False, leader_wait_s=LEADER_WAIT_S
+    )
+    report = _watch(run_dir, first, quiet=False)
+    if report.state is not OperationState.DONE:
+        _exit(report, as_json=False)
+    return report
+
+
+def _submit(
+    procedure: Procedure,
+    timeout: float,
+    run_dir: Path,
+    *,
+    yes: bool,
+    as_json: bool,
+    leader_wait_s: float,
+) -> OperationReport:
+    """Submit a procedure and return its first report. Exit if it cannot be submitted."""
     content = procedure.as_operation(timeout)
     try:
         _await_leader(run_dir, leader_wait_s, as_json)
@@ -74,10 +105,9 @@ def run_operation(
         state = OperationState.REFUSED
         _exit(OperationReport(id="", title=content.title, state=state, reason=str(error)), as_json)
     try:
-        report = tracking.begin(run_dir, content)
+        return tracking.begin(run_dir, content)
     except KeyboardInterrupt:
         screen.fail("the operation may have begun; run `hamgr operation list`", EXIT_UNKNOWN)
-    _exit(_watch(run_dir, report, as_json, no_wait=no_wait), as_json)
 
 
 def _await_leader(run_dir: Path, within_s: float, quiet: bool) -> None:
