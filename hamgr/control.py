@@ -15,6 +15,7 @@ from msgspec import DecodeError, Meta, Struct, field, json
 from hamgr.model.archive import ArchiveRequest
 from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillResult, DrillStep
+from hamgr.model.errors import HamgrError
 from hamgr.model.event_log import PAGE, Entry
 from hamgr.model.jobs import JobRequest, JobStatus
 from hamgr.model.operation import Checkpoint, Timeout
@@ -85,7 +86,7 @@ class ErrorCode(StrEnum):
     """ZooKeeper did not confirm a write, which may still take effect."""
 
 
-class CommandError(Exception):
+class CommandError(HamgrError):
     """A command failed. The agent sends the code and the message to the client."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:

@@ -19,6 +19,7 @@ from hamgr.model.database.requests import DatabaseRequest
 from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
+from hamgr.model.errors import HamgrError
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.jobs import JobReply, JobRequest, JobStatus
@@ -556,7 +557,7 @@ class RefusalCode(StrEnum):
     """The node's test failed, or an operating system error occurred, such as a full disk."""
 
 
-class ConfigRefusedError(Exception):
+class ConfigRefusedError(HamgrError):
     """This node cannot use a configuration. The message gives the details."""
 
     def __init__(self, code: RefusalCode, message: str, groups: Iterable[GroupName] = ()) -> None:

@@ -15,6 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from hamgr.model.errors import HamgrError
+
 AUTHORITY_LIFETIME = timedelta(days=7300)
 NODE_LIFETIME = timedelta(days=1825)
 _BACKDATING = timedelta(days=2)
@@ -23,7 +25,7 @@ _COMMON_NAME_MAX = 64
 _PURPOSES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
-class CertificateError(Exception):
+class CertificateError(HamgrError):
     """A CA cannot be used. The message gives the cause and the remedy."""
 
 

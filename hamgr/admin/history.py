@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from hamgr.config.load import load
+from hamgr.model.errors import HamgrError
 from hamgr.model.reasons import Reason
 from hamgr.options.issues import ConfigError
 from hamgr.status.drills import describe_drill
@@ -19,7 +20,7 @@ from hamgr.status.drills import describe_drill
 HistoryEntry = dict[str, Any]
 
 
-class HistoryUnavailable(Exception):
+class HistoryUnavailable(HamgrError):
     """The history cannot be read."""
 
 

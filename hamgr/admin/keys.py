@@ -17,6 +17,7 @@ from hamgr.config.keys import add_key, drop_other_key, read_keys, use_other_key
 from hamgr.config.load import load
 from hamgr.control import AgentStatus
 from hamgr.model.codec import fingerprint
+from hamgr.model.errors import HamgrError
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
@@ -29,11 +30,11 @@ Fingerprints = tuple[str, ...]
 """The keys of a node. The first signs; all are accepted."""
 
 
-class RotationRefused(Exception):
+class RotationRefused(HamgrError):
     """The step is unsafe or a file is unusable. The key file was not changed."""
 
 
-class ReloadUnconfirmed(Exception):
+class ReloadUnconfirmed(HamgrError):
     """The key file was changed, but the agent has not confirmed that it uses the new keys."""
 
 

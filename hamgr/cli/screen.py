@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from hamgr.cli.layout import printable
+from hamgr.model.errors import HamgrError
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -24,7 +25,7 @@ SCHEMA = 2
 NOT_INTERACTIVE = "confirmation is required, but standard input is not a terminal; use --yes"
 
 
-class Cancelled(Exception):
+class Cancelled(HamgrError):
     """The operator did not confirm an operation."""
 
 

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from hamgr.control import SOCKET, STATUS_GROUP, STATUS_SOCKET, AgentStatus, Attribute, ErrorCode
+from hamgr.model.errors import HamgrError
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import GroupName, NodeName
 from hamgr.placement.model import Explanation
@@ -28,7 +29,11 @@ Progress = Callable[[str], None]
 """Callback that receives one line of text for each step of a long operation."""
 
 
-class AgentDown(Exception):
+class AgentError(HamgrError):
+    """A command to the local agent got no answer, or was refused."""
+
+
+class AgentDown(AgentError):
     """The agent is not running, or did not send a complete response."""
 
 
@@ -36,7 +41,7 @@ class AgentAccessDenied(AgentDown):
     """The user may not open the control socket. The agent may be running."""
 
 
-class AgentRefused(Exception):
+class AgentRefused(AgentError):
     """The agent responded with an error, or in a format that this version cannot decode."""
 
     def __init__(self, message: str, code: str = "") -> None:

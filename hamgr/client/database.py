@@ -8,6 +8,7 @@ from pathlib import Path
 from hamgr.client import agent
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.errors import HamgrError
 from hamgr.model.types import GroupName, NodeName
 
 Progress = Callable[[str], None]
@@ -17,11 +18,11 @@ SETTLE_S = 2.5
 """How long a member may take to notice an order or a changed configuration, and to report it."""
 
 
-class DatabaseError(Exception):
+class DatabaseError(HamgrError):
     """An operation was refused, or cannot continue."""
 
 
-class DatabaseTimeoutError(Exception):
+class DatabaseTimeoutError(HamgrError):
     """An operation did not finish in time. It may still be in progress."""
 
 

@@ -34,6 +34,7 @@ from hamgr.config.schema import Config
 from hamgr.config.wiring import zookeeper_access
 from hamgr.model.codec import encode
 from hamgr.model.drill import DrillResult
+from hamgr.model.errors import HamgrError
 from hamgr.model.records import (
     CONFIG,
     LEADER,
@@ -60,7 +61,7 @@ POLL_S = 0.2
 T = TypeVar("T")
 
 
-class ZooKeeperUnavailable(Exception):
+class ZooKeeperUnavailable(HamgrError):
     """ZooKeeper is unreachable, denies access, or lacks usable data for the cluster."""
 
 

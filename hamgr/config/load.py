@@ -24,6 +24,7 @@ from hamgr.config.specs import device_spec, group_specs, server_nodes
 from hamgr.config.validate import check, check_files, check_secrets
 from hamgr.config.validate_checks import check_health_check_files
 from hamgr.drivers.settings import PlaceholderSettings
+from hamgr.model.errors import HamgrError
 from hamgr.model.spec import FORBIDDEN, MANDATORY, ClusterSpec, NodeSpec
 from hamgr.model.types import NodeName
 from hamgr.options.convert import convert
@@ -105,7 +106,7 @@ def _default(info: structs.FieldInfo) -> Any:
     return info.default_factory() if callable(info.default_factory) else info.default
 
 
-class IdentityError(Exception):
+class IdentityError(HamgrError):
     """The local node cannot be identified. The message gives the cause and the remedy."""
 
 

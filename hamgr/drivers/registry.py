@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from hamgr.drivers.settings import ServiceConfig
+from hamgr.model.errors import HamgrError
 from hamgr.options.issues import closest_match
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ PLACEHOLDER = "(placeholder)"
 """Internal name of the stand-in for unusable drivers. A configuration cannot select it."""
 
 
-class DriverLoadError(Exception):
+class DriverLoadError(HamgrError):
     """A driver is unknown, is registered more than once, or cannot be imported."""
 
 

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.model.errors import HamgrError
 from hamgr.options.secrets import CredentialError, SecretFileError
 
 Item = TypeVar("Item")
@@ -39,7 +40,7 @@ class ConfigIssue(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return ": ".join(part for part in (place, self.key, self.text) if part)
 
 
-class ConfigError(Exception):
+class ConfigError(HamgrError):
     """The configuration is invalid. `errors` lists every error that was found."""
 
     def __init__(self, file: str, errors: tuple[ConfigIssue, ...]) -> None:

@@ -12,6 +12,8 @@ import stat
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from hamgr.model.errors import HamgrError
+
 CREDENTIAL_PREFIX = "%d/"
 AGENT_CREDENTIALS = Path("/run/credentials/hamgr.service")
 """The directory of the running agent's credentials (systemd.exec(5), LoadCredential=)."""
@@ -20,7 +22,7 @@ WEB_DIRECTORY = Path("/etc/hamgr/web")
 _FILE_MAX = 65536
 
 
-class SecretFileError(Exception):
+class SecretFileError(HamgrError):
     """A secret file cannot be used. The message names the file, the problem and the remedy."""
 
 

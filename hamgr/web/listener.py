@@ -12,13 +12,14 @@ from typing import Any, NamedTuple
 import uvicorn
 
 from hamgr.config.web import parse_listener
+from hamgr.model.errors import HamgrError
 from hamgr.options.secrets import SecretFileError, resolve_path
 from hamgr.web import connections
 
 _BACKLOG = 2048
 
 
-class ListenError(Exception):
+class ListenError(HamgrError):
     """A listener cannot be opened. The message gives the cause and the remedy."""
 
 

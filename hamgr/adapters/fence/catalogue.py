@@ -10,13 +10,14 @@ from pathlib import Path
 from hamgr.adapters.agent_metadata import AgentMetadata, MetadataError, parse
 from hamgr.adapters.fence.device import AGENTS
 from hamgr.adapters.fence.output import NOT_INSTALLED
+from hamgr.model.errors import HamgrError
 
 WITHIN_S = 20.0
 """Time limit for one query. Most fence agents answer in 0.2 s on an idle machine."""
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class FenceAgentUnknownError(Exception):
+class FenceAgentUnknownError(HamgrError):
     """A fence agent is not installed or returns no metadata. The message gives the remedy."""
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from hamgr.adapters.process import syscalls
 from hamgr.deadman import DEADMAN_BYTE
+from hamgr.model.errors import HamgrError
 
 AGENT_BYTE = 0
 CLEANUP_BYTE = 2
@@ -24,7 +25,7 @@ _FLOCK = struct.Struct("@hhqqi4x")
 """struct flock on 64-bit Linux: type, whence, start, length, process."""
 
 
-class AgentAlreadyRunningError(Exception):
+class AgentAlreadyRunningError(HamgrError):
     """Another agent is using this run directory."""
 
 

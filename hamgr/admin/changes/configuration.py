@@ -26,6 +26,7 @@ from hamgr.config.diff import (
 from hamgr.config.load import ParseResult, load, parse
 from hamgr.config.schema import Config
 from hamgr.control import ErrorCode
+from hamgr.model.errors import HamgrError
 from hamgr.model.records import CONFIG, ConfigRecord, Plan, Request
 from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
@@ -36,11 +37,11 @@ from hamgr.status.rejected_records import describe_rejection
 WRITE_TIMEOUT_S = 30.0
 
 
-class StateUnknown(Exception):
+class StateUnknown(HamgrError):
     """The applied configuration, or the result of changing it, cannot be determined."""
 
 
-class ChangeRefused(Exception):
+class ChangeRefused(HamgrError):
     """The cluster rejected a step of a configuration change. Earlier steps remain in effect."""
 
 

@@ -11,6 +11,7 @@ from hamgr.config.schema import Config
 from hamgr.control import AgentStatus
 from hamgr.drivers.balancer.settings import BalancerSettings
 from hamgr.model.drill import DURATION_MAX_S, DrillFault, DrillKind
+from hamgr.model.errors import HamgrError
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.types import SECOND, GroupName, NodeName, OnFailure
 from hamgr.status.codes import Trait
@@ -20,7 +21,7 @@ from hamgr.status.what_if import PredictedOutcome, WhatIf
 _NODE_FAULTS = (DrillKind.KILL_AGENT, DrillKind.ISOLATE, DrillKind.FENCE)
 
 
-class DrillRefused(Exception):
+class DrillRefused(HamgrError):
     """A drill is unsafe or impossible, and no fault has been injected."""
 
 

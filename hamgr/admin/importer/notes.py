@@ -5,6 +5,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr.model.errors import HamgrError
+
 FILE_BYTES_MAX = 16 << 20
 
 
@@ -18,7 +20,7 @@ class Location(NamedTuple):
         return f"{self.file}:{self.line}" if self.line else self.file
 
 
-class InputError(Exception):
+class InputError(HamgrError):
     """An input file is unreadable or malformed, so that nothing can be imported."""
 
     def __init__(self, location: Location, text: str) -> None:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from hamgr import files
 from hamgr.config.load import DEFAULT_FILE
+from hamgr.model.errors import HamgrError
 
 CONFIG = DEFAULT_FILE
 CLUSTER_KEY = "/etc/hamgr/cluster.key"
@@ -27,7 +28,7 @@ PUBLIC = 0o644
 PRIVATE = 0o600
 
 
-class ProvisionError(Exception):
+class ProvisionError(HamgrError):
     """A node cannot be set up. The message gives the cause and the remedy."""
 
 

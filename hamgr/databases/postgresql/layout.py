@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import make_directory, sync_directory, write_file
+from hamgr.model.errors import HamgrError
 
 DEBIAN_PROGRAMS = Path("/usr/lib/postgresql")
 DEBIAN_CONFIG = Path("/etc/postgresql")
@@ -31,14 +32,13 @@ MINIMAL_WAL = (
 """A message and its remedy."""
 
 
-class LayoutError(Exception):
+class LayoutError(HamgrError):
     """The layout cannot be determined because of the setting `key`."""
 
     def __init__(self, key: str, message: str, remedy: str) -> None:
-        super().__init__(f"{message}; {remedy}")
+        super().__init__(message, remedy)
         self.key = key
         self.message = message
-        self.remedy = remedy
 
 
 @dataclass

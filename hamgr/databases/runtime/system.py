@@ -11,11 +11,12 @@ from pathlib import Path
 
 from hamgr.databases.runtime.identity import ISSUER_MODULE
 from hamgr.drivers.units.processes import children, send_signal
+from hamgr.model.errors import HamgrError
 
 _OUTPUT_MAX = 8192
 
 
-class ServerError(Exception):
+class ServerError(HamgrError):
     """An action on the database server failed. The message is shown to operators."""
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from hamgr.adapters.agent_metadata import AgentMetadata, MetadataError, parse
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
+from hamgr.model.errors import HamgrError
 from hamgr.options.permissions import unsafe_path
 
 TIMEOUT_S = 20.0
@@ -13,7 +14,7 @@ TIMEOUT_S = 20.0
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class ResourceAgentUnknownError(Exception):
+class ResourceAgentUnknownError(HamgrError):
     """A resource agent is not installed, or does not print valid metadata."""
 
 

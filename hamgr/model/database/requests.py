@@ -6,6 +6,7 @@ from enum import StrEnum
 from msgspec import DecodeError, Struct, json
 
 from hamgr.model.database.backups import Task
+from hamgr.model.errors import HamgrError
 from hamgr.model.types import GroupName, ServiceName
 
 
@@ -27,7 +28,7 @@ class PausePoolers(Struct, frozen=True):
 DatabaseRequest = MemberOperation | PausePoolers | Task
 
 
-class RequestRefusedError(Exception):
+class RequestRefusedError(HamgrError):
     """A request was not begun. The message gives the reason."""
 
 

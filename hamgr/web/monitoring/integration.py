@@ -2,12 +2,13 @@
 
 import logging
 
+from hamgr.model.errors import HamgrError
 from hamgr.options.secrets import WEB_DIRECTORY, SecretFileError, resolve_path
 
 log = logging.getLogger(__name__)
 
 
-class IntegrationError(Exception):
+class IntegrationError(HamgrError):
     """An integration cannot start. The message gives the cause and the remedy."""
 
 
