@@ -167,7 +167,9 @@ def _private(key: str) -> ec.EllipticCurvePrivateKey:
     except (ValueError, TypeError, UnsupportedAlgorithm):
         private = None
     if not isinstance(private, ec.EllipticCurvePrivateKey):
-        raise CertificateError("the key of the cluster's CA is damaged; copy it from another node")
+        raise CertificateError(
+            "the key of the cluster's CA is damaged", "copy it from another node"
+        )
     return private
 
 
@@ -181,8 +183,8 @@ def _issuer_certificate(issuer: KeyPair) -> x509.Certificate:
         if certificate.public_key() == public:
             return certificate
     raise CertificateError(
-        "the certificate of the cluster's CA is damaged or does not match its key; copy both "
-        "from another node"
+        "the certificate of the cluster's CA is damaged or does not match its key",
+        "copy both from another node",
     )
 
 

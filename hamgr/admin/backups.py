@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import DecodeError, json
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError, AgentRefused
 from hamgr.client.database import DatabaseClient, DatabaseError, Progress
 from hamgr.control import ErrorCode
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
@@ -27,7 +27,7 @@ def acting_member(database: DatabaseClient) -> NodeName:
     local = agent.status(database.run_dir).node
     members = [each for each in database.summary().members if each.state is not None]
     if not members:
-        raise DatabaseError(f"no member of {database} answers; see `hamgr status`")
+        raise DatabaseError(f"no member of {database} answers", "see `hamgr status`")
     return max(
         members,
         key=lambda m: (m.state is State.PRIMARY, m.state is State.PROMOTING, m.node == local),
@@ -75,7 +75,7 @@ def complete(
             time.sleep(_POLL_S)
             state = send(database, node, Task(kind=TaskKind.POLL, id=task.id))
     except KeyboardInterrupt:
-        with suppress(DatabaseError, AgentDown, AgentRefused):
+        with suppress(DatabaseError, AgentError):
             send(database, node, Task(kind=TaskKind.CANCEL, id=task.id))
         raise
     assert state.origin is not None

@@ -34,7 +34,7 @@ def cluster_history(config_file: Path, limit: int) -> list[HistoryEntry]:
         raise HistoryUnavailable(str(error)) from None
     except zookeeper.ZooKeeperUnavailable as error:
         raise HistoryUnavailable(
-            f"{error}; use `hamgr history --local` for this node's own log"
+            f"{error}", "use `hamgr history --local` for this node's own log"
         ) from None
     entries: list[HistoryEntry] = [
         {

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.config.keys import add_key, drop_other_key, read_keys, use_other_key
 from hamgr.config.load import load
 from hamgr.control import AgentStatus
@@ -73,7 +73,7 @@ class KeyRotation:
         try:
             self.status = agent.status(run_dir)
             config_file = Path(self.status.process.config)
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             self.agent_error = str(error)
         with _refuse_on_file_error():
             self._config = load(config_file)
@@ -96,8 +96,8 @@ class KeyRotation:
         if key not in self.keys:
             if len(self.keys) > 1:
                 raise RotationRefused(
-                    f"{self.file} already contains two keys, {' and '.join(self.keys)}; finish "
-                    "that rotation with `hamgr key use` and `hamgr key drop` first"
+                    f"{self.file} already contains two keys, {' and '.join(self.keys)}",
+                    "finish that rotation with `hamgr key use` and `hamgr key drop` first",
                 )
             with _refuse_on_file_error():
                 add_key(self.file, secret)
@@ -112,14 +112,15 @@ class KeyRotation:
         """
         if key not in self.keys:
             raise RotationRefused(
-                f"{self.file} does not contain key {key}, only {describe_keys(self.keys)}; run "
-                "`hamgr key add` first"
+                f"{self.file} does not contain key {key}, only {describe_keys(self.keys)}",
+                "run `hamgr key add` first",
             )
         if key != self.keys[0]:
             if self.status is not None and (behind := peers_accepting(self.status, key).behind):
                 raise RotationRefused(
                     f"key {key} is missing on {', '.join(behind)}, where this node's heartbeats "
-                    "would be rejected; run `hamgr key add` there first"
+                    "would be rejected",
+                    "run `hamgr key add` there first",
                 )
             self._confirm_unchecked_nodes(key, confirm)
             with _refuse_on_file_error():
@@ -133,7 +134,7 @@ class KeyRotation:
         """
         if key == self.keys[0]:
             raise RotationRefused(
-                f"this node signs with key {key}; run `hamgr key use` with the new key first"
+                f"this node signs with key {key}", "run `hamgr key use` with the new key first"
             )
         if key in self.keys:
             if self.status is not None and (
@@ -141,7 +142,8 @@ class KeyRotation:
             ):
                 raise RotationRefused(
                     f"key {key} is still the signing key on {', '.join(behind)}, whose heartbeats "
-                    "this node would reject; run `hamgr key use` there first"
+                    "this node would reject",
+                    "run `hamgr key use` there first",
                 )
             self._confirm_unchecked_nodes(key, confirm)
             self._sign_records_again(key)
@@ -157,7 +159,8 @@ class KeyRotation:
         except zookeeper.ZooKeeperUnavailable as error:
             raise RotationRefused(
                 f"records in ZooKeeper may still be signed with key {old} and cannot be signed "
-                f"again ({error}); repeat this step when ZooKeeper is usable"
+                f"again ({error})",
+                "repeat this step when ZooKeeper is usable",
             ) from None
 
     def _confirm_unchecked_nodes(self, key: str, confirm: Callable[[str], None]) -> None:
@@ -184,10 +187,10 @@ class KeyRotation:
             if is_loaded(keys):
                 return
             cause = "; ".join([f"the agent still uses {describe_keys(keys)}", *messages])
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             cause = str(error)
         raise ReloadUnconfirmed(
-            f"{self.file} was changed, but {cause}; run `systemctl reload hamgr` to load it"
+            f"{self.file} was changed, but {cause}", "run `systemctl reload hamgr` to load it"
         )
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from hamgr.client import agent
 from hamgr.client.addresses import probe_vips
-from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentDown, AgentError, AgentRefused, Progress
 from hamgr.client.operator_requests import (
     OperationResult,
     current_operator,
@@ -28,7 +28,7 @@ def check_start(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -
     try:
         _send(run_dir, progress, down=down, check_only=True)
         obstacle = _running_peer(agent.status(run_dir))
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return _failure(error)
     return OperationResult(state="refused" if obstacle else "done", reason=obstacle)
 
@@ -39,7 +39,7 @@ def start(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Oper
         return checked
     try:
         return OperationResult(state="done", reason=_send(run_dir, progress, down=down))
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return _failure(error)
 
 
@@ -55,7 +55,7 @@ def finish(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Ope
             by=current_operator(),
         )
         answer = submit_to_agent(request, run_dir, TIMEOUT_S, progress)
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return _failure(error)
     if answer is None or answer.state != RequestState.DONE:
         return OperationResult(

@@ -194,7 +194,7 @@ def _confirm(changes: ConfigDiff, options: ChangeOptions) -> None:
     if changes.removals and not options.allow_removal:
         warning = f"the change removes {', '.join(changes.removals)}"
         if options.yes:
-            raise screen.Cancelled(f"{warning}; if you intend that, add --allow-removal")
+            raise screen.Cancelled(f"{warning}", "if you intend that, add --allow-removal")
         screen.confirm(warning, as_json=options.as_json, retype="remove")
     elif not options.yes:
         screen.confirm("", as_json=options.as_json)

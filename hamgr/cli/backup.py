@@ -72,7 +72,7 @@ def _run_job(
         target = DatabaseClient.find(run_dir, group)
         name = job.format(target.service)
         if not any((j.group, j.name) == (target.group, name) for j in agent.status(run_dir).jobs):
-            raise DatabaseError(f"{target} has no `backup` table; add one to the configuration")
+            raise DatabaseError(f"{target} has no `backup` table", "add one to the configuration")
         with screen.progress(name, quiet=as_json) as show:
             run = jobs.run(run_dir, target.group, name, arguments, show)
             # The operator has not confirmed the clock of the next primary.
@@ -267,8 +267,8 @@ def check_restore(
     chosen = found.backups[0]
     if found.is_foreign and not is_old_site_down:
         raise DatabaseError(
-            f"another cluster has written these backups, at least until {end}; verify that all "
-            "of its nodes are down and cannot start, and add --old-site-down"
+            f"another cluster has written these backups, at least until {end}",
+            "verify that all of its nodes are down and cannot start, and add --old-site-down",
         )
     point = format_time(check.target) if check.target else end
     return origin, f"{point}, from backup {chosen.label} ({format_size(chosen.database_bytes)})"
@@ -290,7 +290,7 @@ def _start_copy(target: DatabaseClient, task: Task, as_json: bool) -> None:
     unit = f"hamgr-copy-{task.port}"
     is_active = ("systemctl", "is-active", unit)
     if not _error_of(is_active):
-        raise DatabaseError(f"a copy uses this port; run `systemctl stop {unit}`, or set --port")
+        raise DatabaseError("a copy uses this port", f"run `systemctl stop {unit}`, or set --port")
     latest = new_task(TaskKind.LIST, target=task.target)  # The primary archives its last commits.
     backups.complete(target, backups.acting_member(target), latest)
     with screen.progress("restoring a copy", quiet=as_json) as show:

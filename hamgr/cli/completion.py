@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from hamgr.client import agent
-from hamgr.client.agent import RUN_DIR, AgentDown, AgentRefused
+from hamgr.client.agent import RUN_DIR, AgentError
 from hamgr.model.spec import ClusterSpec
 
 
@@ -30,7 +30,7 @@ def _cluster(ctx: click.Context) -> ClusterSpec | None:
     """Return the cluster according to the agent, or else to the file. None if neither works."""
     try:
         return agent.status(Path(ctx.params.get("run_dir") or RUN_DIR)).spec
-    except (AgentDown, AgentRefused):
+    except AgentError:
         from hamgr.config.load import DEFAULT_FILE, cluster_spec, read
 
         config = read(ctx.params.get("config") or DEFAULT_FILE).config

@@ -126,7 +126,9 @@ def upgrade(group: str, to: int, rehearse: bool, **options: Any) -> None:
     with reported_errors():
         target = DatabaseClient.find(options["run_dir"], group)
         if target.summary().self_electing:
-            raise DatabaseError(f"upgrade {target} one node at a time; see docs/how-to/upgrade.md")
+            raise DatabaseError(
+                f"upgrade {target} one node at a time", "see docs/how-to/upgrade.md"
+            )
         node = backups.acting_member(target)
         poll = backups.new_task(TaskKind.POLL)
         origin = backups.send(target, node, poll).origin or NO_BALLOT

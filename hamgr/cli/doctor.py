@@ -15,7 +15,7 @@ from hamgr.admin.doctor.finding import Finding, FindingSeverity
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import STATE_DIR, config_option, json_option, run_dir_option
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.client.status import evaluated_status
 from hamgr.control import AgentStatus
 from hamgr.status.formatting import plural
@@ -152,7 +152,7 @@ def render(
 def _agent_status(run_dir: Path) -> AgentStatus | Missing:
     try:
         return evaluated_status(run_dir)[0]
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return Missing(str(error))
 
 

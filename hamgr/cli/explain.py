@@ -11,7 +11,7 @@ import click
 from hamgr.cli import completion, screen
 from hamgr.cli.options import EXIT_OK, EXIT_REFUSED, EXIT_UNKNOWN, json_option, run_dir_option
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.model.reasons import CUT_MARK, Reason
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs, full_reasons
@@ -35,7 +35,7 @@ def explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
     """
     try:
         explanation = agent.explain(run_dir, group, node)
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         screen.fail(f"error: {error}", EXIT_UNKNOWN)
     next_failure = _next_failure(group, run_dir) if explanation.decision and not node else ""
     lines = explanation.lines
@@ -59,7 +59,7 @@ def explain(group: str, node: str, as_json: bool, run_dir: Path) -> None:
 
 def _completed(lines: tuple[str, ...], group: str, run_dir: Path) -> tuple[str, ...]:
     """Replace the reasons that heartbeats have shortened with those in the agents' status."""
-    with suppress(AgentDown, AgentRefused):
+    with suppress(AgentError):
         for node, status in StatusInputs.from_agent(
             agent.status(run_dir, peers=True)
         ).agents.items():
@@ -82,7 +82,7 @@ def _differences(short: Reason, full: Reason) -> Iterator[tuple[str, str]]:
 
 def _next_failure(group: str, run_dir: Path) -> str:
     """Return what the failure of a group's holder would do, or "" if that is not known."""
-    with suppress(AgentDown, AgentRefused):
+    with suppress(AgentError):
         local = agent.status(run_dir, peers=True)
         status = build_status(StatusInputs.from_agent(local))
         for row in status.groups:

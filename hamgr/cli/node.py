@@ -23,7 +23,7 @@ from hamgr.cli.options import (
     yes_option,
 )
 from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 
 if TYPE_CHECKING:
     from hamgr.admin.nodes.changes import NodeChanges
@@ -194,7 +194,7 @@ def node_changes(
         yield NodeChanges(run_dir, timeout, lambda step: screen.echo(f"  {step}"), confirm, force)
     except (ChangeRefused, ProvisionError, screen.Cancelled) as error:
         screen.fail(f"refused: {error}", EXIT_REFUSED)
-    except (StateUnknown, AgentDown, AgentRefused) as error:
+    except (StateUnknown, AgentError) as error:
         screen.fail(f"not finished: {error}; repeat this command to continue", EXIT_UNKNOWN)
 
 
@@ -211,7 +211,7 @@ def _delivery(
         return
     known = in_use(Changes(Path("/"))).node.get(name)
     if not addresses and known is None:
-        raise ChangeRefused(f'no node is named "{name}"; see `hamgr status`')
+        raise ChangeRefused(f'no node is named "{name}"', "see `hamgr status`")
     address = str(known.addresses[0]) if known and not addresses else addresses[0]
     with checked_machines({name: address}, user) as (machine,):
         yield lambda bundle: join_machine(machine, bundles.encode(bundle))

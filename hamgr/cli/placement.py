@@ -9,7 +9,7 @@ from hamgr.cli import completion, screen
 from hamgr.cli.options import force_option, node_option
 from hamgr.cli.requests import EXIT_HELP, request_options, run_request
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.client.operator_requests import new_request_id, slot_warnings, switchover_warnings
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
@@ -29,7 +29,7 @@ def switchover(group: str, target: str, **options: Any) -> None:
     _warn_of_lost_slots(options, group=group)
     warnings = [f"{group} will be stopped and then started on {target or 'its successor'}."]
     if screen.is_interactive() and not options["yes"]:
-        with suppress(AgentDown, AgentRefused):
+        with suppress(AgentError):
             warnings += switchover_warnings(agent.explain(options["run_dir"], group, target))
     request = Request(id=new_request_id(), kind=RequestKind.SWITCHOVER, group=group, node=target)
     run_request(request, " ".join(warnings), **options)
@@ -38,7 +38,7 @@ def switchover(group: str, target: str, **options: Any) -> None:
 def _warn_of_lost_slots(options: dict[str, Any], *, group: str = "", node: str = "") -> None:
     if not (options["yes"] or screen.is_interactive()):
         return  # The command is refused.
-    with suppress(AgentDown, AgentRefused):
+    with suppress(AgentError):
         for warning in slot_warnings(agent.status(options["run_dir"]), group=group, node=node):
             screen.echo(f"warning: {warning}", err=True)
 

@@ -511,7 +511,8 @@ def _existing_ensemble(
             if changes.read(path) != text:
                 raise ProvisionError(
                     f"{changes.locate(path)} exists and differs from {given[key]}, so nothing "
-                    "was changed; replace or remove it yourself"
+                    "was changed",
+                    "replace or remove it yourself",
                 )
             settings[key] = path
     if "user" in given:
@@ -528,13 +529,13 @@ def _try_ensemble(config: Config, access: dict[str, Any], *, is_new: bool) -> No
         is_taken = has_records(replace(config, zookeeper=replace(config.zookeeper, **sources)))
     except ZooKeeperUnavailable as error:
         raise ProvisionError(
-            f"{error}\nnothing was written; correct the --zookeeper options, or use --no-start to "
-            "skip this check"
+            f"{error}\nnothing was written",
+            "correct the --zookeeper options, or use --no-start to skip this check",
         ) from None
     if is_taken and is_new:
         raise ProvisionError(
-            f"the ensemble already holds a cluster named {config.cluster.name}; use `hamgr join` "
-            "to become one of its nodes, or choose another name or chroot"
+            f"the ensemble already holds a cluster named {config.cluster.name}",
+            "use `hamgr join` to become one of its nodes, or choose another name or chroot",
         )
 
 
@@ -572,7 +573,7 @@ def _check_memory(config: Config, local: NodeName) -> None:
     from hamgr.config.sizing import missing_memory
 
     for problem in missing_memory(config, local, read_machine()):
-        raise ProvisionError(f"{problem}; after a change of the settings, write a new bundle")
+        raise ProvisionError(f"{problem}", "after a change of the settings, write a new bundle")
 
 
 def _check_adoption(config: Config, local: NodeName) -> None:

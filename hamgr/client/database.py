@@ -44,7 +44,9 @@ class DatabaseClient:
         if len(matches) != 1:
             choices = ", ".join(map(str, matches or known))
             hint = f"write one of {choices}" if choices else "this node knows of none"
-            raise DatabaseError(f"{name or 'GROUP'} does not name one replicated database; {hint}")
+            raise DatabaseError(
+                f"{name or 'GROUP'} does not name one replicated database", f"{hint}"
+            )
         return matches[0]
 
     def __str__(self) -> str:

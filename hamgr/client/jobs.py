@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentDown, AgentError, AgentRefused, Progress
 from hamgr.control import ErrorCode
 from hamgr.model.jobs import JobReply, JobRequest, Run, RunState
 from hamgr.model.types import GroupName
@@ -51,7 +51,7 @@ def repeat_if_interrupted(
             if time.monotonic() > deadline:
                 return last
             time.sleep(POLL_S)
-            with suppress(AgentDown, AgentRefused):
+            with suppress(AgentError):
                 queued = start(run_dir, group, name, arguments)
         last = follow(run_dir, group, name, queued, progress)
     return last
@@ -85,9 +85,9 @@ def follow(run_dir: Path, group: GroupName, name: str, current: Run, progress: P
         try:
             current = query(run_dir, group, name, current)
             last_contact = time.monotonic()
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             if time.monotonic() > last_contact + SILENCE_S:
-                raise AgentDown(f"the result is unknown: {error}; see `hamgr job list`") from None
+                raise AgentDown(f"the result is unknown: {error}", "see `hamgr job list`") from None
     return current
 
 

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentError, AgentRefused, Progress
 from hamgr.config.load import load
 from hamgr.config.schema import Config
 from hamgr.control import AgentStatus, ErrorCode, FenceTestResult
@@ -169,7 +169,7 @@ def run_fence_test(
         return agent.decode(
             agent.run(run_dir, message, progress, timeout_s + GRACE_S), FenceTestResult
         )
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return FenceTestResult(node=node, by="", state="unknown", reason=str(error), devices=())
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.client import agent
-from hamgr.client.agent import RUN_DIR, AgentAccessDenied, AgentDown, AgentRefused
+from hamgr.client.agent import RUN_DIR, AgentAccessDenied, AgentDown, AgentError
 from hamgr.client.journal import recent_logs
 from hamgr.control import AgentStatus, ProcessStatus, text_hash
 from hamgr.status.build import build_status
@@ -48,7 +48,7 @@ def read_status(run_dir: Path, config_file: Path) -> ClusterStatus:
     """
     try:
         return evaluated_status(run_dir)[1]
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         return _without_agent(error, run_dir, config_file)
 
 
@@ -59,7 +59,7 @@ def wait_until_healthy(run_dir: Path, config_file: Path, timeout_s: float) -> Cl
     """
     began = time.monotonic()
     while (waited_s := time.monotonic() - began) < timeout_s:
-        with suppress(AgentDown, AgentRefused):
+        with suppress(AgentError):
             status = _with_agent(agent.status(run_dir, peers=True))
             if not status.problems and all((each.age_s or 0) <= waited_s for each in status.met):
                 return status
@@ -78,7 +78,7 @@ def watch_status(run_dir: Path, config_file: Path) -> Iterator[ClusterStatus | E
         try:
             yield _with_agent(agent.status(run_dir, peers=True))
             connected = True
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             if connected:
                 connected = False
                 yield error

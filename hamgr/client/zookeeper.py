@@ -190,8 +190,8 @@ def _with_tree(
         ) from None
     except NoAuthError:
         raise ZooKeeperUnavailable(
-            "ZooKeeper denied access; set user and password_file in [zookeeper] to the values "
-            "that the agents use"
+            "ZooKeeper denied access",
+            "set user and password_file in [zookeeper] to the values that the agents use",
         ) from None
     except (NotSent, NotAnswered, KazooException) as error:
         cause = str(error) or type(error).__name__

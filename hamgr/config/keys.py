@@ -33,7 +33,7 @@ def parse_keys(path: str | Path, text: str) -> tuple[bytes, ...]:
             "hex digits; `hamgr key new` creates a key file"
         )
     if len(set(keys)) != len(keys):
-        raise SecretFileError(f"{path}: both keys are the same; remove one")
+        raise SecretFileError(f"{path}: both keys are the same", "remove one")
     return keys
 
 
@@ -48,8 +48,8 @@ def new_key(path: str | Path) -> None:
         write_file(path, f"{secrets.token_hex(KEY_BYTES_MIN)}\n".encode(), replace=False)
     except FileExistsError:
         raise SecretFileError(
-            f"{path}: already exists; to rotate the key, create the new key in another file "
-            "and add it with `hamgr key add`"
+            f"{path}: already exists",
+            "to rotate the key, create the new key in another file and add it with `hamgr key add`",
         ) from None
     except OSError as error:
         raise SecretFileError(f"{path}: cannot be written: {error.strerror}") from None
@@ -110,7 +110,7 @@ def _text(path: str | Path) -> str:
         return raw.decode("ascii")
     except UnicodeDecodeError:
         raise SecretFileError(
-            f"{path}: is not text; write each key as one line of hex digits"
+            f"{path}: is not text", "write each key as one line of hex digits"
         ) from None
 
 
@@ -119,7 +119,7 @@ def _key(path: str | Path, line: str) -> bytes:
         key = bytes.fromhex(line)
     except ValueError:
         raise SecretFileError(
-            f"{path}: a line contains other characters than hex digits; write one key per line"
+            f"{path}: a line contains other characters than hex digits", "write one key per line"
         ) from None
     if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
         raise SecretFileError(

@@ -136,8 +136,8 @@ def identify_node(
     if not matching:
         raise NoMatchingNodeError(
             f"no configured node is named {' or '.join(names) or 'like this host'} or has an "
-            f"address of this machine (nodes: {', '.join(config.node)}); use --node NAME, "
-            "set HAMGR_NODE, or wait until the address is up"
+            f"address of this machine (nodes: {', '.join(config.node)})",
+            "use --node NAME, set HAMGR_NODE, or wait until the address is up",
         )
     return _single(matching, "the addresses of this machine")
 
@@ -166,8 +166,8 @@ def _wanted(config: Config, wanted: str) -> NodeName:
 def _single(matches: list[NodeName], criterion: str) -> NodeName:
     if len(matches) > 1:
         raise IdentityError(
-            f"{criterion} match several nodes ({', '.join(matches)}); use --node NAME or set "
-            "HAMGR_NODE"
+            f"{criterion} match several nodes ({', '.join(matches)})",
+            "use --node NAME or set HAMGR_NODE",
         )
     return matches[0]
 

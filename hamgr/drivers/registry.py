@@ -69,11 +69,11 @@ def load(name: str) -> "DriverClass":
         match = closest_match(name, available)
         choices = " or ".join(f'"{choice}"' for choice in available)
         hint = f'did you mean "{match}"?' if match else f"write {choices}"
-        raise DriverLoadError(f'driver "{name}" is not installed; {hint}')
+        raise DriverLoadError(f'driver "{name}" is not installed', f"{hint}")
     if len(entries) > 1:
         packages = " and ".join(sorted(map(_package, entries)))
         raise DriverLoadError(
-            f'driver "{name}" is registered by the packages {packages}; uninstall all but one'
+            f'driver "{name}" is registered by the packages {packages}', "uninstall all but one"
         )
     return _load_entry_point(entries[0])
 
@@ -147,21 +147,24 @@ def _load_entry_point(entry: "EntryPoint") -> "DriverClass":
     try:
         driver = entry.load()
     except Exception as error:  # third-party code can raise anything
-        raise DriverLoadError(f"{subject} cannot be imported: {error!r}; {remedy}") from error
+        raise DriverLoadError(f"{subject} cannot be imported: {error!r}", f"{remedy}") from error
     if not (isinstance(driver, type) and issubclass(driver, Driver)):
-        raise DriverLoadError(f"{subject} is not a subclass of hamgr.drivers.base.Driver; {remedy}")
+        raise DriverLoadError(
+            f"{subject} is not a subclass of hamgr.drivers.base.Driver", f"{remedy}"
+        )
     if isabstract(driver):
         missing = ", ".join(sorted(driver.__abstractmethods__))
-        raise DriverLoadError(f"{subject} does not implement {missing}; {remedy}")
+        raise DriverLoadError(f"{subject} does not implement {missing}", f"{remedy}")
     settings_type = getattr(driver, "settings_type", None)
     if not (isinstance(settings_type, type) and issubclass(settings_type, Struct)):
-        raise DriverLoadError(f"{subject} does not set settings_type to a Struct; {remedy}")
+        raise DriverLoadError(f"{subject} does not set settings_type to a Struct", f"{remedy}")
     if missing_bases := undeclared(driver):
         # hamgr finds members such as `quiesce` by their base class, and would silently ignore them.
         names = ", ".join(base.__name__ for base in missing_bases)
         raise DriverLoadError(
             f"{subject} defines members of {names} without inheriting from that class "
-            f"(docs/developer/write-a-driver.md); {remedy}"
+            f"(docs/developer/write-a-driver.md)",
+            f"{remedy}",
         )
     return driver
 

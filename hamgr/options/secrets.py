@@ -46,9 +46,9 @@ def resolve_path(path: str | Path) -> Path:
     folder = os.environ.get("CREDENTIALS_DIRECTORY")
     if not folder and not AGENT_CREDENTIALS.is_dir():
         raise CredentialError(
-            f"{text}: this systemd credential is available only while the agent runs; "
+            f"{text}: this systemd credential is available only while the agent runs",
             f"add LoadCredential={name}:FILE to its unit, or run this command with "
-            f"`systemd-run --pipe -p LoadCredential={name}:FILE hamgr ...`"
+            f"`systemd-run --pipe -p LoadCredential={name}:FILE hamgr ...`",
         )
     return Path(folder or AGENT_CREDENTIALS) / name
 
@@ -70,17 +70,18 @@ def read_private(path: str | Path, remedy: str, bytes_max: int = _FILE_MAX) -> b
             if file_stat.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 raise SecretFileError(
                     f"{path}: other users can access it (mode "
-                    f"{stat.S_IMODE(file_stat.st_mode):04o}); run chmod 600 {location}"
+                    f"{stat.S_IMODE(file_stat.st_mode):04o})",
+                    f"run chmod 600 {location}",
                 )
             if file_stat.st_uid not in (0, os.geteuid()):
                 raise SecretFileError(
-                    f"{path}: belongs to user {file_stat.st_uid}; run chown root {location}"
+                    f"{path}: belongs to user {file_stat.st_uid}", f"run chown root {location}"
                 )
             return file.read(bytes_max)
     except PermissionError:
-        raise SecretFileError(f"{path}: only root may read it; run this as root") from None
+        raise SecretFileError(f"{path}: only root may read it", "run this as root") from None
     except OSError as error:
-        raise SecretFileError(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
+        raise SecretFileError(f"{path}: cannot be read: {error.strerror}", f"{remedy}") from None
 
 
 PASSWORD_LENGTH_MIN = 16
@@ -110,8 +111,8 @@ def parse_password(path: str | Path, raw: bytes) -> str:
         raise SecretFileError(f"{path}: must be one line, the password and nothing else")
     if any(not "!" <= char <= "~" or char in '"\\' for char in text):
         raise SecretFileError(
-            f"{path}: the password contains an unsupported character; use printable "
-            "ASCII without spaces, double quotes or backslashes"
+            f"{path}: the password contains an unsupported character",
+            "use printable ASCII without spaces, double quotes or backslashes",
         )
     return text
 
@@ -164,7 +165,7 @@ def read_secret(path: str) -> str:
         text = raw.decode().removesuffix("\n")
     except UnicodeDecodeError:
         raise SecretFileError(
-            f"{path}: is not text in UTF-8; write the secret on one line"
+            f"{path}: is not text in UTF-8", "write the secret on one line"
         ) from None
     if not text or text != text.strip() or not text.isprintable():
         raise SecretFileError(
@@ -206,11 +207,11 @@ def context_with_ca(ca_file: str) -> ssl.SSLContext:
     try:
         context.load_verify_locations(resolve_path(ca_file))
     except ssl.SSLError:
-        raise SecretFileError(f"{ca_file}: holds no certificate; {_PEM}") from None
+        raise SecretFileError(f"{ca_file}: holds no certificate", f"{_PEM}") from None
     except OSError as error:
         raise SecretFileError(
-            f"{ca_file}: cannot be read: {error.strerror}; copy the CA certificate of "
-            "the ZooKeeper servers to every node"
+            f"{ca_file}: cannot be read: {error.strerror}",
+            "copy the CA certificate of the ZooKeeper servers to every node",
         ) from None
     return context
 
@@ -225,11 +226,11 @@ def load_client_certificate(context: ssl.SSLContext, cert_file: str, key_file: s
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise SecretFileError(
-                f"{key_file}: does not match the certificate in {cert_file}; "
-                "use the private key for which the certificate was issued"
+                f"{key_file}: does not match the certificate in {cert_file}",
+                "use the private key for which the certificate was issued",
             ) from None
         raise SecretFileError(
-            f"{key_file}: holds no key that can be read without a passphrase; {KEY_REMEDY}"
+            f"{key_file}: holds no key that can be read without a passphrase", f"{KEY_REMEDY}"
         ) from None
 
 
@@ -245,11 +246,11 @@ def expiry_dates(cert_file: str) -> list[datetime]:
         return [_not_after(ssl.PEM_cert_to_DER_cert(pem)) for pem in certificates]
     except OSError as error:
         raise SecretFileError(
-            f"{cert_file}: cannot be read: {error.strerror}; copy a certificate "
-            "that the servers accept to this node"
+            f"{cert_file}: cannot be read: {error.strerror}",
+            "copy a certificate that the servers accept to this node",
         ) from None
     except (ValueError, IndexError):
-        raise SecretFileError(f"{cert_file}: holds no certificate; {_PEM}") from None
+        raise SecretFileError(f"{cert_file}: holds no certificate", f"{_PEM}") from None
 
 
 EXPIRES_SOON = timedelta(days=30)

@@ -134,8 +134,8 @@ class HttpListener:
             settings.load()
         except (OSError, ssl.SSLError, SecretFileError) as error:
             raise ListenError(
-                f"cannot use the certificate {cert_file} with the key {key_file}: {error}; put "
-                "both in /etc/hamgr/web in PEM format, and restart hamgr-web"
+                f"cannot use the certificate {cert_file} with the key {key_file}: {error}",
+                "put both in /etc/hamgr/web in PEM format, and restart hamgr-web",
             ) from None
         return settings
 
@@ -152,7 +152,7 @@ def _bind(listen: str, *, reuse_port: bool) -> socket.socket:
         )
     except OSError as error:
         raise ListenError(
-            f"cannot listen on {listen}: {error.strerror}; free the port, or change it in [web]"
+            f"cannot listen on {listen}: {error.strerror}", "free the port, or change it in [web]"
         ) from None
     # asyncio disables Nagle's algorithm only on sockets that it has created itself.
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

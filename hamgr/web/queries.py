@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from hamgr.admin.operations.tracking import OperationReport
 from hamgr.admin.operations.tracking import reports as operation_reports
-from hamgr.client.agent import AgentDown, AgentRefused, decode
+from hamgr.client.agent import AgentDown, AgentError, decode
 from hamgr.client.operator_requests import switchover_warnings
 from hamgr.config.web import WebSettings
 from hamgr.placement.model import Explanation
@@ -63,7 +63,7 @@ class Queries:
         try:
             async with self._placements.admitted():
                 reply = await self._source.forward({"do": "explain", "group": group, "node": node})
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             raise ServiceUnavailableException(str(error)) from None
         return decode(reply["explanation"], Explanation)
 

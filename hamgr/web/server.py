@@ -11,7 +11,7 @@ from pathlib import Path
 
 from hamgr.adapters.ecs_log import add_ecs_handler
 from hamgr.adapters.systemd import Notifier
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.config.load import digest, load, parse
 from hamgr.config.schema import Config
 from hamgr.config.web import parse_listener
@@ -150,7 +150,7 @@ async def serve(config_file: Path, run_dir: Path, state_dir: Path) -> bool:
                 task.cancel()
         await server.close()
     if restart is None:
-        raise ListenError("no listener could be opened; correct the errors above")
+        raise ListenError("no listener could be opened", "correct the errors above")
     return restart
 
 
@@ -190,6 +190,6 @@ def _copied_config(state_dir: Path) -> Config | None:
 async def _applied_config(source: AgentSource) -> Config | None:
     try:
         reply = await source.call({"do": "configuration"})
-    except (AgentDown, AgentRefused):
+    except AgentError:
         return None
     return parse(reply["own"]["document"], placeholders=True).config

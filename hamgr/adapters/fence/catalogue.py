@@ -40,7 +40,7 @@ class Catalogue:
             close = get_close_matches(name, self.names(), 1, 0.8)
             remedy = f"did you mean {close[0]}?" if close else NOT_INSTALLED
             raise FenceAgentUnknownError(
-                f"{name} is not installed on this node: {error.strerror}; {remedy}"
+                f"{name} is not installed on this node: {error.strerror}", f"{remedy}"
             ) from error
         except (MetadataError, subprocess.TimeoutExpired) as error:
             reason = (

@@ -68,7 +68,7 @@ class RunLock:
 
     def _in_use(self, byte: int) -> AgentAlreadyRunningError:
         return AgentAlreadyRunningError(
-            f"another agent (process {self._holder(byte)}) is using {self.path.parent}; "
+            f"another agent (process {self._holder(byte)}) is using {self.path.parent}",
             "stop it, or give this agent its own --run-dir",
         )
 

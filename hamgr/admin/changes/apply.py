@@ -170,9 +170,9 @@ def rehearse(client: ConfigClient, diff: ConfigDiff) -> ConfigDiff:
     assert diff.proposed.config is not None, "an invalid file cannot be tested"
     stored = diff.applied.record
     if not diff.applied.can_verify:
-        raise ChangeRefused("a test needs a local agent of this version; use another node")
+        raise ChangeRefused("a test needs a local agent of this version", "use another node")
     if stored.trial is not None:
-        raise ChangeRefused(f"revision {stored.revision} is still on trial; try again later")
+        raise ChangeRefused(f"revision {stored.revision} is still on trial", "try again later")
     record, notes = propose(client, stored, diff.document, diff.proposed.config.node)
     applied = replace(diff.applied, record=client.amend(record, proposal=None))
     return replace(diff, applied=applied, adoption=notes)
@@ -284,8 +284,8 @@ class _Rollout:
         if stored.trial is not None and options.rollback:
             if stored.trial.is_rollback or stored.history[0].text_hash != text_hash(document):
                 raise ChangeRefused(
-                    f"revision {stored.revision} is still on trial; wait until `hamgr config "
-                    "history` shows its result, or use --no-rollback"
+                    f"revision {stored.revision} is still on trial",
+                    "wait until `hamgr config history` shows its result, or use --no-rollback",
                 )
             trial = replace(stored.trial, is_rollback=True)
         elif applied.can_verify and options.test:
@@ -311,12 +311,14 @@ class _Rollout:
         if stored.revision != self._diff.applied.record.revision:
             raise ChangeRefused(
                 f"{stored.applied_by or 'another user'} applied revision {stored.revision} in the "
-                "meantime; review it with `hamgr config diff`, then apply again"
+                "meantime",
+                "review it with `hamgr config diff`, then apply again",
             )
         if self._options.rollback and not applied.can_verify:
             raise ChangeRefused(
                 "the result cannot be watched, because the local agent is down or has an older "
-                "version; run the command on another node, or use --no-rollback"
+                "version",
+                "run the command on another node, or use --no-rollback",
             )
 
     def _begin_trial(self) -> Trial:
@@ -345,7 +347,9 @@ class _Rollout:
             elapsed_s = time.monotonic() - started
             timed_out = elapsed_s > self._timeout_s
             if not _is_stored(self._new, applied):
-                raise StateUnknown("a later revision has been applied; see `hamgr config history`")
+                raise StateUnknown(
+                    "a later revision has been applied", "see `hamgr config history`"
+                )
             lagging = [n for n in _lagging_nodes(self._new, applied) if n not in self._absent]
             stopping = applied.stopping_orphans if removes_services else ()
             rejected = applied.rejection and elapsed_s > STALE_REJECTION_S
@@ -361,7 +365,8 @@ class _Rollout:
             if timed_out:
                 raise StateUnknown(
                     f"the configuration was stored, but {', '.join(lagging)} did not adopt it "
-                    f"within {self._timeout_s:g} s; run `hamgr status` there to see the reason"
+                    f"within {self._timeout_s:g} s",
+                    "run `hamgr status` there to see the reason",
                 )
             time.sleep(POLL_S)
 
@@ -376,7 +381,7 @@ class _Rollout:
             )
         if result.state != RequestState.DONE:
             raise ChangeRefused(
-                f"cannot change the {subject}: {result.reason}; correct this and apply again"
+                f"cannot change the {subject}: {result.reason}", "correct this and apply again"
             )
 
     def _remarks(self, applied: AppliedConfig, record: ConfigRecord) -> Iterator[str]:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentError, AgentRefused, Progress
 from hamgr.client.operator_requests import submit_to_agent
 from hamgr.config.diff import (
     added_services,
@@ -184,8 +184,8 @@ class ConfigClient:
             raise StateUnknown(str(error)) from None
         if not written:
             raise ChangeRefused(
-                "another configuration was applied in the meantime; review `hamgr config diff` "
-                "and apply again"
+                "another configuration was applied in the meantime",
+                "review `hamgr config diff` and apply again",
             )
 
     def submit(self, request: Request, progress: Progress, timeout_s: float) -> Request | None:
@@ -208,12 +208,12 @@ class ConfigClient:
     def _wait_until_read(self, written: ConfigRecord) -> None:
         deadline = time.monotonic() + WRITE_TIMEOUT_S
         while time.monotonic() < deadline:
-            with suppress(AgentDown, AgentRefused):
+            with suppress(AgentError):
                 read = agent.configuration(self._run_dir).applied
                 if read and (read.revision, read.serial) >= (written.revision, written.serial):
                     return
             time.sleep(0.05)
-        raise StateUnknown("the agent has not read the stored change; see `hamgr config history`")
+        raise StateUnknown("the agent has not read the stored change", "see `hamgr config history`")
 
     def _read_from_agent(self) -> AppliedConfig:
         status = agent.status(self._run_dir)

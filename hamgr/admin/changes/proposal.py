@@ -69,10 +69,10 @@ def _results(
         agents = client.inputs().agents
         if (stored := applied.record.proposal) != proposal:
             if stored is None and applied.record.revision == revision:
-                raise ChangeRefused("the test was withdrawn before it had a result; apply again")
+                raise ChangeRefused("the test was withdrawn before it had a result", "apply again")
             raise ChangeRefused(
-                f"{stored.by if stored else applied.record.applied_by} is applying another change; "
-                "review it with `hamgr config diff`, then apply again"
+                f"{stored.by if stored else applied.record.applied_by} is applying another change",
+                "review it with `hamgr config diff`, then apply again",
             )
         waited_s = time.monotonic() - began
         for node in (applied.digests.keys() & nodes) - results.keys():

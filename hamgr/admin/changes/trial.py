@@ -54,7 +54,7 @@ def conclude(client: ConfigClient, revision: int, progress: Progress) -> str:
     failure = next((each.failure for each in record.history if each.revision == revision), "")
     if not failure:
         raise StateUnknown(
-            f"{record.applied_by} has replaced revision {revision}; see `hamgr config history`"
+            f"{record.applied_by} has replaced revision {revision}", "see `hamgr config history`"
         )
     if record.revision != revision + 1 or record.applied_by != AUTHOR:
         raise ChangeRefused(f"revision {revision} failed, and has been replaced: {failure}")

@@ -62,9 +62,9 @@ def obstacles(status: ClusterStatus) -> list[Problem]:
 def plan_drill(kind: DrillKind, request: DrillOrder, observation: ObservedCluster) -> DrillPlan:
     """Return the plan of a drill. Raises DrillRefused."""
     if problems := obstacles(observation.status):
-        raise DrillRefused(f"the cluster is not healthy: {problems[0].text}; see `hamgr status`")
+        raise DrillRefused(f"the cluster is not healthy: {problems[0].text}", "see `hamgr status`")
     if requests := observation.status.requests:
-        raise DrillRefused(f"a request is in progress ({requests[0]}); wait for its end")
+        raise DrillRefused(f"a request is in progress ({requests[0]})", "wait for its end")
     fault, probed = _fault(kind, request, observation)
     for reason in _objections(fault, request, observation):
         raise DrillRefused(reason)
@@ -104,7 +104,7 @@ def _fault(
     if not probed:
         raise DrillRefused(f"neither {group.name} nor a group that uses it has a VIP to probe")
     if request.node and request.node not in config.node:
-        raise DrillRefused(f"no node is named {request.node}; see `hamgr status`")
+        raise DrillRefused(f"no node is named {request.node}", "see `hamgr status`")
     node = request.node or group.holder or _group(probed, status).holder or ""
     services = [service.name for service in config.group[group.name].service]
     service = request.service or next(iter(services), "")

@@ -15,7 +15,7 @@ from hamgr.admin.drill.traffic import DrillTraffic, sending
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
 from hamgr.client import agent, operator_requests
-from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentDown, AgentError, AgentRefused, Progress
 from hamgr.client.status import evaluated_status
 from hamgr.config.load import parse
 from hamgr.control import SOCKET
@@ -66,16 +66,18 @@ def read_observation(run_dir: Path) -> ObservedCluster:
     """Ask the local agent. Raises DrillRefused."""
     # The agent would refuse the first step, but only after the confirmation.
     if (run_dir / SOCKET).exists() and not os.access(run_dir / SOCKET, os.W_OK):
-        raise DrillRefused("permission denied; run the command as root")
+        raise DrillRefused("permission denied", "run the command as root")
     try:
         config = parse(agent.configuration(run_dir).own.document).config
         if config is None:
             raise DrillRefused("this version cannot read the agent's configuration")
         local, status = evaluated_status(run_dir)
         if local.snapshot is None or local.snapshot.plan is None:
-            raise DrillRefused(f"the agent on {local.node} has not read the plan; use another node")
+            raise DrillRefused(
+                f"the agent on {local.node} has not read the plan", "use another node"
+            )
         return ObservedCluster(config, status, local)
-    except (AgentDown, AgentRefused) as error:
+    except AgentError as error:
         raise DrillRefused(str(error)) from None
 
 
@@ -184,7 +186,7 @@ class DrillRunner:
         while not probe.last_reply:
             if time.monotonic() > deadline:
                 raise DrillRefused(
-                    f"{self._plan.endpoint} gets no answer on this node; check --port and --path"
+                    f"{self._plan.endpoint} gets no answer on this node", "check --port and --path"
                 )
             time.sleep(POLL_S / 10)
 
@@ -192,10 +194,10 @@ class DrillRunner:
         """The operator may have taken a long time to confirm."""
         status = self._poll()
         if status is None or obstacles(status) or _placement(status) != _placement(self._before):
-            raise DrillRefused("the cluster has changed since the prediction; repeat the command")
+            raise DrillRefused("the cluster has changed since the prediction", "repeat the command")
 
     def _poll(self) -> ClusterStatus | None:
-        with contextlib.suppress(AgentDown, AgentRefused):
+        with contextlib.suppress(AgentError):
             return evaluated_status(self._run_dir)[1]
         return None
 
@@ -225,7 +227,7 @@ class DrillRunner:
             answer = operator_requests.submit_to_agent(
                 request, self._run_dir, timeout_s, self._progress
             )
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             raise _DrillFailed(f"{kind}: {error}") from None
         if answer is None or answer.state != RequestState.DONE:
             raise _DrillFailed(f"{kind}: {answer.reason if answer else 'no result in time'}")
@@ -286,7 +288,7 @@ class DrillRunner:
                 raise DrillRefused(f"its cleanup cannot begin: {self._cleanup.reason}")
             yield
         except DrillRefused:
-            with contextlib.suppress(AgentDown, AgentRefused):
+            with contextlib.suppress(AgentError):
                 tracking.cancel(self._run_dir, self._cleanup.id, force=True)
             raise
 
@@ -309,7 +311,7 @@ def check_rebooted(node: NodeName, run_dir: Path, since: Instant) -> None:
     """
     try:
         target = StatusInputs.from_agent(agent.status(run_dir, peers=True)).agents[node]
-    except (AgentDown, AgentRefused, KeyError):
+    except (AgentError, KeyError):
         raise _DrillFailed(f"{node} does not report whether it has rebooted; check that") from None
     if target.process.started_ago_s > (time.monotonic_ns() - since) / SECOND:
         raise _DrillFailed(

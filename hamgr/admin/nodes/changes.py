@@ -25,7 +25,7 @@ from hamgr.admin.provision.config_text import SERVERS_MAX
 from hamgr.admin.provision.files import Changes
 from hamgr.admin.provision.node import in_use
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused, Progress
+from hamgr.client.agent import AgentError, Progress
 from hamgr.client.operator_requests import OperationResult, current_operator, new_request_id, submit
 from hamgr.config.diff import grantees, in_maintenance, unconfirmed_stops, voters
 from hamgr.config.load import parse
@@ -67,12 +67,13 @@ class NodeChanges:
         """Configure a node, and return its bundle. A known node only gets what it lacks."""
         applied, config, editor = self._read()
         if unknown := [group for group in groups if group not in config.group]:
-            raise ChangeRefused(f'no group is named "{unknown[0]}"; see `hamgr status`')
+            raise ChangeRefused(f'no group is named "{unknown[0]}"', "see `hamgr status`")
         hosts = {node for group in config.group.values() for node in group.nodes}
         has_room = len({*voters(config), name}) <= VOTERS_MAX
         if is_witness and (name in hosts or not has_room):
             raise ChangeRefused(
-                f"a witness runs no group and is one of at most {VOTERS_MAX} voters; omit --witness"
+                f"a witness runs no group and is one of at most {VOTERS_MAX} voters",
+                "omit --witness",
             )
         if name not in config.node:
             editor.add(name, addresses)
@@ -80,7 +81,7 @@ class NodeChanges:
                 groups = [each for each, group in config.group.items() if hosts <= {*group.nodes}]
         elif [*map(str, config.node[name].addresses)] != [*addresses]:
             raise ChangeRefused(
-                f"{name} exists with other addresses; use `hamgr node readdress` or another name"
+                f"{name} exists with other addresses", "use `hamgr node readdress` or another name"
             )
         for group in dict.fromkeys(groups):
             editor.add_to_group(name, group)
@@ -128,7 +129,7 @@ class NodeChanges:
         number = zookeeper.server_id(config, name) if name in config.node else None
         own_id = (Changes(_ROOT).read(files.MYID) or "").strip()
         if name not in config.node or (number and own_id != str(number)):
-            raise ChangeRefused("the bundle is outdated; use that of the latest `hamgr node`")
+            raise ChangeRefused("the bundle is outdated", "use that of the latest `hamgr node`")
         if number and len(config.cluster.zookeeper) > 1:
             self.progress("waiting for the ZooKeeper server to join")
             ensemble.set_member(config, number, is_member=True, timeout_s=self.timeout_s)
@@ -147,8 +148,8 @@ class NodeChanges:
                 return
             if time.monotonic() >= deadline:
                 raise StateUnknown(
-                    f"no heartbeats arrive from {', '.join(absent)}; check the firewalls "
-                    "(docs/reference/ports.md), and run `hamgr doctor` there"
+                    f"no heartbeats arrive from {', '.join(absent)}",
+                    "check the firewalls (docs/reference/ports.md), and run `hamgr doctor` there",
                 )
             time.sleep(_POLL_S)
 
@@ -208,7 +209,7 @@ class NodeChanges:
         """Return the applied configuration, once the local agent can use ZooKeeper."""
         applied = self._applied(retry_s)
         if (config := applied.parsed.config) is None:
-            raise ChangeRefused("the applied configuration is invalid; see `hamgr config diff`")
+            raise ChangeRefused("the applied configuration is invalid", "see `hamgr config diff`")
         return applied, config, NodeEditor(applied.parsed.text, config, applied.record.revision)
 
     def _applied(self, retry_s: float) -> AppliedConfig:
@@ -217,9 +218,9 @@ class NodeChanges:
             try:
                 snapshot = agent.status(self.run_dir).snapshot
                 if snapshot is None or not snapshot.zookeeper:
-                    raise StateUnknown("this node cannot use ZooKeeper; see `hamgr status`")
+                    raise StateUnknown("this node cannot use ZooKeeper", "see `hamgr status`")
                 return self._client().read()
-            except (AgentDown, AgentRefused, StateUnknown):
+            except (AgentError, StateUnknown):
                 if time.monotonic() >= deadline:
                     raise
                 time.sleep(_POLL_S)
@@ -230,7 +231,7 @@ class NodeChanges:
         while True:
             applied, config, editor = self._read(self.timeout_s)
             if name not in config.node:
-                raise ChangeRefused(f'no node is named "{name}"; see `hamgr status`')
+                raise ChangeRefused(f'no node is named "{name}"', "see `hamgr status`")
             if name not in {
                 *applied.digests,
                 *grantees(applied.plan),
@@ -240,12 +241,13 @@ class NodeChanges:
             waited_s = time.monotonic() - began
             if name in applied.digests and waited_s > 2 * config.timing.failure_timeout / SECOND:
                 raise ChangeRefused(
-                    f"{name} is running; run `hamgr node leave` there, and this command on another "
-                    "node"
+                    f"{name} is running",
+                    "run `hamgr node leave` there, and this command on another node",
                 )
             if waited_s > self.timeout_s:
                 raise ChangeRefused(
-                    f"{name} may still run groups; if it is off, run `hamgr fence --confirm {name}`"
+                    f"{name} may still run groups",
+                    f"if it is off, run `hamgr fence --confirm {name}`",
                 )
             time.sleep(_POLL_S)
 
@@ -278,9 +280,9 @@ class NodeChanges:
     def _compare(self, applied: AppliedConfig, editor: NodeEditor) -> ConfigDiff:
         diff = compare(self._client(), Path("the new configuration"), parse(editor.text))
         if diff.applied.record.revision != applied.record.revision:
-            raise ChangeRefused("the configuration has just changed; repeat this command")
+            raise ChangeRefused("the configuration has just changed", "repeat this command")
         if diff.applied.record.trial is not None:
-            raise ChangeRefused("another change is still on trial; repeat this command after it")
+            raise ChangeRefused("another change is still on trial", "repeat this command after it")
         snapshot = agent.status(self.run_dir).snapshot
         if snapshot and (operation := operation_in_progress(snapshot.requests)):
             raise ChangeRefused(str(operation))

@@ -60,22 +60,24 @@ def check_change(config: Config, new: Config) -> None:
     """Raise ChangeRefused unless the ensemble of `config` can change into that of `new`."""
     ensemble = read(config)
     if not ensemble.answers:
-        raise ChangeRefused("ZooKeeper has no quorum; start its servers, then repeat this command")
+        raise ChangeRefused(
+            "ZooKeeper has no quorum", "start its servers, then repeat this command"
+        )
     _require_reconfigurable(config, ensemble)
     members = ensemble.newest.hosts
     wanted = new.cluster.servers
     staying = members.keys() & wanted.keys()
     if 2 * len(staying & ensemble.serving) <= len(staying):
         raise ChangeRefused(
-            "the remaining ZooKeeper servers would have no quorum; start those that `hamgr status` "
-            "names, or add a node first"
+            "the remaining ZooKeeper servers would have no quorum",
+            "start those that `hamgr status` names, or add a node first",
         )
     # Several new servers could elect a leader among themselves, without the cluster's data.
     joining = [server for number, server in wanted.items() if number not in members]
     if len(joining) > 1 and wanted.keys() - config.cluster.servers.keys():
         raise ChangeRefused(
-            f"the ZooKeeper server {joining[0]} has not joined yet; run `hamgr join` on its node, "
-            "or remove that node, then repeat this command"
+            f"the ZooKeeper server {joining[0]} has not joined yet",
+            "run `hamgr join` on its node, or remove that node, then repeat this command",
         )
 
 
@@ -119,6 +121,6 @@ def _require_reconfigurable(config: Config, ensemble: Ensemble) -> None:
     servers = config.cluster.servers
     if outdated := [str(servers[n]) for n, each in ensemble.answers.items() if not each.version]:
         raise ChangeRefused(
-            f"ZooKeeper at {', '.join(outdated)} runs with the settings of an earlier hamgr; on "
-            f"one node at a time, upgrade hamgr and run `systemctl restart {zookeeper.UNIT}`"
+            f"ZooKeeper at {', '.join(outdated)} runs with the settings of an earlier hamgr",
+            f"on one node at a time, upgrade hamgr and run `systemctl restart {zookeeper.UNIT}`",
         )

@@ -16,7 +16,7 @@ from hamgr.admin.changes.configuration import AppliedConfig, ChangeRefused
 from hamgr.admin.nodes import ensemble
 from hamgr.admin.provision import zookeeper
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.config.diff import voters
 from hamgr.config.schema import Config
 from hamgr.control import database_summaries
@@ -78,7 +78,7 @@ def checked(run_dir: Path, diff: ConfigDiff, *, force: bool) -> ConfigDiff:
     try:
         found = () if force else of_change(run_dir, diff.applied, old, new)
         errors = (*_server_errors(old, new), *(f"{risk}, or use --force" for risk in found))
-    except (AgentDown, AgentRefused, ChangeRefused) as error:
+    except (AgentError, ChangeRefused) as error:
         errors = (f"cannot check the change of the nodes: {error}",)
     return replace(diff, result="unusable", errors=errors) if errors else diff
 

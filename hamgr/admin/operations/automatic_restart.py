@@ -8,7 +8,7 @@ from hamgr.admin.operations import tracking
 from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.pending_restarts import RestartPending
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.status.inputs import StatusInputs
 
 TIMEOUT_S = 600.0
@@ -29,5 +29,5 @@ def propose(run_dir: Path) -> None:
 
 
 if __name__ == "__main__":
-    with suppress(AgentDown, AgentRefused):
+    with suppress(AgentError):
         propose(Path(sys.argv[1]))

@@ -32,8 +32,8 @@ class CloneRestart:
             view = inputs.group_view(self.group, name)
             if not (view and view.up) or (name != nodes[0] and not self._works(inputs, name)):
                 raise OperationError(
-                    f"{self.group} does not work on {name}; repair that node, put it in standby, "
-                    "or restart single nodes with --node"
+                    f"{self.group} does not work on {name}",
+                    "repair that node, put it in standby, or restart single nodes with --node",
                 )
         return nodes
 
@@ -65,10 +65,10 @@ class CloneRestart:
     def _nodes(self, inputs: StatusInputs) -> list[NodeName]:
         spec = started_group(inputs, self.group)
         if self.node and self.node not in spec.nodes:
-            raise OperationError(f"{self.node} is not a node of {self.group}; see `hamgr status`")
+            raise OperationError(f"{self.node} is not a node of {self.group}", "see `hamgr status`")
         nodes = [name for name in spec.nodes if name not in standby_nodes(inputs)]
         if not nodes and not self.node:
-            raise OperationError("all of its nodes are in standby; run `hamgr resume NODE` first")
+            raise OperationError("all of its nodes are in standby", "run `hamgr resume NODE` first")
         nodes.sort(key=partial(self._is_excluded, inputs), reverse=True)
         return [self.node] if self.node else sorted(nodes, key=partial(self._works, inputs))
 

@@ -7,7 +7,7 @@ from hamgr.admin.operations.clone_restart import RETRY_S
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import Procedure, require_no_trial, started_group
 from hamgr.admin.operations.rehearsal import require_start
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.client.database import SETTLE_S, DatabaseClient, DatabaseError, describe
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import OPERATION, RESTART_ORDERED, MemberSummary
@@ -34,7 +34,7 @@ class RestartDatabase(Procedure, frozen=True):
         if self.node and self.pending:
             raise OperationError("a restart of one node cannot be limited to pending restarts")
         if self.node and self.node not in self._members(inputs):
-            raise OperationError(f"{self.node} is not a node of {group}; see `hamgr status`")
+            raise OperationError(f"{self.node} is not a node of {group}", "see `hamgr status`")
         if not self.node and (obstacle := self.obstacle(inputs, tolerated=State.WAITING)):
             raise OperationError(
                 f"{obstacle}; a rolling restart needs every member, so repair it or restart single "
@@ -124,7 +124,7 @@ class RestartDatabase(Procedure, frozen=True):
             run.save(restarting={group: node})
             try:
                 DatabaseClient(run.run_dir, *self._find(run.inputs())).operate("restart", node)
-            except (DatabaseError, AgentDown, AgentRefused) as error:
+            except (DatabaseError, AgentError) as error:
                 raise OperationError(f"{text}: {error}") from None
             return State.WAITING if is_broken and self.node else ""
 
@@ -157,5 +157,5 @@ class RestartDatabase(Procedure, frozen=True):
         if len(matches) != 1:
             choices = ", ".join(map("/".join, matches or known))
             hint = f"write one of {choices}" if choices else "the cluster has none"
-            raise OperationError(f"{self.group} does not name one replicated database; {hint}")
+            raise OperationError(f"{self.group} does not name one replicated database", f"{hint}")
         return matches[0]

@@ -13,7 +13,7 @@ from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import require_no_trial, started_group
 from hamgr.admin.operations.restore import SILENCE_S, RestoreDatabase
 from hamgr.admin.operations.revision import await_revision, store_revision, valid_config
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.client.database import DatabaseClient, DatabaseError, describe
 from hamgr.model.database.backups import Task, TaskKind
 from hamgr.model.database.state import State
@@ -44,18 +44,18 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         primary = self._primary(inputs)
         members = self._members(inputs)
         if primary is None or primary.node != self.node:
-            raise OperationError(f"{self.node} is not the primary; see `hamgr status`")
+            raise OperationError(f"{self.node} is not the primary", "see `hamgr status`")
         if len(members) > 1 and not any(
             each.state is State.STREAMING and each.is_candidate for each in members
         ):
-            raise OperationError("no replica could take over if the primary failed; repair one")
+            raise OperationError("no replica could take over if the primary failed", "repair one")
         for each in members:
             if each.state not in (None, State.STOPPED, State.PRIMARY, State.STREAMING):
-                raise OperationError(f"{each.node} is {describe(each)}; wait until it replicates")
+                raise OperationError(f"{each.node} is {describe(each)}", "wait until it replicates")
         if slots := primary.details.get(LOGICAL_SLOTS):
-            raise OperationError(f"the replication slots {slots} would be lost; drop them first")
+            raise OperationError(f"the replication slots {slots} would be lost", "drop them first")
         if self._has_backups(inputs) and self._missing_backup(inputs):
-            raise OperationError("the latest commits are not in the backups; see `hamgr status`")
+            raise OperationError("the latest commits are not in the backups", "see `hamgr status`")
         if self.is_rehearsal:
             return ""
         return (
@@ -138,7 +138,7 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
             nonlocal due
             if (primary := self._primary(inputs)) and primary.node != self.node:
                 self._admit_clients(run)
-                raise OperationError(f"{primary.node} has taken over; repeat the command")
+                raise OperationError(f"{primary.node} has taken over", "repeat the command")
             if time.monotonic() >= due:
                 self._order_poolers(run, "pause-poolers")
                 # Requests that waited for minutes would make the servers fail their checks.
@@ -151,7 +151,7 @@ class UpgradeDatabase(RestoreDatabase, frozen=True):
         run.save(closed=())
 
     def _order_poolers(self, run: OperationAttempt, order: str) -> None:
-        with suppress(DatabaseError, AgentDown, AgentRefused):
+        with suppress(DatabaseError, AgentError):
             DatabaseClient(run.run_dir, self.group, self.service).operate(order, "")
 
     def _record(self, run: OperationAttempt) -> None:

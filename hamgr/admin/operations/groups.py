@@ -15,7 +15,7 @@ from hamgr.admin.operations.procedure import (
     standby_nodes,
     started_group,
 )
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.client.database import DatabaseClient, DatabaseError
 from hamgr.model.probes import ProbeKind
 from hamgr.model.spec import ClusterSpec
@@ -95,16 +95,16 @@ class RestartGroup(Procedure, frozen=True):
             nodes = CloneRestart(self.group, self.node).check(inputs)
             return f"{self.group} will be restarted on {', then '.join(nodes)}."
         if self.node:
-            raise OperationError(f"{self.group} is no clone group; do not name a node")
+            raise OperationError(f"{self.group} is no clone group", "do not name a node")
         names = _with_dependents(inputs, self.group)
         check_stop(inputs, names)
         _check_start(inputs, names)
         _check_can_return(inputs, names)
         if risk := _zookeeper_risk(inputs, names):
             raise OperationError(
-                f"{self.group} would stay down if ZooKeeper failed during the restart, and {risk}; "
+                f"{self.group} would stay down if ZooKeeper failed during the restart, and {risk}",
                 "use `hamgr switchover` or `hamgr group restart --database`, "
-                "or stop and start the group"
+                "or stop and start the group",
             )
         warning = f"{', '.join(names)} will be stopped and started again."
         if any(group == self.group for group, _ in inputs.expected.databases):
@@ -232,7 +232,7 @@ def _pause_poolers(run: OperationAttempt, names: Sequence[GroupName]) -> None:
     """Make the clients of databases wait for a restart. A failure does not prevent it."""
     for group, service in run.inputs().expected.databases:
         if group in names:
-            with suppress(DatabaseError, AgentDown, AgentRefused):
+            with suppress(DatabaseError, AgentError):
                 DatabaseClient(run.run_dir, group, service).operate("pause-poolers", "")
 
 
@@ -288,8 +288,8 @@ def check_stop(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
         snapshot = inputs.agents[node].snapshot if node in inputs.agents else None
         if not is_down(inputs, node) and not (snapshot and snapshot.zookeeper):
             raise OperationError(
-                f"{node} does not answer or cannot use ZooKeeper, so it would miss the order; see "
-                "`hamgr status`"
+                f"{node} does not answer or cannot use ZooKeeper, so it would miss the order",
+                "see `hamgr status`",
             )
 
 
@@ -298,7 +298,8 @@ def _require_finished(inputs: StatusInputs, name: GroupName) -> None:
     if own and (order := inputs.group_plan(own.scope).stop) and order.until:
         raise OperationError(
             f"{name} is stopped because `{order.start_command}` has not finished, so its data may "
-            "be inconsistent; repeat that command, or accept this with `hamgr app start --force`"
+            "be inconsistent",
+            "repeat that command, or accept this with `hamgr app start --force`",
         )
 
 
@@ -308,7 +309,7 @@ def _check_start(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
         for other in _needs(cluster_of(inputs), name):
             if other not in names and (stop := inputs.group_plan(other).stop):
                 raise OperationError(
-                    f"{name} needs {other}, which is stopped; run `{stop.start_command}` first"
+                    f"{name} needs {other}, which is stopped", f"run `{stop.start_command}` first"
                 )
 
 
@@ -336,8 +337,8 @@ def _check_can_return(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
             causes += [f"its member on {node} is not available" for node in absent]
         if causes and active[name]:
             raise OperationError(
-                f"{name} might not start again, because {causes[0]}; correct that, or use `hamgr "
-                "group stop` and `hamgr group start`"
+                f"{name} might not start again, because {causes[0]}",
+                "correct that, or use `hamgr group stop` and `hamgr group start`",
             )
 
 

@@ -54,9 +54,9 @@ def managed_group(inputs: StatusInputs, name: GroupName) -> GroupSpec:
     """Return a group. Raises OperationError if it is unknown or in maintenance."""
     spec = cluster_of(inputs).group(name)
     if spec is None:
-        raise OperationError(f"no group is named {name}; see `hamgr status`")
+        raise OperationError(f"no group is named {name}", "see `hamgr status`")
     if inputs.group_plan(name).maintenance is not Maintenance.OFF:
-        raise OperationError(f"{name} is in maintenance; run `hamgr maintenance off` first")
+        raise OperationError(f"{name} is in maintenance", "run `hamgr maintenance off` first")
     return spec
 
 
@@ -64,7 +64,7 @@ def started_group(inputs: StatusInputs, name: GroupName) -> GroupSpec:
     """Like `managed_group`, and also refuse a group that an operator has stopped."""
     spec = managed_group(inputs, name)
     if stop := inputs.group_plan(name).stop:
-        raise OperationError(f"{stop.by} has stopped {name}; run `{stop.start_command}` first")
+        raise OperationError(f"{stop.by} has stopped {name}", f"run `{stop.start_command}` first")
     return spec
 
 
@@ -76,8 +76,8 @@ def require_no_trial(inputs: StatusInputs) -> None:
         is_current = snapshot and snapshot.zookeeper and not status.process.config_refused
         if change is not None and change.is_on_trial and is_current:
             raise OperationError(
-                "a configuration change is still on trial; wait until `hamgr config history` shows "
-                "its result"
+                "a configuration change is still on trial",
+                "wait until `hamgr config history` shows its result",
             )
 
 

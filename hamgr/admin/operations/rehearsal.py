@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.model.types import NodeName
 from hamgr.ports import REHEARSAL_ATTRIBUTE
 from hamgr.status.inputs import StatusInputs
@@ -21,7 +21,7 @@ def require_start(run: OperationAttempt, node: NodeName, *subjects: str) -> None
 
     def ask(value: str | None) -> None:
         nonlocal is_asked
-        with suppress(AgentDown, AgentRefused):
+        with suppress(AgentError):
             agent.set_attribute(run.run_dir, node, REHEARSAL_ATTRIBUTE, value, until_reboot=True)
             is_asked = True
 

@@ -115,10 +115,10 @@ def decode(data: bytes | str, source: str) -> Bundle:
     try:
         bundle = msgspec.json.decode(data, type=Bundle)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
-        raise ProvisionError(f"{source}: is not a complete join bundle; {_REMEDY}") from None
+        raise ProvisionError(f"{source}: is not a complete join bundle", f"{_REMEDY}") from None
     if bundle.hamgr_bundle != FORMAT:
         raise ProvisionError(
-            f"{source}: was written by another version of hamgr; install the same version here"
+            f"{source}: was written by another version of hamgr", "install the same version here"
         )
     return bundle
 
@@ -127,15 +127,15 @@ def check_destination(location: Path) -> None:
     """Raise ProvisionError unless a bundle can be written without destroying another file."""
     if not os.access(location.parent, os.W_OK):
         raise ProvisionError(
-            f"{location}: its directory is missing or not writable; choose another path for the "
-            "bundle"
+            f"{location}: its directory is missing or not writable",
+            "choose another path for the bundle",
         )
     if os.path.lexists(location):
         try:
             decode(files.read_text(location) if location.is_file() else "", str(location))
         except ProvisionError:
             raise ProvisionError(
-                f"{location}: exists and is not a join bundle; choose another path for the bundle"
+                f"{location}: exists and is not a join bundle", "choose another path for the bundle"
             ) from None
 
 

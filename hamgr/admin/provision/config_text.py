@@ -64,7 +64,7 @@ def compose(name: str, nodes: Sequence[NodeEntry], vips: Sequence[str]) -> str:
     """
     names = [node.name for node in nodes]
     if repeated := [node for node in names if names.count(node) > 1]:
-        raise ProvisionError(f'node "{repeated[0]}" is given twice; give each node once')
+        raise ProvisionError(f'node "{repeated[0]}" is given twice', "give each node once")
     voters = _majority_members(nodes, VOTERS_MAX) if len(nodes) > 2 else nodes
     tables = [_table("cluster", {"name": name})]
     for node in nodes:
@@ -99,7 +99,7 @@ def complete(
     }
     if ensemble is not None:
         if "zookeeper" in _subtable(tree, "cluster"):
-            raise ProvisionError(f"{source} already names ZooKeeper servers; omit --zookeeper")
+            raise ProvisionError(f"{source} already names ZooKeeper servers", "omit --zookeeper")
         additions["cluster"]["zookeeper"] = ensemble.servers
         additions["zookeeper"] |= ensemble.settings
     elif not _names_existing_ensemble(tree):
@@ -179,8 +179,9 @@ def _names_existing_ensemble(tree: Mapping[str, Any]) -> bool:
 def _colocated_servers(nodes: Sequence[NodeEntry]) -> list[str]:
     if len(nodes) == 2:
         raise ProvisionError(
-            "ZooKeeper cannot survive the failure of one of two nodes; add a third machine with "
-            "--witness NAME=ADDRESS, or use an existing ensemble with --zookeeper"
+            "ZooKeeper cannot survive the failure of one of two nodes",
+            "add a third machine with "
+            "--witness NAME=ADDRESS, or use an existing ensemble with --zookeeper",
         )
     members = _majority_members(nodes, SERVERS_MAX)
     return [str(ZooKeeperAddress(node.addresses[0], zookeeper.CLIENT_PORT)) for node in members]
@@ -221,8 +222,8 @@ def _insert(text: str, source: str, table: str, keys: Mapping[str, object], *, e
     header = re.search(rf"^[ \t]*\[[ \t]*{table}[ \t]*\].*\n(name *=.*\n)?", text + "\n", re.M)
     if header is None:
         raise ProvisionError(
-            f"{source}: cannot add {', '.join(keys)} to {table}; write that table with a "
-            f"[{table}] header"
+            f"{source}: cannot add {', '.join(keys)} to {table}",
+            f"write that table with a [{table}] header",
         )
     before = (text + "\n")[: header.end()]
     after = text[header.end() :]

@@ -62,8 +62,8 @@ class Changes:
         owners = {location.lstat().st_uid, location.stat().st_uid} - {0, os.geteuid()}
         if owners:
             raise ProvisionError(
-                f"{location} belongs to user {owners.pop()}, who may have chosen its content; "
-                f"remove it, or check it and run chown root {location}"
+                f"{location} belongs to user {owners.pop()}, who may have chosen its content",
+                f"remove it, or check it and run chown root {location}",
             )
         return text
 
@@ -72,8 +72,8 @@ class Changes:
         text = self.read(path)
         if text is None:
             raise ProvisionError(
-                f"{self.locate(path)} is missing; run `hamgr bundle` on another node and "
-                "`hamgr join` here to restore it"
+                f"{self.locate(path)} is missing",
+                "run `hamgr bundle` on another node and `hamgr join` here to restore it",
             )
         return text
 
@@ -92,7 +92,7 @@ class Changes:
         """Raise ProvisionError if other users can access an existing secret file."""
         location = self.locate(path)
         if path not in self.pending and location.stat().st_mode & 0o077:
-            raise ProvisionError(f"other users can access {location}; run chmod 600 {location}")
+            raise ProvisionError(f"other users can access {location}", f"run chmod 600 {location}")
 
     def write(self) -> Iterator[Path]:
         """Write the pending files, and yield the location of each. Raises ProvisionError."""
@@ -116,7 +116,7 @@ def read_text(location: Path) -> str:
     except OSError as error:
         raise ProvisionError(f"{location}: cannot be read: {_cause(error)}") from None
     except UnicodeDecodeError:
-        raise ProvisionError(f"{location}: is not UTF-8 text; check the file name") from None
+        raise ProvisionError(f"{location}: is not UTF-8 text", "check the file name") from None
 
 
 def write_file(location: Path, file: File) -> None:

@@ -41,7 +41,8 @@ def local_node(config: Config, wanted: str | None) -> NodeName:
         nodes = ", ".join(f"{name}={node.addresses[0]}" for name, node in config.node.items())
         raise ProvisionError(
             f"neither the host name {host_names()[0]} nor the addresses of this machine identify "
-            f"one node ({nodes}); run this command on a node, or name the node with --as"
+            f"one node ({nodes})",
+            "run this command on a node, or name the node with --as",
         ) from None
 
 
@@ -69,19 +70,19 @@ def units(config: Config, node: NodeName) -> tuple[str, ...]:
 def check(config: Config, node: NodeName) -> None:
     """Verify that the node's units can start on this machine."""
     if os.geteuid() != 0:
-        raise ProvisionError("only root can start the units; run this command as root")
+        raise ProvisionError("only root can start the units", "run this command as root")
     if not Path("/run/systemd/system").is_dir():
-        raise ProvisionError("systemd is not running; use --no-start to write only the files")
+        raise ProvisionError("systemd is not running", "use --no-start to write only the files")
     check_addresses(config, node)
     if (other := local_node(config, None)) != node:
         raise ProvisionError(
-            f"the agent would run as {other}, because that is this machine's host name; change "
-            f"the host name to {node}"
+            f"the agent would run as {other}, because that is this machine's host name",
+            f"change the host name to {node}",
         )
     for unit in units(config, node):
         if _systemctl("show", "--value", "--property=LoadState", unit) != "loaded":
             raise ProvisionError(
-                f"{unit} is not installed, or is masked; see docs/how-to/install.md"
+                f"{unit} is not installed, or is masked", "see docs/how-to/install.md"
             )
     if number := zookeeper.server_id(config, node):
         _check_server(config.cluster.servers[number])
@@ -93,8 +94,8 @@ def check_addresses(config: Config, node: NodeName) -> None:
     for address in config.node[node].addresses:
         if address not in local:
             raise ProvisionError(
-                f"this machine does not have {address}, the address of node {node}; correct the "
-                "address, or configure the network first"
+                f"this machine does not have {address}, the address of node {node}",
+                "correct the address, or configure the network first",
             )
 
 
@@ -102,8 +103,8 @@ def _check_server(server: ZooKeeperAddress) -> None:
     needed = [Path("/usr/bin/java"), *(zookeeper.JAR_DIRECTORY / jar for jar in zookeeper.JARS)]
     if missing := [str(path) for path in needed if not path.exists()]:
         raise ProvisionError(
-            f"ZooKeeper cannot run without {', '.join(missing)}; run `apt-get install "
-            "default-jre-headless libzookeeper-java libslf4j-java`"
+            f"ZooKeeper cannot run without {', '.join(missing)}",
+            "run `apt-get install default-jre-headless libzookeeper-java libslf4j-java`",
         )
     if is_active(zookeeper.UNIT):
         return
@@ -114,8 +115,8 @@ def _check_server(server: ZooKeeperAddress) -> None:
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise ProvisionError(
-                    f"another program uses TCP port {port}, which ZooKeeper needs; stop it, or "
-                    "use it as an existing ensemble with `hamgr init --zookeeper`"
+                    f"another program uses TCP port {port}, which ZooKeeper needs",
+                    "stop it, or use it as an existing ensemble with `hamgr init --zookeeper`",
                 ) from None
 
 
@@ -163,8 +164,9 @@ def disable_units() -> None:
     stop(agent)
     if _systemctl("show", "--value", "--property=ActiveState", agent) == "failed":
         raise ProvisionError(
-            "the agent did not stop cleanly, so services or VIPs may remain; see `journalctl -u "
-            "hamgr`, stop them, run `systemctl reset-failed hamgr`, and repeat this command"
+            "the agent did not stop cleanly, so services or VIPs may remain",
+            "see `journalctl -u "
+            "hamgr`, stop them, run `systemctl reset-failed hamgr`, and repeat this command",
         )
     installed = [
         unit
@@ -182,7 +184,8 @@ def _flush() -> None:
             sync_tree(directory)
         except OSError as error:
             raise ProvisionError(
-                f"cannot flush {directory} to disk: {error}; correct that, then repeat this command"
+                f"cannot flush {directory} to disk: {error}",
+                "correct that, then repeat this command",
             ) from None
 
 
@@ -203,7 +206,8 @@ def check_restart_is_safe(config: Config, number: int) -> None:
     if down and config.cluster.servers[number] not in down and remaining <= len(servers) // 2:
         raise ProvisionError(
             f"restarting this node's ZooKeeper server would stop the ensemble, because "
-            f"{', '.join(map(str, down))} is not serving; repair that server first"
+            f"{', '.join(map(str, down))} is not serving",
+            "repair that server first",
         )
 
 

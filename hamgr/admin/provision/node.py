@@ -33,7 +33,7 @@ def installed(node: Changes) -> tuple[str, Config]:
     text = node.read(files.CONFIG)
     if text is None:
         raise ProvisionError(
-            f"{node.locate(files.CONFIG)} does not exist; run `hamgr init` or `hamgr join` first"
+            f"{node.locate(files.CONFIG)} does not exist", "run `hamgr init` or `hamgr join` first"
         )
     return text, validated(text, str(node.locate(files.CONFIG)))
 
@@ -61,8 +61,8 @@ def create_cluster(
     if not is_new and not in_place and digest(installed(node)[1]) != digest(config):
         raise ProvisionError(
             f"{node.locate(files.CONFIG)} exists and describes a different configuration, so "
-            "nothing was changed; to change the cluster, edit that file and run `hamgr config "
-            f"apply`; {_START_OVER}"
+            "nothing was changed",
+            f"to change the cluster, edit that file and run `hamgr config apply`; {_START_OVER}",
         )
     # A new secret on a node that has been set up would differ from that of its peers.
     if is_new or (in_place and not _has_been_set_up(node, config)):
@@ -73,8 +73,8 @@ def create_cluster(
         ):
             raise ProvisionError(
                 f"{node.locate(files.APPLIED).parent} has the state of an earlier cluster, which "
-                "the agent would use, so nothing was changed; to return to that cluster, run "
-                f"`hamgr join`; {_START_OVER}"
+                "the agent would use, so nothing was changed",
+                f"to return to that cluster, run `hamgr join`; {_START_OVER}",
             )
         _create_secrets(node, config)
     _add_local_files(node, name, config)
@@ -88,13 +88,14 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     """
     if missing := required_files(config).keys() - bundle.files.keys():
         raise ProvisionError(
-            f"the bundle lacks {', '.join(sorted(missing))}; create a new one with `hamgr bundle`"
+            f"the bundle lacks {', '.join(sorted(missing))}", "create a new one with `hamgr bundle`"
         )
     kept = config if node.read(files.CONFIG) is None else installed(node)[1]
     if kept.cluster.name != config.cluster.name or name not in kept.node:
         raise ProvisionError(
             f"{node.locate(files.CONFIG)} does not describe node {name} of cluster "
-            f"{config.cluster.name}, so nothing was changed; {_START_OVER}"
+            f"{config.cluster.name}, so nothing was changed",
+            f"{_START_OVER}",
         )
     key_file = config.cluster.key_file
     offered = _keys(key_file, bundle.files[key_file])
@@ -102,28 +103,31 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     authority = bundle.files.get(files.CA_KEY)
     if authority is not None and node.read(files.CA_KEY) not in (None, authority):
         raise ProvisionError(
-            "this machine belongs to another cluster than the bundle, so nothing was changed; "
-            f"{_START_OVER}"
+            "this machine belongs to another cluster than the bundle, so nothing was changed",
+            f"{_START_OVER}",
         )
     # Without a secret to compare, only the cluster ID shows where the node's state belongs.
     has_secret = own is not None or (authority is not None and node.read(files.CA_KEY) is not None)
     if not has_secret and saved_cluster_id(node) not in ("", bundle.cluster_id):
         raise ProvisionError(
             f"{node.locate(files.APPLIED).parent} has state that may belong to another cluster "
-            "than the bundle, so nothing was changed; if this node is returning to its cluster, "
-            f"create a current bundle with `hamgr bundle`; {_START_OVER}"
+            "than the bundle, so nothing was changed",
+            "if this node is returning to its cluster, "
+            f"create a current bundle with `hamgr bundle`; {_START_OVER}",
         )
     if own is not None and not offered <= _keys(key_file, own):
         raise ProvisionError(
-            f"{node.locate(key_file)} lacks a key of the bundle, so nothing was changed; if the "
+            f"{node.locate(key_file)} lacks a key of the bundle, so nothing was changed",
+            "if the "
             "key has been rotated and the bundle is the newer one, move that file away and "
-            "repeat this command; otherwise create a current bundle with `hamgr bundle`"
+            "repeat this command; otherwise create a current bundle with `hamgr bundle`",
         )
     if own is not None and offered != _keys(key_file, own):
         raise ProvisionError(
-            f"{node.locate(key_file)} has a key that the bundle lacks, so nothing was changed; if "
+            f"{node.locate(key_file)} has a key that the bundle lacks, so nothing was changed",
+            "if "
             "the cluster has dropped that key, move the file away and repeat this command; "
-            "otherwise create a current bundle with `hamgr bundle`"
+            "otherwise create a current bundle with `hamgr bundle`",
         )
     for path, mode in shared_files(config).items():
         if path in bundle.files:
@@ -168,8 +172,8 @@ def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) ->
     """Replace the node's key and certificate, and its copy of the CA's certificate."""
     if not zookeeper.is_managed(config):
         raise ProvisionError(
-            "hamgr did not issue the certificates of this cluster; obtain new ones from their CA, "
-            "and replace the files that [zookeeper] names"
+            "hamgr did not issue the certificates of this cluster",
+            "obtain new ones from their CA, and replace the files that [zookeeper] names",
         )
     key = node.require(files.CA_KEY)
     current = certificates.KeyPair(key, node.require(files.CA_CERTIFICATE))
@@ -209,7 +213,8 @@ def _add_local_files(node: Changes, name: NodeName, config: Config) -> None:
     if not certificates.is_issued_for(node.require(files.NODE_IDENTITY), issuer, addresses):
         raise ProvisionError(
             f"{node.locate(files.NODE_IDENTITY)} is not this cluster's certificate for the "
-            f"addresses of {name}; check the node name, or run `hamgr certificate renew`"
+            f"addresses of {name}",
+            "check the node name, or run `hamgr certificate renew`",
         )
     number = zookeeper.server_id(config, name)
     if number is not None:
@@ -220,14 +225,15 @@ def _add_server(node: Changes, config: Config, number: int) -> None:
     access = config.zookeeper
     if access.user is None or access.password_file is None:
         raise ProvisionError(
-            "the ZooKeeper servers on the nodes require a login; set user and password_file in "
-            "[zookeeper]"
+            "the ZooKeeper servers on the nodes require a login",
+            "set user and password_file in [zookeeper]",
         )
     node.create(files.MYID, f"{number}\n", PUBLIC)
     if (former := node.require(files.MYID).strip()) != str(number):
         raise ProvisionError(
             f"this machine is ZooKeeper server {former}, but the configuration gives it the ID "
-            f"{number}; restore the order of cluster.zookeeper, or use the bundle of `hamgr node`"
+            f"{number}",
+            "restore the order of cluster.zookeeper, or use the bundle of `hamgr node`",
         )
     try:
         password = parse_password(access.password_file, node.require(access.password_file).encode())

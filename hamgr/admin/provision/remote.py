@@ -94,7 +94,7 @@ class Remote:
             )
         except OSError as error:
             raise ProvisionError(
-                f"cannot run ssh: {error.strerror}; install the package openssh-client"
+                f"cannot run ssh: {error.strerror}", "install the package openssh-client"
             ) from None
 
     def _output(self, result: subprocess.CompletedProcess[str]) -> str:

@@ -48,7 +48,7 @@ def require_request(arguments: Sequence[str]) -> None:
     # Only an operator may create a repository: the path may be an empty mount point, and the
     # backups would then silently go to this node's own disk.
     if os.environ.get("HAMGR_TRIGGER") != "request" or REPEATED in arguments:
-        raise ServerError("the repository is empty; mount it, or run `hamgr database backup`")
+        raise ServerError("the repository is empty", "mount it, or run `hamgr database backup`")
 
 
 async def finish_backup(directory: Path, label: str, note: str = "") -> str:

@@ -43,7 +43,7 @@ def describe_foreign(*, is_served: bool) -> str:
 
 async def require_writable(path: str) -> None:
     """Raise ServerError unless this user can write to a directory, whose mount may hang."""
-    error = ServerError(f"it cannot write to {path}; check the mount and the owner")
+    error = ServerError(f"it cannot write to {path}", "check the mount and the owner")
     await execute("test", "-w", path, error=lambda *_: error)
 
 

@@ -70,8 +70,8 @@ async def execute(
         raise error(text, process.returncode)
     if len(output) > OUTPUT_BYTES_MAX:
         raise ServerError(
-            f"the repository's answer exceeds {OUTPUT_BYTES_MAX >> 20} MB; remove the files that "
-            "hamgr did not write"
+            f"the repository's answer exceeds {OUTPUT_BYTES_MAX >> 20} MB",
+            "remove the files that hamgr did not write",
         )
     return output.decode(errors="replace")
 

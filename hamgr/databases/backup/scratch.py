@@ -43,10 +43,10 @@ def claim_directory(directory: Path, user: str) -> None:
     try:
         directory.mkdir(0o700, exist_ok=True)
         if any(directory.iterdir()):
-            raise ServerError(f"{directory} is not empty; choose a new directory")
+            raise ServerError(f"{directory} is not empty", "choose a new directory")
         directory.chmod(0o700)
     except OSError as error:
-        raise ServerError(f"{error}; run `install -d -o {user} {directory}`") from None
+        raise ServerError(f"{error}", f"run `install -d -o {user} {directory}`") from None
 
 
 def copy_reserve(directory: Path) -> int:
@@ -63,7 +63,7 @@ async def keeping_free(
         while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
             for path in filter(Path.exists, paths):
                 if shutil.disk_usage(path).free < reserve:
-                    raise ServerError(f"the disk of {path} is almost full; free some space")
+                    raise ServerError(f"the disk of {path} is almost full", "free some space")
         task.result()
     finally:
         if task.cancel():

@@ -88,7 +88,7 @@ class Arbitrator:
                 elif all(member.system != cluster for member in members):
                     return None
                 elif time.monotonic() - included_at > EXCLUDED_S:
-                    raise ServerError("garbd cannot join; check that it reaches group_port")
+                    raise ServerError("garbd cannot join", "check that it reaches group_port")
         finally:
             if not task.done():
                 send_signal(pids, signal.SIGTERM)  # After an orderly leave, no commit waits.
@@ -104,7 +104,7 @@ def _inputs(config: Configure) -> object:
 async def _run(config: Configure, cluster: str, on_start: Callable[[int], None]) -> None:
     settings = parse(config.settings)
     for _, message, remedy in checks.missing_for_arbitrator(settings):
-        raise ServerError(f"{message}; {remedy}")
+        raise ServerError(f"{message}", f"{remedy}")
     with ExitStack() as stack:
         descriptors = _certificates(config, stack)
         ca, pem = (Path(f"/proc/self/fd/{descriptor}") for descriptor in descriptors)

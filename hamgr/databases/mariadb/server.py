@@ -148,7 +148,7 @@ class MariadbServer(SelfElectingServer):
 
     def _check_supported(self) -> None:
         for _, message, remedy in adoption.unsupported(self.settings):
-            raise ServerError(f"{message}; {remedy}")
+            raise ServerError(f"{message}", f"{remedy}")
 
     def volumes(self) -> list[Path]:
         """Return the data directory, and that of the binary log."""
@@ -459,8 +459,8 @@ class MariadbServer(SelfElectingServer):
             address = self.config.addresses[node][0], self.settings.group_port
             with suppress(OSError), socket.create_connection(address, timeout=1):
                 raise ServerError(
-                    f"not bootstrapping, because the server on {node} may be in a cluster; stop "
-                    "it, or start hamgr there"
+                    f"not bootstrapping, because the server on {node} may be in a cluster",
+                    "stop it, or start hamgr there",
                 )
 
     def _save_ancestors(self) -> None:

@@ -82,7 +82,7 @@ class WriterRole:
                     if error.number != ER.LOCK_DEADLOCK:  # A conflict, or a change of the members
                         raise
             time.sleep(_POLL_S)
-        raise ServerError("the writer has not given up its role; see `hamgr database status`")
+        raise ServerError("the writer has not given up its role", "see `hamgr database status`")
 
     def is_due(self, seen: GaleraState) -> bool:
         """Return whether `correct` has anything to do."""

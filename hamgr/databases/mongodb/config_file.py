@@ -60,7 +60,7 @@ def parse(text: str) -> dict[str, Any]:
     try:
         return flatten(yaml.load(text, yaml.BaseLoader) or {})
     except (yaml.YAMLError, AttributeError):  # The error would quote a line, perhaps a password.
-        raise ServerError("config_file is not a YAML mapping; correct the file") from None
+        raise ServerError("config_file is not a YAML mapping", "correct the file") from None
 
 
 def read(settings: MongodbSettings) -> dict[str, Any]:

@@ -96,8 +96,9 @@ def _translated(activity: str) -> Iterator[None]:
     except OperationFailure as error:
         if error.code == AUTHENTICATION_FAILED:
             raise AuthenticationError(
-                f"the server refuses the account {DATABASE_USER}; correct the secret `password`, "
-                "or create the account as docs/reference/drivers/mongodb.md describes"
+                f"the server refuses the account {DATABASE_USER}",
+                "correct the secret `password`, "
+                "or create the account as docs/reference/drivers/mongodb.md describes",
             ) from None
         raise ServerError(f"{activity} failed: {(error.details or {}).get('errmsg')}") from None
     except PyMongoError as error:
@@ -352,7 +353,7 @@ class MongodbServer(OnlineJoinServer):
                     raise CommitBlockedError("writes are blocked; check db.currentOp()") from None
                 raise
         if failure := reply.get("writeConcernError"):
-            raise ServerError(f"{failure.get('errmsg')}; check the other members")
+            raise ServerError(f"{failure.get('errmsg')}", "check the other members")
 
     def log_in(self) -> str:
         """Open a new session, and return why a working server refuses it, or ""."""
@@ -496,8 +497,8 @@ class MongodbServer(OnlineJoinServer):
                 command(client, "hello")
             except ServerError as error:
                 raise ServerError(
-                    f"{error}; set port and tls as the server has them, and let it listen on "
-                    "127.0.0.1"
+                    f"{error}",
+                    "set port and tls as the server has them, and let it listen on 127.0.0.1",
                 ) from None
             with suppress(ServerError):
                 command(client, "getCmdLineOpts")
@@ -626,8 +627,8 @@ class MongodbServer(OnlineJoinServer):
         while "setName" not in command(self._local(), "hello"):
             if time.monotonic() > deadline:
                 raise ServerError(
-                    "the replica set does not reach this member; check the firewall, and that all "
-                    "nodes have the same secrets"
+                    "the replica set does not reach this member",
+                    "check the firewall, and that all nodes have the same secrets",
                 )
             time.sleep(0.2)
 
@@ -638,7 +639,7 @@ class MongodbServer(OnlineJoinServer):
         if "primary" not in hello:
             raise ServerError("the replica set has no primary; it is electing one")
         if hello.get("passive"):
-            raise ServerError("this member has priority 0; raise it with rs.reconfig()")
+            raise ServerError("this member has priority 0", "raise it with rs.reconfig()")
         status = command(local, "replSetGetStatus")
         others = [m["name"] for m in status["members"] if m["health"] and not m.get("self")]
         committed = oplog.position_at("", status["optimes"]["lastCommittedOpTime"])
@@ -761,7 +762,7 @@ def is_local(host: str, addresses: Collection[str], port: int) -> bool:
         found = {ip_address(entry[4][0]) for entry in socket.getaddrinfo(name, port)}
     except OSError as error:
         raise ServerError(
-            f"cannot resolve the member {host}: {error}; correct the name, or remove the member"
+            f"cannot resolve the member {host}: {error}", "correct the name, or remove the member"
         ) from None
     # Debian maps a machine's own name to 127.0.1.1.
     return any(each.is_loopback or each in map(ip_address, addresses) for each in found)

@@ -366,8 +366,8 @@ class MysqlServer(OnlineJoinServer):
         """Compare the running server with the one that `start` would run."""
         if not Path(self.settings.socket_path).is_socket():  # noqa: ASYNC240
             raise ServerError(
-                f"the server has no socket {self.settings.socket_path}; set socket to the result "
-                "of SELECT @@socket"
+                f"the server has no socket {self.settings.socket_path}",
+                "set socket to the result of SELECT @@socket",
             )
         self.is_initialized()
         self._check_persisted()
@@ -420,8 +420,8 @@ class MysqlServer(OnlineJoinServer):
         has_database = super().is_initialized()
         if has_database and not (self.data / "mysql.ibd").exists():
             raise ServerError(
-                f"{self.data} lacks mysql.ibd, so it belongs to MariaDB or to MySQL before 8.0; "
-                "correct data_directory, or empty the directory and load a dump"
+                f"{self.data} lacks mysql.ibd, so it belongs to MariaDB or to MySQL before 8.0",
+                "correct data_directory, or empty the directory and load a dump",
             )
         return has_database
 
@@ -469,7 +469,7 @@ class MysqlServer(OnlineJoinServer):
         for section in (each for each in sections if isinstance(each, dict)):
             for name, unsafe in _UNSAFE_IF_PERSISTED.items():
                 if section.get(name, {}).get("Value") == unsafe:
-                    raise ServerError(f"{file} sets {name} to {unsafe}; remove that entry")
+                    raise ServerError(f"{file} sets {name} to {unsafe}", "remove that entry")
 
     @contextmanager
     def _session(self, timeout_s: float | None) -> Iterator[MysqlSession]:
@@ -488,8 +488,8 @@ class MysqlServer(OnlineJoinServer):
         for node in absent:
             if _accepts(self.config.addresses[node][0], self.settings.port):
                 raise ServerError(
-                    f"not bootstrapping, because the server on {node} may be in a group; stop it, "
-                    "or start hamgr there"
+                    f"not bootstrapping, because the server on {node} may be in a group",
+                    "stop it, or start hamgr there",
                 )
         with self._session(JOIN_S) as session:
             [(executed, _, _, received, _, _)] = session.query(_STATE)

@@ -69,7 +69,7 @@ class GroupTls:
             return False
         if self.has_own_certificate():
             raise ServerError(
-                f"the server has its own certificate, but the group uses hamgr's; {_MANUAL}"
+                "the server has its own certificate, but the group uses hamgr's", f"{_MANUAL}"
             )
         secrets = authority_secrets(self._config) if follows_keys else [self._decrypt(credential)]
         self._install(secrets)
@@ -100,8 +100,8 @@ class GroupTls:
             with suppress(InvalidTag, ValueError):
                 return _cipher(key).decrypt(bytes.fromhex(credential), None)
         raise ServerError(
-            "cannot obtain the group's certificate authority; check `hamgr key show`, and that "
-            f"the working members have {self._secret_file}"
+            "cannot obtain the group's certificate authority",
+            f"check `hamgr key show`, and that the working members have {self._secret_file}",
         )
 
     def _is_issued(self) -> bool:

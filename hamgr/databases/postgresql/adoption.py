@@ -93,7 +93,8 @@ async def _connect(files: ServerFiles) -> PostgresqlSession:
         await session.reconnect()
     except ServerError as error:
         raise ServerError(
-            f"{error}; put `local postgres {user} peer` first in pg_hba.conf, and reload the server"
+            f"{error}",
+            f"put `local postgres {user} peer` first in pg_hba.conf, and reload the server",
         ) from None
     return session
 

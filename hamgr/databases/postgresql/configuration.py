@@ -144,13 +144,13 @@ class ServerFiles:
         service = self.service
         layout = self.layout
         if backup is None:
-            raise ServerError("the service has no `backup` table; add one to the configuration")
+            raise ServerError("the service has no `backup` table", "add one to the configuration")
         stanza = backup.stanza_name(service.cluster, service.name)
         if self._is_loaded:
             return Repository(backup, self.directory, stanza)
         for key, path in backup.secret_files.items():
             if key not in service.secrets:
-                raise ServerError(f"cannot read {path} (backup.{key}); see `hamgr doctor`")
+                raise ServerError(f"cannot read {path} (backup.{key})", "see `hamgr doctor`")
         sections = {
             "global": backup_keys.repository_options(backup, self.directory, service.secrets),
             stanza: {

@@ -45,7 +45,7 @@ async def read_log(source: PostgresqlSession, segment_bytes: int) -> SourceLog |
         [f"pg_wal/{timeline}.history"],
     )
     if not history and int(timeline, 16) > 1:
-        raise ServerError(f"the primary lacks pg_wal/{timeline}.history; restore it")
+        raise ServerError(f"the primary lacks pg_wal/{timeline}.history", "restore it")
     lineage = Lineage.parse(int(timeline, 16), history.decode(errors="replace"))
     offsets = (wal_file_offset(name, segment_bytes) for name in names if WAL_FILE.fullmatch(name))
     ends = dict(zip(lineage.timelines, lineage.starts[1:], strict=False))

@@ -93,7 +93,9 @@ class Layout:
             for path in (self.bin, self.data, self.config)
         )
         if not (programs / "postgres").exists():
-            raise ServerError(f"{programs} is missing; run `apt-get install postgresql-{version}`")
+            raise ServerError(
+                f"{programs} is missing", f"run `apt-get install postgresql-{version}`"
+            )
         parent = next(filter(Path.exists, data.parents))
         is_near = parent.stat().st_dev == self.data.parent.stat().st_dev
         if "data_directory" in self.configured or not (is_near and os.access(parent, os.W_OK)):
@@ -101,13 +103,14 @@ class Layout:
         config = data if self.config.resolve() == self.data else config
         for key, changes in (("bin_directory", True), ("config_directory", config != self.config)):
             if changes and key in self.configured:
-                raise ServerError(f"{key} names version {self.version}; remove that key")
+                raise ServerError(f"{key} names version {self.version}", "remove that key")
         other = read_parameter(config / "postgresql.conf", "data_directory") or data
         for path in {data, Path(other).resolve()} - {self.data}:
             if any(path.glob("*")):
                 raise ServerError(
-                    f"{path} belongs to another cluster; unless you need its data, run "
-                    f"`pg_dropcluster --stop {version} {config.name}`"
+                    f"{path} belongs to another cluster",
+                    f"unless you need its data, run "
+                    f"`pg_dropcluster --stop {version} {config.name}`",
                 )
         return Layout(programs, data, config, self.sockets, self.log, self.name, self.configured)
 

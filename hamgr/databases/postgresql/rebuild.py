@@ -89,14 +89,14 @@ def plan(
     locations = {link: own.get(link, path.resolve()) for link, path in source.tablespaces.items()}
     for link, path in locations.items():
         if path.is_relative_to(data):
-            raise ServerError(f"the tablespace {path} is inside the data directory; move it")
+            raise ServerError(f"the tablespace {path} is inside the data directory", "move it")
         if path not in own.values() and (found := volumes.contents(link, path, source.version)):
-            raise ServerError(f"{found[0]} does not belong to the data in {data}; move it away")
+            raise ServerError(f"{found[0]} does not belong to the data in {data}", "move it away")
     if WAL in own:
         locations[WAL] = own[WAL]
     for path in (data.parent, *locations.values()):
         if not os.access(next(filter(Path.exists, (path, *path.parents))), os.W_OK):
-            raise ServerError(f"cannot write to {path}; mount it, or create it for the server")
+            raise ServerError(f"cannot write to {path}", "mount it, or create it for the server")
     needs = [(layout.staging, -volumes.size(layout.staging) + source.sizes[""])]
     needs += [
         (path, source.sizes.get(link, 0) - volumes.size(path / STAGED))
@@ -233,7 +233,7 @@ def _relink(link: Path, target: Path) -> None:
 def _require_replaceable(layout: Layout) -> None:
     for path, remedy in ((layout.data, "use a subdirectory of it"), (layout.data / WAL, "link it")):
         if os.path.ismount(path):
-            raise ServerError(f"{path} is a mount point, so it cannot be replaced; {remedy}")
+            raise ServerError(f"{path} is a mount point, so it cannot be replaced", f"{remedy}")
 
 
 def _escape(path: Path) -> str:

@@ -686,8 +686,8 @@ class PostgresServer:
         if missing and self._postmaster.find():
             await self._stop(clean=False)
             raise ServerError(
-                f"the server cannot listen on port {port} of {', '.join(missing)}; end the "
-                "process that uses the port (see `ss -tanp`)"
+                f"the server cannot listen on port {port} of {', '.join(missing)}",
+                "end the process that uses the port (see `ss -tanp`)",
             )
 
     async def _raised_limits(self) -> list[str]:
@@ -770,7 +770,7 @@ class PostgresServer:
                 if role.sync_replicas is None:
                     await self._stop(clean=False)  # It would go on following the former primary.
                 raise ServerError(
-                    f"the server rejects its configuration; correct it (see {self._files.log})"
+                    "the server rejects its configuration", f"correct it (see {self._files.log})"
                 )
             await asyncio.sleep(_POLL_S)
 
@@ -815,7 +815,7 @@ class PostgresServer:
                 break
             await asyncio.sleep(_POLL_S)
         else:
-            raise ServerError("a WAL sender does not stop; look for a hung walsender process")
+            raise ServerError("a WAL sender does not stop", "look for a hung walsender process")
         if sync_replicas.required and not self._is_waiting_enabled:
             # Commits begin to wait when the checkpointer has reloaded, as it does before this.
             await self._session.query("CHECKPOINT", timeout_s=None)

@@ -39,8 +39,8 @@ async def transfer(program: Path, *arguments: object, on_progress: Callable[[str
             before = activity
             if idle >= limit:
                 raise ServerError(
-                    f"{program.name} made no progress for {limit * POLL_S:g} s; check the primary "
-                    "and the network"
+                    f"{program.name} made no progress for {limit * POLL_S:g} s",
+                    "check the primary and the network",
                 )
         task.result()
     finally:

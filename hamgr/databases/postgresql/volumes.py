@@ -129,7 +129,8 @@ def require_space(purpose: str, needs: Iterable[tuple[Path, int]]) -> None:
         if (free := shutil.disk_usage(path).free) < needed + RESERVE:
             raise ServerError(
                 f"{purpose} needs {(needed + RESERVE) // MB} MB on the disk of {path}, but only "
-                f"{free // MB} MB are free; free some space"
+                f"{free // MB} MB are free",
+                "free some space",
             )
 
 

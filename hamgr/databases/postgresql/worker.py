@@ -29,9 +29,11 @@ class PostgresqlHandler(ReplicatedHandler):
 
             user = pwd.getpwnam(settings.user)
         except ImportError as error:
-            raise ServerError(f"{error}; install hamgr with the extra `postgresql`") from None
+            raise ServerError(f"{error}", "install hamgr with the extra `postgresql`") from None
         except KeyError:
-            raise ServerError(f"user {settings.user} does not exist; install PostgreSQL") from None
+            raise ServerError(
+                f"user {settings.user} does not exist", "install PostgreSQL"
+            ) from None
         change_user(user)
         try:
             # Under hamgr.service, root cannot read files that are private to the database's user.

@@ -105,13 +105,15 @@ class BackupTasks(ABC):
 
     async def _upgrade(self, task: Task, progress: Progress) -> TaskResult:
         """Rehearse or perform an upgrade. Raises ServerError or OSError."""
-        raise ServerError("this database upgrades one member at a time; see docs/how-to/upgrade.md")
+        raise ServerError(
+            "this database upgrades one member at a time", "see docs/how-to/upgrade.md"
+        )
 
     async def _release(self, task: Task) -> None:
         while self._is_held[task.id]:
             self._states[task.id] = TaskState(progress="the restored data is ready", is_staged=True)
             if time.monotonic() - self._asked_at[task.id] > HOLD_S:
-                raise ServerError("the restore was abandoned; repeat the command")
+                raise ServerError("the restore was abandoned", "repeat the command")
             await asyncio.sleep(_POLL_S)
         self._states[task.id] = TaskState(progress="archiving the latest commits")
 
@@ -123,7 +125,9 @@ class BackupTasks(ABC):
         try:
             if task.kind in _STAGING:
                 if self._restore_lock.locked():
-                    raise ServerError("a restore or an upgrade is in progress; wait for it to end")
+                    raise ServerError(
+                        "a restore or an upgrade is in progress", "wait for it to end"
+                    )
                 async with self._restore_lock:
                     work = self._restore if task.kind is TaskKind.RESTORE else self._upgrade
                     state = TaskState(result=await work(task, progress) or TaskResult())
@@ -213,7 +217,9 @@ class PromotionTasks(BackupTasks):
         try:
             while self._origin == task.origin:
                 if primary := local.primary(time.monotonic_ns()):
-                    raise ServerError(f"{primary.node} has become the primary; repeat the command")
+                    raise ServerError(
+                        f"{primary.node} has become the primary", "repeat the command"
+                    )
                 if staging.done():
                     return staging.result()
                 await asyncio.wait([staging], timeout=_POLL_S)

@@ -321,7 +321,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
         """Yield the local worker for a request to `node`, and translate the errors of its call."""
         if (worker := self._workers.get(key)) is None:
             raise RequestRefusedError(
-                "this node is neither in the group nor a voter; use another node"
+                "this node is neither in the group nor a voter", "use another node"
             )
         if node not in self.services[key].nodes:
             raise RequestRefusedError(f"{node} is not a node of group {key[0]}")

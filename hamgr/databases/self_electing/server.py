@@ -310,8 +310,8 @@ class SelfElectingServer(ABC):
             return True
         if entries := self.entries():
             raise ServerError(
-                f"{self.data} contains {entries[0].name}, but no database; correct "
-                "data_directory, or empty the directory"
+                f"{self.data} contains {entries[0].name}, but no database",
+                "correct data_directory, or empty the directory",
             )
         return False
 
@@ -325,8 +325,8 @@ class SelfElectingServer(ABC):
         if needed > (free := shutil.disk_usage(self.data).free):
             raise ServerError(
                 f"the old data is kept, so a new copy needs about {needed >> 20} MB, but "
-                f"{self.data} has {free >> 20} MB free; free some space, or put the node in "
-                "standby and empty the directory"
+                f"{self.data} has {free >> 20} MB free",
+                "free some space, or put the node in standby and empty the directory",
             )
 
     def kept_name(self) -> str:

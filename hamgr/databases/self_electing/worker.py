@@ -86,12 +86,12 @@ class SelfElectingHandler(RuntimeHandler[SelfElectingServer]):
         try:
             settings, server_type = self.load(configure)
         except ImportError as error:
-            raise ServerError(f"{error}; install hamgr with the extra of this driver") from None
+            raise ServerError(f"{error}", "install hamgr with the extra of this driver") from None
         # Under hamgr.service, root cannot read files that are private to the database's user.
         with contextlib.suppress(KeyError):
             change_user(pwd.getpwnam(settings.user))
         for _, message, remedy in prerequisites(settings):
-            raise ServerError(f"{message}; {remedy}")
+            raise ServerError(f"{message}", f"{remedy}")
         return server_type(configure, self.unit)
 
 

@@ -49,7 +49,7 @@ class AgentCatalogue:
                 self._cache[key] = parse(self._run_metadata(agent, path))
         except OSError as error:
             raise ResourceAgentUnknownError(
-                f"{name} is not installed here: {path}: {error.strerror}; {self._remedy(name)}"
+                f"{name} is not installed here: {path}: {error.strerror}", f"{self._remedy(name)}"
             ) from error
         except subprocess.TimeoutExpired as error:
             raise ResourceAgentUnknownError(

@@ -126,11 +126,11 @@ class CrashGuard:
         """Permit the promotion of a crashed instance. Raises RequestRefusedError."""
         if self.primaries(topology):
             raise RequestRefusedError(
-                "the service has a primary; use `hamgr switchover` to move it"
+                "the service has a primary", "use `hamgr switchover` to move it"
             )
         if not self.obstacle(node, topology.online):
             raise RequestRefusedError(
-                f"no crash prevents the promotion of {node}; see `hamgr status`"
+                f"no crash prevents the promotion of {node}", "see `hamgr status`"
             )
         self._set(node, DataCondition.ACCEPTED)
 

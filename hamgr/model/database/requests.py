@@ -52,6 +52,6 @@ def decode_request(text: str) -> DatabaseRequest:
         return json.decode(text, type=Task)
     except DecodeError as error:
         raise RequestRefusedError(
-            f"the agent does not know the operation {text} ({error}); if hamgr was upgraded, "
-            "restart the agent"
+            f"the agent does not know the operation {text} ({error})",
+            "if hamgr was upgraded, restart the agent",
         ) from None

@@ -16,7 +16,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.control import (
     ANOMALIES_MAX,
     AgentStatus,
@@ -167,7 +167,7 @@ class Collector:
             return
         try:
             reply = await self._source.call({"do": "configuration"})
-        except (AgentDown, AgentRefused):
+        except AgentError:
             return
         self._copied_revision = revision = local.process.config_revision
         self._writer.submit(self._copy_configuration, reply["own"]["document"])
@@ -225,7 +225,7 @@ class Collector:
         self._publish_at = time.monotonic() + _REPUBLISH_S
         try:
             await self._source.call(WebStateCommand(self._web_state))
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             self._publish_errors.update(f"{error}; alerts may be repeated")
         else:
             self._publish_errors.update("")
@@ -247,7 +247,7 @@ class Collector:
             command = {"do": "status", "peers": True}
             reply = await self._source.call(command, TIMEOUT_S + PEER_STATUS_TIMEOUT_S)
             local = agent.decode_status(reply)
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             return _without_agent(str(error)), []
         now = time.time()
         inputs = StatusInputs.from_agent(local)

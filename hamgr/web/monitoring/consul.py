@@ -47,7 +47,7 @@ class ConsulRegistrar:
                 context = ssl.create_default_context(cadata=read_credential(settings.ca_file))
             except (ssl.SSLError, TypeError):
                 raise IntegrationError(
-                    f"{settings.ca_file} holds no certificate; provide one in PEM format"
+                    f"{settings.ca_file} holds no certificate", "provide one in PEM format"
                 ) from None
             handlers.append(urllib.request.HTTPSHandler(context=context))
         self._opener = urllib.request.build_opener(*handlers)

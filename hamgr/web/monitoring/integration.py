@@ -18,8 +18,8 @@ def read_credential(path: str) -> str:
         return resolve_path(path).read_text()
     except (OSError, UnicodeError, SecretFileError) as error:
         raise IntegrationError(
-            f"cannot read {path}: {getattr(error, 'strerror', error)}; put the file in "
-            f"{WEB_DIRECTORY}, and run `systemctl restart hamgr-web`"
+            f"cannot read {path}: {getattr(error, 'strerror', error)}",
+            f"put the file in {WEB_DIRECTORY}, and run `systemctl restart hamgr-web`",
         ) from None
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentDown, AgentError, AgentRefused
 from hamgr.control import API_SOCKET, MONITOR_SOCKET, AgentStatus
 from hamgr.model.types import MILLISECOND, Duration, Instant
 
@@ -72,7 +72,7 @@ class AgentSource:
     async def _refresh(self) -> None:
         try:
             self._latest = status = agent.decode_status(await self.call({"do": "status"}))
-        except (AgentDown, AgentRefused) as error:
+        except AgentError as error:
             self._latest = AgentDown(str(error))
             self._fresh_until = time.monotonic_ns() + AGE_MAX
             return

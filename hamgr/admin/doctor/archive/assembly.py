@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from hamgr.admin.doctor.archive.part import Part, collect, decrypt
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError, AgentRefused
 from hamgr.config.keys import read_keys
 from hamgr.config.load import host_names, parse
 from hamgr.model.archive import COLLECT_S, ArchiveReply, ArchiveRequest, NodePaths
@@ -63,7 +63,7 @@ def assemble(defaults: NodePaths, hours: int) -> Archive:
         status = agent.status(run_dir)
         config = parse(agent.configuration(run_dir).own.document, placeholders=True).config
         keys = read_keys(config.cluster.key_file) if config else ()
-    except (AgentDown, AgentRefused, SecretFileError) as error:
+    except (AgentError, SecretFileError) as error:
         return Archive({host_names()[-1]: collect(defaults, hours)}, {"other nodes": str(error)})
     paths = NodePaths(status.process.config, defaults.run_dir, status.process.state_dir)
     peers = [node.name for node in status.spec.nodes if node.name != status.node]
@@ -73,7 +73,7 @@ def assemble(defaults: NodePaths, hours: int) -> Archive:
     for node, transfer in transfers.items():
         try:
             archive.parts[node] = decrypt(transfer.result(), keys)
-        except (AgentDown, AgentRefused, ValueError) as error:
+        except (AgentError, ValueError) as error:
             archive.missing[node] = str(error)
     return archive
 

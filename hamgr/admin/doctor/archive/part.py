@@ -20,7 +20,7 @@ from hamgr.adapters import encryption
 from hamgr.adapters.store import StoredConfiguration
 from hamgr.admin.doctor.archive.redaction import Redaction
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
+from hamgr.client.agent import AgentError
 from hamgr.config.keys import read_keys
 from hamgr.model.archive import NodePaths
 from hamgr.options.secrets import AGENT_CREDENTIALS, WEB_DIRECTORY
@@ -102,7 +102,7 @@ def _configurations(paths: NodePaths) -> dict[str, str]:
     texts = {}
     with suppress(FileNotFoundError):
         texts["hamgr.toml"] = Path(paths.config).read_text(errors="replace")
-    with suppress(AgentDown, AgentRefused):
+    with suppress(AgentError):
         texts["applied.toml"] = agent.configuration(Path(paths.run_dir)).own.document
     if "applied.toml" not in texts:
         with suppress(OSError, MsgspecError):

@@ -102,8 +102,8 @@ def _has_finished(session: MariadbSession) -> bool:
     if status["Slave_SQL_Running"] != b"Yes":
         cause = " ".join(status["Last_SQL_Error"].decode(errors="replace").split())
         raise ServerError(
-            "the server cannot apply the logs; choose an earlier time, and take a new backup: "
-            f"{cause[:400]}"
+            "the server cannot apply the logs",
+            f"choose an earlier time, and take a new backup: {cause[:400]}",
         )
     state: bytes = status["Slave_SQL_Running_State"] or b""
     return state.startswith(_AT_END)

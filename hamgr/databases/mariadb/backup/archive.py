@@ -71,10 +71,10 @@ class LogArchive:
         self._configure = configure
         self.data = Path(self.settings.data_directory)
         if (table := self.settings.backup) is None:
-            raise ServerError("the service has no `backup` table; add one to the configuration")
+            raise ServerError("the service has no `backup` table", "add one to the configuration")
         for key, path in table.secret_files.items():
             if key not in configure.secrets:
-                raise ServerError(f"cannot read {path} (backup.{key}); see `hamgr doctor`")
+                raise ServerError(f"cannot read {path} (backup.{key})", "see `hamgr doctor`")
         name = f"mariadb/{table.stanza_name(configure.cluster, configure.name)}"
         self.table = table
         self.restic = restic.Restic(table, configure.secrets, name, self.data / WORK / "cache")
@@ -149,7 +149,7 @@ class LogArchive:
         with closing(MariadbSession(self.settings)) as session:
             if not session.query("SELECT 1 WHERE @@log_bin_basename LIKE %s", f"%/{BINARY_LOG}"):
                 raise ServerError(
-                    "archiving needs a restart; run `hamgr group restart GROUP --database`"
+                    "archiving needs a restart", "run `hamgr group restart GROUP --database`"
                 )
 
     @asynccontextmanager
@@ -193,7 +193,7 @@ class LogArchive:
             )
             await self.query(_MARKER, entry.end, entry.end)
             if (end := await run_blocking(lambda: binlog.locate(self.data, entry.end))) is None:
-                raise ServerError("cannot read the binary log; remove the option encrypt_binlog")
+                raise ServerError("cannot read the binary log", "remove the option encrypt_binlog")
             if start := await run_blocking(lambda: self._start(catalog, history, end)):
                 with scratch(self.settings, "logs") as directory:
                     size = await run_blocking(lambda: binlog.collect(start[1], end.file, directory))

@@ -84,7 +84,7 @@ async def back_up(archive: LogArchive, arguments: Sequence[str], progress: Progr
     except ResticError as error:
         remedy = "set another backup.stanza, because new backups would share the damaged data"
         raise ServerError(
-            f"the repository fails its check; if that lasts, {remedy}: {error}"
+            "the repository fails its check", f"if that lasts, {remedy}: {error}"
         ) from None
     return job.with_shrinkage(result, shrinkage, progress)
 
@@ -120,14 +120,14 @@ async def _store_backup(
     start = backup_position(directory, archive.data)
     end = binlog.locate(archive.data, entry.end)
     if end is None:
-        raise ServerError("the server has restarted during the backup; repeat it")
+        raise ServerError("the server has restarted during the backup", "repeat it")
     (directory / LOGS).mkdir()
     binlog.collect(start.file, end.file, directory / LOGS)
     await run("--prepare")
     copied = DataDirectory(directory / DATA)
     original = DataDirectory(archive.data)
     if omitted := copied.incomplete_tables() - original.incomplete_tables():
-        raise ServerError(f"{_PROGRAM} has omitted the table {min(omitted)}; repeat the backup")
+        raise ServerError(f"{_PROGRAM} has omitted the table {min(omitted)}", "repeat the backup")
     progress("storing the backup")
     size = await run_blocking(lambda: sum(each.stat().st_size for each in directory.rglob("*")))
     encoded = json.encode(content).decode() if content else ""
@@ -194,7 +194,7 @@ async def drill(archive: LogArchive, progress: Progress) -> str:
 
     def examine(restored: MariadbSession) -> None:
         if restored.query(_BEATS) < committed:
-            raise ServerError("the restored database lacks a new commit; take a new backup")
+            raise ServerError("the restored database lacks a new commit", "take a new backup")
 
     with scratch(archive.settings, "drill") as directory:
         await LogRecovery(archive, chain, target).run(directory, progress, examine)
@@ -206,7 +206,7 @@ async def main(directory: str, command: str, *arguments: str) -> int:
 
     async def work(progress: Progress) -> str:
         if not await job.wait(Path(directory, SERVICE_FILE).exists):
-            raise ServerError("the primary does not archive its logs; see `hamgr status`")
+            raise ServerError("the primary does not archive its logs", "see `hamgr status`")
         archive = LogArchive.load(Path(directory))
         if command == "drill":
             return await drill(archive, progress)

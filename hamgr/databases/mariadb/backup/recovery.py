@@ -54,7 +54,8 @@ def require_space(directory: Path, size: int) -> None:
     if needed > (free := shutil.disk_usage(directory).free):
         raise ServerError(
             f"a copy of the database needs about {needed >> 20} MB, but {directory} has "
-            f"{free >> 20} MB free; free some space"
+            f"{free >> 20} MB free",
+            "free some space",
         )
 
 
@@ -65,7 +66,7 @@ def backup_position(directory: Path, logs: Path) -> binlog.LogPosition:
     ):  # The prefix depends on the version.
         name, offset, *_ = file.read_text().split()
         return binlog.LogPosition(logs / Path(name).name, int(offset))
-    raise ServerError("the backup has no position in the binary log; take a new backup")
+    raise ServerError("the backup has no position in the binary log", "take a new backup")
 
 
 class PrivateServer:
@@ -181,7 +182,9 @@ class LogRecovery:
             )
             end = binlog.locate(logs, entry.end)
             if not (start and end and start.file == binlog.files(logs)[0]):
-                raise ServerError(f"snapshot {entry.id[:8]} is incomplete; choose an earlier time")
+                raise ServerError(
+                    f"snapshot {entry.id[:8]} is incomplete", "choose an earlier time"
+                )
             files = binlog.truncate(logs, end)
             stop = None if self._target is None else binlog.first_since(start, files, self._target)
             return start.offset, binlog.truncate(logs, stop) if stop else files, bool(stop)

@@ -226,7 +226,7 @@ class MariadbBackups(BackupTasks):
     ) -> TaskResult:
         directory = await run_blocking(Path(task.directory).resolve)
         if directory.is_relative_to(archive.data.resolve()):
-            raise ServerError(f"{directory} belongs to the database; choose another directory")
+            raise ServerError(f"{directory} belongs to the database", "choose another directory")
         claim_directory(directory, archive.settings.user)
         try:
             server = await LogRecovery(archive, chain, _target(task)).run(directory, progress)
@@ -320,8 +320,8 @@ class MariadbBackups(BackupTasks):
             server.staged = None
         if not is_installed:
             raise ServerError(
-                "the cluster has not restarted from this member, so the data was not replaced; see "
-                "`hamgr database status`, and repeat the command"
+                "the cluster has not restarted from this member, so the data was not replaced",
+                "see `hamgr database status`, and repeat the command",
             )
         self._transactions = transactions.union((self._transactions, staged.transactions))
         self._installing = ""
@@ -338,7 +338,8 @@ def _target(task: Task) -> int | None:
     if task.target is not None and task.target % 1:
         at = int(task.target)
         raise ServerError(
-            f"MariaDB's logs have whole seconds; choose {format_time(at)} or {format_time(at + 1)}"
+            "MariaDB's logs have whole seconds",
+            f"choose {format_time(at)} or {format_time(at + 1)}",
         )
     return None if task.target is None else int(task.target)
 
@@ -347,7 +348,8 @@ def _choose(catalog: SnapshotCatalog, task: Task, ancestry: Ancestry | None) -> 
     chain = catalog.choose(_target(task), task.backup)
     if task.target is None and ancestry and chain[-1].history in ancestry.ancestors:
         raise ServerError(
-            "the repository has no commit since the last restore; wait for the next backup, or "
-            f"for the replaced data give a time up to {format_time(chain[-1].time)}"
+            "the repository has no commit since the last restore",
+            "wait for the next backup, or "
+            f"for the replaced data give a time up to {format_time(chain[-1].time)}",
         )
     return chain

@@ -13,6 +13,6 @@ async def check_access(files: ServerFiles, monitor: BackupMonitor) -> None:
         return  # The primary has yet to create the stanza, and reports that itself.
     settings = repository.settings
     if await repository.read_stanza() is None:
-        raise ServerError(f"it finds no backups in {settings.repository}; mount the repository")
+        raise ServerError(f"it finds no backups in {settings.repository}", "mount the repository")
     if not settings.url.scheme:
         await require_writable(f"{settings.url.path}/archive/{repository.stanza}")

@@ -169,8 +169,8 @@ class Catalog:
         """Return the catalog of a stanza that must exist."""
         if (stanza := await repository.read_stanza()) is None:
             raise ServerError(
-                f"{repository.settings.repository} has no backups of {repository.stanza}; check "
-                "backup.repository and backup.stanza"
+                f"{repository.settings.repository} has no backups of {repository.stanza}",
+                "check backup.repository and backup.stanza",
             )
         catalog = cls(repository, stanza, programs)
         await catalog.refresh()
@@ -304,8 +304,8 @@ class Catalog:
         stray = None if label else await self.stray()
         if stray and (target is None or chain.lineage == stray):
             raise ServerError(
-                f"{await self.describe_fork(stray)}; {ignore_advice(stray)}; to restore its data "
-                "instead, name a backup with --backup"
+                f"{await self.describe_fork(stray)}",
+                f"{ignore_advice(stray)}; to restore its data instead, name a backup with --backup",
             )
         if target is not None:
             return chain
@@ -320,12 +320,14 @@ class Catalog:
             ]
             if not continued:
                 raise ServerError(
-                    "the repository has no commit since the last restore; wait for the next "
-                    f"backup, or for the replaced data {remedy}"
+                    "the repository has no commit since the last restore",
+                    f"wait for the next backup, or for the replaced data {remedy}",
                 )
             chain = _choose(continued, None, label)
         if chain.last_commit and chain.last_commit.time > chain.limit:
-            raise ServerError(f"a tablespace is newer than the last backup; take one, or {remedy}")
+            raise ServerError(
+                "a tablespace is newer than the last backup", f"take one, or {remedy}"
+            )
         return chain
 
     async def chains(self, state: ArchiveState, along: Lineage | None = None) -> list[Chain]:
@@ -352,7 +354,7 @@ class Catalog:
                 file = Path(directory, name)
                 program = self.programs / "pg_waldump"
                 if not await self.repository.fetch(self.stanza, self.segments[name], file):
-                    raise ServerError(f"the WAL file {name} is damaged; choose an earlier time")
+                    raise ServerError(f"the WAL file {name} is damaged", "choose an earlier time")
                 line = await execute("sh", "-c", _LAST_END, program, *limit, file)
             if match := _COMMIT.search(line):
                 return max(start, parse_lsn(match[1]) + 1)

@@ -69,7 +69,9 @@ async def read_counts(repository: Repository) -> list[DatedCount]:
     try:
         return json.decode(text or "[]", type=list[DatedCount])
     except DecodeError:
-        raise ServerError(f"{_path(repository)} in the repository is damaged; delete it") from None
+        raise ServerError(
+            f"{_path(repository)} in the repository is damaged", "delete it"
+        ) from None
 
 
 async def write_counts(repository: Repository, counts: Sequence[DatedCount]) -> None:
@@ -106,4 +108,4 @@ async def discard_future(repository: Repository, backups: Sequence[BackupInfo], 
         for label in reversed(labels):
             await execute(*repository.command, "expire", f"--set={label}", timeout_s=None)
     except ProgramError as error:
-        raise ServerError(f"cannot delete a backup; set another backup.stanza: {error}") from None
+        raise ServerError("cannot delete a backup", f"set another backup.stanza: {error}") from None

@@ -61,8 +61,8 @@ async def request_backup(
             if answered != name:
                 if time.monotonic() - began > START_S:
                     raise ServerError(
-                        f"{backup.url.hostname} has not begun the backup; check "
-                        "hamgr-backup-host.service there"
+                        f"{backup.url.hostname} has not begun the backup",
+                        "check hamgr-backup-host.service there",
                     )
             elif status == "0":
                 return

@@ -55,7 +55,7 @@ async def back_up(
         job.require_request(arguments)
         await repository.create_stanza()
     if not await job.wait((files.directory / PERMIT_FILE).exists):
-        raise ServerError("the primary does not archive its WAL; see `hamgr status`")
+        raise ServerError("the primary does not archive its WAL", "see `hamgr status`")
     if stanza and DISCARD_FUTURE in arguments:
         await expiry.discard_future(repository, stanza.backup, time.time())
         stanza = await repository.read_stanza()
@@ -90,7 +90,7 @@ def _require_later(backups: Sequence[BackupInfo], now: float) -> None:
     latest = max((each.timestamp.start for each in backups), default=0)
     if retention.is_future(latest, now):
         raise ServerError(
-            f"a backup has the future time {format_time(latest)}; {expiry.CLOCK_REMEDY}"
+            f"a backup has the future time {format_time(latest)}", f"{expiry.CLOCK_REMEDY}"
         )
 
 
@@ -147,7 +147,7 @@ async def _store_backup(
         )
     stanza = await repository.read_stanza()
     if stanza is None or not stanza.backup:
-        raise ServerError("the repository has lost the new backup; check its storage")
+        raise ServerError("the repository has lost the new backup", "check its storage")
     return stanza.backup[-1].label
 
 
@@ -175,12 +175,12 @@ async def drill(files: ServerFiles, state: ArchiveState, progress: Progress) -> 
         target = math.ceil(time.time())
         await asyncio.sleep(target - time.time() + 0.01)
         if not await archive_commit(session, layout.data / WAL, ARCHIVE_WAIT_S):
-            raise ServerError("a new commit does not reach the repository; see `hamgr status`")
+            raise ServerError("a new commit does not reach the repository", "see `hamgr status`")
 
     async def examine(restored: PostgresqlSession) -> None:
         rows = await restored.query("SELECT pg_xact_status(%s::xid8)", [transaction], 60)
         if rows != [("committed",)]:
-            raise ServerError("the restored database lacks a new commit; take a full backup")
+            raise ServerError("the restored database lacks a new commit", "take a full backup")
 
     catalog = await Catalog.read(files.repository(), layout.bin)
     chain = await catalog.choose(state, target)

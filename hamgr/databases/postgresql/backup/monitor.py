@@ -138,7 +138,7 @@ class BackupMonitor(ArchiveMonitor):
         self._state.merge({f"{keys.REPOSITORY}:{repository.settings.checksum}": 1})
         if await session.query("SHOW archive_mode") != [("on",)]:
             raise ServerError(
-                "archiving needs a restart; run `hamgr group restart GROUP --database`"
+                "archiving needs a restart", "run `hamgr group restart GROUP --database`"
             )
         permit = f"{repository.settings.checksum}\n".encode()
         write_file(files.directory / PERMIT_FILE, permit, durable=False)

@@ -102,7 +102,7 @@ class BackupRecovery:
         """Return the location that each "pg_tblspc/OID" had. Check the major version as well."""
         version = self.catalog.stanza.db[-1].version
         if f" {version}." not in await run(self.catalog.programs / "postgres", "--version"):
-            raise ServerError(f"the backups need PostgreSQL {version}; install that version")
+            raise ServerError(f"the backups need PostgreSQL {version}", "install that version")
         stanza = await self.catalog.repository.read_stanza(self.chain.backup.label)
         found = (
             each for backup in (stanza.backup if stanza else ()) for each in backup.tablespace or ()
@@ -159,7 +159,7 @@ class BackupRecovery:
             stop = {"recovery_target_lsn": format_lsn(offset), "recovery_target_inclusive": "off"}
             if (await recover(stop)).last_transaction != first.last_transaction:
                 raise ServerError(
-                    "the recovery cannot stop before DROP DATABASE; choose an earlier time"
+                    "the recovery cannot stop before DROP DATABASE", "choose an earlier time"
                 )
 
         await keeping_free(reserve, (data, *links.values()), work())
@@ -297,8 +297,8 @@ class BackupRecovery:
         if await self.catalog.has_earlier_commit(self.chain, stop):
             raise ServerError(
                 f"the recovery stopped too early, at a commit dated {format_time(int(stop.time))} "
-                "by a clock that was then set back; choose `latest`, or a time before the clock "
-                "was wrong or after the next backup"
+                "by a clock that was then set back",
+                "choose `latest`, or a time before the clock was wrong or after the next backup",
             )
 
     @asynccontextmanager

@@ -162,7 +162,7 @@ class PostgresBackups:
             catalog.timelines
         )
         if lineage == local or (catalog.owners.get(lineage.key) and not may_overrule):
-            raise ServerError(f"timeline {number} is the database's own; see `hamgr status`")
+            raise ServerError(f"timeline {number} is the database's own", "see `hamgr status`")
         await catalog.record_owner(lineage, is_own=False)
 
     async def _archive_latest(self) -> None:
@@ -194,8 +194,8 @@ class PostgresBackups:
         if not (catalog.programs / "postgres").exists():
             version = catalog.stanza.db[-1].version
             raise ServerError(
-                f"the backups of that time need PostgreSQL {version}; install postgresql-{version} "
-                "on all nodes, or choose a time after the upgrade"
+                f"the backups of that time need PostgreSQL {version}",
+                f"install postgresql-{version} on all nodes, or choose a time after the upgrade",
             )
         restored = await run_blocking(self._last_restore)
         chain = await catalog.choose(self._state, task.target, task.backup, restored)
@@ -258,10 +258,10 @@ class PostgresBackups:
         directory = await run_blocking(Path(task.directory).resolve)
         user = files.settings.user
         if task.port == files.settings.port:
-            raise ServerError(f"the database itself uses port {task.port}; choose another")
+            raise ServerError(f"the database itself uses port {task.port}", "choose another")
         used = (layout.data, *volumes.linked(layout.data).values())
         if any(map(directory.is_relative_to, used)) or str(directory).startswith(f"{layout.data}."):
-            raise ServerError(f"{directory} belongs to the database; choose another directory")
+            raise ServerError(f"{directory} belongs to the database", "choose another directory")
         recovery = await self._prepare(task)
         claim_directory(directory, user)
         try:

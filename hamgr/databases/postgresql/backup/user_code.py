@@ -41,8 +41,8 @@ async def block(session: PostgresqlSession) -> None:
     """Make each call of an ordinary role's function fail, in a copy of the session's database."""
     for database, domain in await session.query(_UNSAFE_DOMAINS, timeout_s=None):
         raise ServerError(
-            f"pg_upgrade could run the check of the domain {domain} in {database} as the "
-            f"superuser; {_REMEDY}"
+            f"pg_upgrade could run the check of the domain {domain} in {database} as the superuser",
+            f"{_REMEDY}",
         )
     await session.query(_BLOCK, timeout_s=None)
 

@@ -220,7 +220,7 @@ class Repository:
             if not url.scheme:
                 await execute("test", "-d", url.path)
         except ProgramError:
-            raise ServerError(f"the repository {url.path} does not exist; mount it") from None
+            raise ServerError(f"the repository {url.path} does not exist", "mount it") from None
         await execute(*self.command, "stanza-create")
 
     async def save_archive_info(self) -> None:

@@ -88,7 +88,7 @@ def receivers(settings: AlertSettings, slowness: float = 1.0) -> list[Receiver]:
     if settings.urls_file:
         if find_spec("apprise") is None:
             raise IntegrationError(
-                "apprise is not installed; install hamgr with the extra [alerts]"
+                "apprise is not installed", "install hamgr with the extra [alerts]"
             )
         lines = read_credential(settings.urls_file).splitlines()
         for number, url in enumerate(map(str.strip, lines), 1):
@@ -100,7 +100,7 @@ def receivers(settings: AlertSettings, slowness: float = 1.0) -> list[Receiver]:
                 )
         if not found:
             raise IntegrationError(
-                f"{settings.urls_file} has no URL; add one, and run `systemctl restart hamgr-web`"
+                f"{settings.urls_file} has no URL", "add one, and run `systemctl restart hamgr-web`"
             )
     return found
 
