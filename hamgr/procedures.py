@@ -6,6 +6,9 @@ Usage: python -m hamgr.procedures RUN_DIRECTORY OPERATION_ID
 import sys
 from pathlib import Path
 
+from hamgr.app.adopt import AdoptApp
+from hamgr.app.install import InstallApp
+from hamgr.app.recover import RecoverApp
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
@@ -37,6 +40,9 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     DrillCleanup,
     StopApp,
     RestartApp,
+    InstallApp,
+    AdoptApp,
+    RecoverApp,
     RestoreApp,
     UpgradeApp,
     DowngradeApp,

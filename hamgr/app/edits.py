@@ -6,10 +6,15 @@ from typing import Any
 import tomlkit
 from msgspec.structs import replace
 
+from hamgr.config.apps.table import RUNNING
+from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.config.apps.stored import with_stored, without_stored
 from hamgr.config.apps.table import StoredRelease
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
+
+ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
+"""Where the nodes keep the receivers that `--alerts` has given."""
 
 
 def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
@@ -30,6 +35,23 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
                 target[outer]["product"] = present  # Only `database` has a short form.
         target[outer][inner] = value
     return tomlkit.dumps(tree)
+
+
+def with_stage(text: str, name: str, stage: str) -> str:
+    """Return a valid configuration in which an application's installation has this stage."""
+    config = _parsed(text)
+    state = replace(config.stored.app[name], stage=stage)
+    if stage == RUNNING:
+        state = replace(state, profile=config.app[name].profile)
+    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
+
+
+def with_alerts(text: str) -> str:
+    """Return a valid configuration that sends alerts to ALERTS_FILE, unless it names a file."""
+    config = _parsed(text)
+    if config.alerts.urls_file:
+        return text
+    return with_stored(with_keys(text, ("alerts",), {"urls_file": ALERTS_FILE}), config.stored)
 
 
 def with_release(text: str, name: str, number: str, release: StoredRelease) -> str:

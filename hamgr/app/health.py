@@ -2,6 +2,9 @@
 
 import http.client
 
+from hamgr.config.apps.application import bracketed
+from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.model.types import NodeName
 from hamgr.config.apps.application import Application
 from hamgr.drivers.checks.probes import ProbeError, probe_http
 from hamgr.drivers.checks.settings import Probe
@@ -25,3 +28,10 @@ def check_health(app: Application, origin: str) -> str:
     except (ProbeError, OSError, http.client.HTTPException) as error:
         return str(error) or repr(error)
     return ""
+
+
+def check_server(app: Application, node: NodeName) -> str:
+    """Send that request straight to a node's main server. Return its error, or ""."""
+    address = bracketed(str(app.nodes[node][0]))
+    error = check_health(app, f"http://{address}:{app.ports[MAIN_SERVER]}")
+    return f"{node} fails the health check: {error}" if error else ""

@@ -1,54 +1,220 @@
-"""The restore of an application's database and files to one time.
+"""`hamgr app restore`: returns the database and the files to one time.
 
 Both are first restored beside the present data, while users are served. The application then stays
-stopped from before the first is replaced until the second has been (rule 34.6).
+stopped until both have been replaced (rule 34.6). The files go first, because they can be put back
+if the database cannot be replaced. Replacing the database is the commit.
 """
 
-import secrets
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 
-from msgspec import json
+from msgspec import Struct
 
-from hamgr.admin import backups
-from hamgr.admin.operations.execution import (
-    OperationAttempt,
-    OperationCancelledError,
-    OperationError,
-)
-from hamgr.admin.operations.groups import check_stop
-from hamgr.admin.operations.procedure import Procedure, cluster_of, require_no_trial, started_group
+from hamgr.admin.operations.execution import OperationCancelledError, OperationError
 from hamgr.admin.operations.restore import RestoreDatabase
-from hamgr.app.cluster.downtime import Downtime, find_application, run_job
-from hamgr.client import jobs
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import DatabaseClient, DatabaseError
-from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB
-from hamgr.model.types import GroupName, NodeName
+from hamgr.app import tasks
+from hamgr.app.cluster import checks
+from hamgr.app.steps import AppProcedure, Step, StepList
+from hamgr.model.database.state import Ballot
+from hamgr.model.records import StopOrder
 from hamgr.options.times import format_time
-from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 
-PLANNED_S = 600.0
-"""Users wait for a stop, a promotion, one replica's copy of the database, and a start."""
-ATTEMPTS = 3
-ARCHIVE_S = 180.0
-_REPLACING = "replacing"
-"""Has a result from the moment at which the data may have changed."""
-_UNFINISHED = "unfinished"
-"""Its result is another command that may have replaced the database, and not the files."""
+
+class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
+    """The steps of a restore. An upgrade's way back and a site recovery use them too."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        downtime = self.cluster.downtime
+        yield Step("checking the application", self.note_stop_order)
+        yield Step("restoring beside the present data", self.stage, undo=[self.discard])
+        yield Step("showing the maintenance page", self.stop, undo=[self.resume])
+        yield Step("replacing the files", self.replace_files_early, undo=[self.return_files])
+        yield Step("replacing the database", self.replace_database, commit=self.is_replaced)
+        yield Step("verifying the files", self.replace_files)
+        yield Step("starting the application", downtime.end)
+        yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
+
+    def note_stop_order(self) -> None:
+        """Record whether the application is stopped already, and why."""
+        order = self.cluster.downtime.order()
+        self.state.former_order = order
+        if order and order.until not in ("", self.request.command):
+            self.state.follows_unfinished = True
+
+    def await_target(self) -> None:
+        """Wait until a target of a moment ago is in the database's archive."""
+        self.cluster.database.await_archive(self.request.target)
+
+    def stage(self) -> None:
+        """Restore the database and the files, both at once, beside the data that is in use."""
+        self._on_primary(self._stage)
+
+    def _stage(self, member: RestoreDatabase) -> None:
+        request = self.request
+        database = self.cluster.database
+        # Without a primary, no node runs tasks. `replace_files` then stages the files later, which
+        # delays nobody, because such an application serves no users anyway.
+        if database.has_primary():
+            meanwhile = partial(database.keep_staging, member)
+            if not request.database_only:
+                self.cluster.nodes.call(tasks.StageFiles(self._files), meanwhile)
+            elif not request.accepts_version:
+                self.cluster.nodes.call(tasks.CompareVersion(request.target), meanwhile)
+        database.stage(member)
+
+    def discard(self) -> None:
+        """Remove what `stage` has restored."""
+        if self.state.member:
+            self.cluster.database.cancel(self.state.member)
+        if self.cluster.database.has_primary():
+            # Ignore a failure to remove the staged files: the next restore removes them too.
+            with suppress(OperationError):
+                self.cluster.nodes.call(tasks.DiscardStagedFiles())
+
+    def stop(self) -> None:
+        """Stop the application. If the restore stays unfinished, it cannot simply be started."""
+        self.cluster.downtime.begin(self.request.command)
+
+    def resume(self) -> None:
+        """Start the application again, unless it was stopped before this operation."""
+        self.cluster.downtime.abandon(self.state.former_order)
+
+    def replace_files_early(self) -> None:
+        """Replace the files before the database, if there is a primary to run that task."""
+        if self.cluster.database.has_primary():
+            self.replace_files()
+
+    def replace_files(self) -> None:
+        """Put the restored files into place, unless that has been done, and keep the others."""
+        if self.request.database_only or self.state.file_notes is not None:
+            return
+        self.state.may_have_new_files = True
+        self.save()
+        self.state.file_notes = self.cluster.nodes.call(tasks.ReplaceFiles(self._files))
+
+    def return_files(self) -> None:
+        """Put the replaced files back."""
+        if self.state.may_have_new_files:
+            self.cluster.nodes.call(tasks.ReturnFiles(self._files))
+
+    def replace_database(self) -> None:
+        """Promote the restored database, and wait until a replica has copied it."""
+        self._on_primary(self._replace_database)
+
+    def _replace_database(self, member: RestoreDatabase) -> None:
+        self.state.replica_warning = self.cluster.database.install(member)
+        self.cluster.nodes.call(tasks.SetPassword())
+        # Check again, because a failover can promote the former data until the restored data has
+        # its first commit (rule R14). Setting the password was one, so this answer is final.
+        self.cluster.database.require_replaced(member)
+
+    def is_replaced(self) -> bool:
+        """End the member's work, and return whether it has replaced the database's data."""
+        member = self.state.member
+        if member is None:
+            return False
+        origin = self.cluster.database.cancel(member)
+        if origin is None:
+            raise OperationError(f"{member.node} does not say whether it has replaced its data")
+        return origin != self.state.former_origin
+
+    def _on_primary(self, action: Callable[[RestoreDatabase], None]) -> None:
+        """Run an action with the primary, and again with the next one after a failover."""
+        while True:
+            member = self._member()
+            try:
+                action(member)
+                return
+            except OperationCancelledError:
+                raise
+            except OperationError:
+                self.state.has_member_failed = True
+                is_same = self.cluster.database.acting_node() == member.node
+                if is_same or self.state.failovers >= FAILOVERS_MAX:
+                    raise
+                self.state.failovers += 1
+
+    def _member(self) -> RestoreDatabase:
+        """Return the order for the member that restores, or a new one if that has failed."""
+        state = self.state
+        database = self.cluster.database
+        member = state.member
+        if member and not state.has_member_failed:
+            return member
+        # Keep a failed order that has replaced the data, or the database would be restored twice.
+        if member is None or not database.has_taken_effect(member):
+            request = self.request
+            member = database.choose(
+                request.target, request.backup, is_old_site_down=request.is_old_site_down
+            )
+        if state.member is None:
+            state.former_origin = member.origin
+        state.member = member
+        state.has_member_failed = False
+        self.save()
+        return member
+
+    @property
+    def _files(self) -> tasks.FileSelection:
+        return tasks.FileSelection(
+            label=self.cluster.label,
+            target=self.request.target,
+            accepts_version=self.request.accepts_version,
+            needs_later_backup=self.state.follows_unfinished,
+            snapshot=self.request.snapshot,
+        )
+
+    def after_success(self) -> str:
+        """Name the time of the data, and where the replaced files are."""
+        target = self.request.target
+        point = "the last archived commit" if target is None else format_time(target)
+        notes = f"; {self.state.file_notes}" if self.state.file_notes else ""
+        return f"{self.request.app} is at {point}{notes}{self.state.replica_warning}"
+
+    def after_undo(self) -> str:
+        """Say that nothing is lost."""
+        return "the data has not changed"
+
+    def if_unfinished(self) -> str:
+        """Say why the application may be stopped."""
+        return (
+            f"{self.request.app} stays stopped while its database and files may be of different "
+            "times; see `hamgr status`, and repeat the command if it says so"
+        )
 
 
-class RestoreApp(Procedure, frozen=True):
-    """Restores an application. Further replicas and the next backup follow by themselves.
+FAILOVERS_MAX = 2
+"""A restore that crashes its server would otherwise go from member to member without an end."""
 
-    Another procedure can call `prepare`, and then `replace` during its own `Downtime`.
-    """
+
+class RestoreState(Struct, forbid_unknown_fields=True):
+    """The checkpoint of a restore."""
+
+    former_order: StopOrder | None = None
+    """The order by which the application was stopped before the restore."""
+    follows_unfinished: bool = False
+    """Another command has left a database and files that may not match."""
+    member: RestoreDatabase | None = None
+    """The order for the database's member that restores."""
+    has_member_failed: bool = False
+    failovers: int = 0
+    former_origin: Ballot | None = None
+    """Identifies the database's data before the restore. Each restore gives it a new origin."""
+    may_have_new_files: bool = False
+    file_notes: str | None = None
+    """The result of `ReplaceFiles`, or None until that has finished."""
+    replica_warning: str = ""
+
+
+class RestoreApp(AppProcedure, frozen=True):
+    """Restores an application. Further replicas and the next backup follow by themselves."""
 
     name = "app restore"
-    app: str
+    step_list = RestoreSteps
+    state_type = RestoreState
     target: float | None = None
     """A Unix time, or None for the last archived commit."""
     accepts_version: bool = False
@@ -60,180 +226,12 @@ class RestoreApp(Procedure, frozen=True):
     snapshot: str = ""
     """A backup of the files since which no user has been served. Files that equal it are kept."""
 
+    @property
+    def command(self) -> str:
+        """The command that repeats this restore, without the word `hamgr`."""
+        return f"{self.name} --to {'latest' if self.target is None else format_time(self.target)}"
+
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, and its database started."""
-        group, _ = self.database(inputs)
-        groups = find_application(inputs, self.app).groups
-        check_stop(inputs, [name for name in groups if cluster_of(inputs).group(name)])
-        started_group(inputs, group)
-        started_group(inputs, f"{self.app}-data")
-        require_no_trial(inputs)
+        checks.require_restorable(inputs, self.app)
         return ""
-
-    def run(self, run: OperationAttempt) -> str:
-        """Restore the application, and wait until users are served."""
-        downtime = Downtime(run, self.app)
-        command = (
-            f"{self.name} --to {'latest' if self.target is None else format_time(self.target)}"
-        )
-
-        def other_command() -> str:
-            order = run.inputs().group_plan(f"{self.app}-app").stop
-            return order.until if order and order.until != command else ""
-
-        run.remember(_UNFINISHED, other_command)
-        self.prepare(run)
-        downtime.begin(command, PLANNED_S)
-        result = self.replace(run)
-        downtime.end()
-        # Back up the files at once. Until then, another restore would mix the files from before and
-        # after this one.
-        with suppress(AgentDown, AgentRefused):
-            jobs.start(run.run_dir, f"{self.app}-backup", FILES_JOB, ("allow-empty",))
-        return result
-
-    def undo(self, run: OperationAttempt) -> str:
-        """Return to the former state if the data is unchanged. Otherwise nothing is started."""
-        if run.result("replaced") is not None:
-            return "the data has been restored; see `hamgr status`"
-        if not self.discard(run):
-            return (
-                f"{self.app} stays stopped, because its database and files may be of different "
-                "times; repeat the command"
-            )
-        Downtime(run, self.app).abandon()
-        return "the data has not changed"
-
-    def await_target(self, run: OperationAttempt) -> None:
-        """Run a step that waits until the target can be restored, as after a failover."""
-
-        def obstacle(inputs: StatusInputs) -> str:
-            if not (node := self._holder(run)):
-                return "the database has no primary"
-            place = (*self.database(inputs), node, secrets.token_hex(8))
-            try:
-                return RestoreDatabase(*place, self.target).check_target(run)
-            except OperationError as error:
-                return str(error)
-
-        run.step("archiving the latest commits", lambda: run.poll(obstacle, ARCHIVE_S))
-
-    def prepare(self, run: OperationAttempt) -> None:
-        """Run the steps that restore the data beside the present one, which stays in use."""
-
-        def stage(database: RestoreDatabase) -> None:
-            # Stage the files in advance to shorten the downtime. Skip that without a primary: no
-            # node could run the job, and users are not being served anyway.
-            if run.remember("job", lambda: self._holder(run)):
-                action = "compare" if self.database_only else "stage"
-                parts = "the database" if self.database_only else "the database and the files"
-                run.step(
-                    f"restoring {parts} beside the present data",
-                    lambda: self._job(run, action, partial(database.keep_staging, run)),
-                )
-            database.stage(run)
-
-        self._attempt(run, stage)
-
-    def replace(self, run: OperationAttempt) -> str:
-        """Run the steps that replace the data of a stopped application. Describe the result."""
-        run.remember(_REPLACING, lambda: "")
-        notes = alone = ""
-
-        def install(database: RestoreDatabase) -> None:
-            nonlocal notes, alone
-            alone = database.install(run)
-            action = "log-in" if self.database_only else "replace"
-            text = "setting the password" if self.database_only else "replacing the files"
-            notes = run.step(text, lambda: self._job(run, action))
-            # Check again that the restored data is in use. This answer is final: the job has
-            # committed, so the former data can no longer be promoted (rule R14).
-            run.remember("confirmed", lambda: database.require_replaced(run))
-
-        self._attempt(run, install)
-        run.remember("replaced", lambda: "")
-        point = "the last archived commit" if self.target is None else format_time(self.target)
-        return "; ".join(filter(None, (f"{self.app} is at {point}", notes))) + alone
-
-    def discard(self, run: OperationAttempt) -> bool:
-        """Run the steps that remove what `prepare` has left. Return whether nothing has changed."""
-
-        def cancel() -> str:
-            results = [run.result(f"member {number}") for number in range(ATTEMPTS)]
-            if not (members := [json.decode(r, type=RestoreDatabase) for r in results if r]):
-                return "unchanged"
-            origin = members[-1].cancel(run)
-            if run.result(_REPLACING) is not None and origin != members[0].origin:
-                return ""
-            if self._holder(run):
-                # Ignore a failure to remove the staged files: the next restore removes them too.
-                with suppress(OperationError):
-                    self._job(run, "discard")
-            return "unchanged"
-
-        return bool(run.remember("discarded", cancel))
-
-    def database(self, inputs: StatusInputs) -> tuple[GroupName, str]:
-        """Return the group and the service of the database. Raises OperationError."""
-        name = find_application(inputs, self.app).parts["database"][0]
-        for group, service in inputs.expected.backups:
-            if group == name:
-                return group, service
-        raise OperationError(f"{self.app} has no backups; see `hamgr app configure --backup`")
-
-    def _attempt(self, run: OperationAttempt, steps: Callable[[RestoreDatabase], None]) -> None:
-        """Run steps with the primary, and again with the next one if the database fails over."""
-        for number in range(ATTEMPTS):
-            if run.result(f"failure {number}") is not None:
-                continue
-            text = run.remember(f"member {number}", lambda: self._choose(run))
-            database = json.decode(text, type=RestoreDatabase)
-            try:
-                with run.part(f"again on {database.node} ({number})" if number else ""):
-                    steps(database)
-                return
-            except OperationCancelledError:
-                raise
-            except OperationError:
-                if number + 1 == ATTEMPTS or self._member(run) == database.node:
-                    raise
-                run.remember(f"failure {number}", lambda: "")
-
-    def _choose(self, run: OperationAttempt) -> str:
-        place = (*self.database(run.inputs()), self._member(run), secrets.token_hex(8))
-        origin = RestoreDatabase(*place).present_origin(run)
-        chosen = RestoreDatabase(
-            *place,
-            target=self.target,
-            origin=origin,
-            is_old_site_down=self.is_old_site_down,
-            backup=self.backup,
-        )
-        return json.encode(chosen).decode()
-
-    def _member(self, run: OperationAttempt) -> NodeName:
-        try:
-            return backups.acting_member(DatabaseClient(run.run_dir, *self.database(run.inputs())))
-        except (DatabaseError, AgentDown, AgentRefused) as error:
-            raise OperationError(str(error)) from None
-
-    def _holder(self, run: OperationAttempt) -> str:
-        inputs = run.inputs()
-        group, _ = self.database(inputs)
-        rows = build_status(inputs).groups
-        return "".join(node for row in rows if row.name == group for node in row.active or ())
-
-    def _job(
-        self, run: OperationAttempt, action: str, meanwhile: Callable[[], object] = lambda: None
-    ) -> str:
-        """Run `app.node.staged_files`, and return its notes for the operator."""
-        label = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at))
-        target = "latest" if self.target is None else repr(self.target)
-        arguments = [action, label, target]
-        if self.accepts_version:
-            arguments.append("accept-version")
-        arguments += ["enclosed"] if run.checkpoint.results.get(_UNFINISHED) else []
-        arguments += [f"snapshot={self.snapshot}"] if self.snapshot else []
-        group, _ = self.database(run.inputs())
-        ended = run_job(run, group, RESTORE_JOB, *arguments, meanwhile=meanwhile)
-        return ended.details.get("notes", "")

@@ -1,43 +1,244 @@
-"""The upgrade of an application, and the return to the version before it.
+"""`hamgr app upgrade` and `hamgr app downgrade`: change the application's version.
 
-With a migration, the application stays stopped or closed from before the restore point until the
-new version has passed its check, so a return until then loses nothing (rule 34.6).
+With a migration, users get the maintenance page from before the restore point until the new version
+has passed its check, so going back until then loses nothing (rule 34.6). Letting them in is the
+commit. Without a migration, the nodes change one at a time, and the data stays as it is.
 """
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
-from datetime import datetime
-from functools import partial
+from collections.abc import Iterator
 
-from msgspec import json
-from msgspec.structs import replace
+from msgspec import Struct, field, structs
 
-from hamgr.admin.operations.execution import OperationAttempt, OperationError
-from hamgr.admin.operations.groups import check_stop
-from hamgr.admin.operations.procedure import (
-    Procedure,
-    cluster_of,
-    has_ended,
-    is_down,
-    require_no_trial,
-    started_group,
-)
-from hamgr.admin.operations.revision import applied_record, await_revision
-from hamgr.app.cluster.downtime import Downtime, find_application, run_job
-from hamgr.app.cluster.releases import ReleaseChange, reports, running_on
-from hamgr.app.edits import with_release, without_release
-from hamgr.app.restart import RestartApp
-from hamgr.app.restore import PLANNED_S, RestoreApp
-from hamgr.client import jobs
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.config.apps.application import FILES_JOB, UPGRADE_JOB, URGENT
+from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.procedure import started_group
+from hamgr.app import tasks
+from hamgr.app.cluster import checks
+from hamgr.app.restore import RestoreApp, RestoreState, RestoreSteps
+from hamgr.app.steps import AppProcedure, Step, StepList, at_once
 from hamgr.config.apps.table import StoredRelease
-from hamgr.model.jobs import Run
-from hamgr.model.types import GroupName
+from hamgr.model.types import NodeName
 from hamgr.status.formatting import format_duration
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.jobs import job_rows
+
+
+class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
+    """The steps of an upgrade."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        downtime = self.cluster.downtime
+        await_software = self.cluster.releases.await_software
+        back = self._downgrade
+        restore = back.restore
+        yield Step("checking the application", self.note_version)
+        yield Step("rehearsing on a copy of the data", self.rehearse, undo=[await_software])
+        yield Step(self._prediction, await_software)
+        if self.request.only_rehearses:
+            return
+        if not self.request.migrates:
+            yield Step("upgrading one node at a time", self.roll, undo=[back.roll_back])
+            return
+        yield Step("checking the present version", self.check_present_version)
+        yield Step("showing the maintenance page", self.stop, undo=[self.resume])
+        yield Step("choosing the restore point", self.choose_restore_point)
+        yield Step(
+            "saving the files, and changing the software on all nodes",
+            self.change_software,
+            undo=[back.withdraw_release],
+        )
+        yield Step("starting the services", downtime.start_services, undo=[self.stop_again])
+        yield Step(
+            "migrating",
+            self.migrate,
+            undo=[
+                self.end_migration,
+                restore.await_target,
+                restore.stage,
+                restore.replace_database,
+                restore.replace_files,
+            ],
+        )
+        yield Step("checking the new version", self.try_new_version, undo=[self.stop_again])
+        yield Step("starting the application", downtime.end, commit=at_once)
+        yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
+
+    def note_version(self) -> None:
+        """Record the present version and who serves it, and choose the new release's number."""
+        releases = self.cluster.releases
+        self.state.former_version = releases.version()
+        self.state.back.serving = releases.serving_nodes()
+        self.state.number = releases.next_number()
+
+    def rehearse(self) -> None:
+        """Try the upgrade and the way back on a copy from the backups, and predict the downtime."""
+        request = self.request
+        if not self.cluster.setup.has_backups():
+            return
+        if request.release.install:
+            # The rehearsal installs the new software on the primary's node, which stops the
+            # processes there. Move the single ones first, so that they do not fail over.
+            self.cluster.releases.vacate_primary()
+        seconds = self.cluster.nodes.call(tasks.RehearseUpgrade(request.release, request.migrates))
+        if seconds is not None:
+            self.state.predicted_s = round(seconds + self.cluster.nodes.backup_s() + OVERHEAD_S)
+
+    def roll(self) -> None:
+        """Have one node after the other change its software and pass the health check."""
+        state = self.state
+        self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
+
+    def check_present_version(self) -> None:
+        """Refuse if the health check fails already, which would undo even a good upgrade."""
+        self.cluster.releases.await_servers(self.state.back.serving)
+
+    def stop(self) -> None:
+        """Stop the application. The backups keep running, because the files are saved next."""
+        planned_s = 2 * (self.state.predicted_s or 0) + MARGIN_S
+        self.cluster.downtime.begin(UpgradeApp.name, planned_s, keeps_backups=True)
+
+    def resume(self) -> None:
+        """Let the users in again, with the former version."""
+        self.cluster.downtime.end()
+        self.cluster.nodes.begin_backup()
+
+    def stop_again(self) -> None:
+        """Stop what later steps have started, and the backups, which must not see a restore."""
+        self.cluster.downtime.begin(UpgradeApp.name)
+
+    def choose_restore_point(self) -> None:
+        """Choose a time that follows the users' last commit. The migration will begin after it."""
+        self.cluster.releases.require_no_stray()
+        self.state.restore_point = self.cluster.database.next_second()
+
+    def change_software(self) -> None:
+        """Add the release to the configuration, and save the files while the nodes install it."""
+        state = self.state
+        began = time.monotonic()
+        release = structs.replace(self.request.release, restore_point=state.restore_point)
+        self.cluster.releases.add(state.number, release)
+        state.snapshot = self.cluster.nodes.back_up_after(state.restore_point)
+        self.cluster.releases.await_one_version()
+        state.software_s = time.monotonic() - began
+
+    def migrate(self) -> None:
+        """Run the profile's migration on the primary's node, at most once."""
+        began = time.monotonic()
+        self.cluster.nodes.call(tasks.MigrateData())
+        self.state.migration_s = time.monotonic() - began
+
+    def end_migration(self) -> None:
+        """End a migration that still runs, because it would go on to change the restored data."""
+        self.stop_again()
+        self.cluster.nodes.end_tasks()
+
+    def try_new_version(self) -> None:
+        """Start the servers behind the maintenance page, and require that they pass the check."""
+        began = time.monotonic()
+        self.cluster.downtime.start_servers()
+        self.cluster.releases.await_servers(self.state.back.serving)
+        self.state.start_s = time.monotonic() - began
+
+    @property
+    def _downgrade(self) -> "DowngradeSteps":
+        state = self.state
+        request = DowngradeApp(self.request.app, state.number, state.restore_point, state.snapshot)
+        return DowngradeSteps(request, state.back, self.cluster, self.save)
+
+    @property
+    def _prediction(self) -> str:
+        if self.state.predicted_s is None:
+            return "no rehearsal is possible"
+        if not self.request.migrates:
+            return "the rehearsal has found no migration"
+        return f"the rehearsal predicts a downtime of {format_duration(self.state.predicted_s)}"
+
+    def after_success(self) -> str:
+        """Name the versions, and what the users have waited for."""
+        state = self.state
+        if self.request.only_rehearses:
+            return self._prediction
+        version = self.cluster.releases.version()
+        result = f"{self.request.app} has changed from version {state.former_version} to {version}"
+        if not self.request.migrates:
+            return result
+        return (
+            f"{result}; the files and the software took {state.software_s:.0f} s, the migration "
+            f"{state.migration_s:.0f} s, the start {state.start_s:.0f} s"
+        )
+
+    def after_undo(self) -> str:
+        """Say whether the nodes have had the new version meanwhile."""
+        if not self.state.back.is_withdrawn:
+            return "nothing has changed"
+        version = self.state.former_version
+        return f"{self.request.app} has returned to version {version}, and has lost nothing"
+
+    def if_unfinished(self) -> str:
+        """Name the commands that end an unfinished upgrade."""
+        return f"if the application stays stopped, {_UNFINISHED}"
+
+
+class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
+    """The steps of a downgrade. After a migration, they are a restore with one further step."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        restore = self.restore
+        yield Step("checking the application", self.note_servers)
+        if not self.request.restore_point:
+            yield Step("downgrading one node at a time", self.roll_back, commit=at_once)
+            return
+        yield Step("archiving the latest commits", restore.await_target)
+        yield Step("restoring beside the present data", restore.stage, undo=[restore.discard])
+        yield Step("showing the maintenance page", self.stop, undo=[restore.resume])
+        yield Step("replacing the files", restore.replace_files_early, undo=[restore.return_files])
+        yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
+        yield Step("verifying the files", restore.replace_files)
+        yield Step("changing the software on all nodes", self.withdraw_release)
+        yield Step("starting the application", self.cluster.downtime.end)
+        yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
+        yield Step("waiting for the other nodes", self.cluster.releases.await_software)
+
+    @property
+    def restore(self) -> RestoreSteps:
+        """The restore to the time before the migration."""
+        own = self.request
+        request = RestoreApp(
+            own.app, own.restore_point, accepts_version=True, snapshot=own.snapshot
+        )
+        return RestoreSteps(request, self.state.restore, self.cluster, self.save)
+
+    def note_servers(self) -> None:
+        """Record which nodes serve users, or else why the application is stopped."""
+        self.state.serving = self.cluster.releases.serving_nodes()
+        self.state.restore.former_order = self.cluster.downtime.order()
+
+    def roll_back(self) -> None:
+        """Return one node at a time, in reverse order, so that a failed one is repaired first."""
+        self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
+        self.state.is_withdrawn = True
+
+    def stop(self) -> None:
+        """Stop the application on all nodes, including any that has become unreachable."""
+        self.cluster.downtime.begin(DowngradeApp.name)
+        self.cluster.releases.require_no_stray()
+
+    def withdraw_release(self) -> None:
+        """Remove the release from the configuration. Each node reverts it before it serves."""
+        self.cluster.releases.withdraw(self.request.number)
+        self.state.is_withdrawn = True
+
+    def after_success(self) -> str:
+        """Say what has become of the data."""
+        is_restored = bool(self.request.restore_point)
+        data = self.restore.after_success() if is_restored else "its data is unchanged"
+        return f"{self.request.app} has its former version; {data}"
+
+    def after_undo(self) -> str:
+        """Say that nothing is lost."""
+        return "nothing has changed"
+
 
 OVERHEAD_S = 15
 """What hamgr's own steps add to the downtime."""
@@ -47,329 +248,94 @@ _UNFINISHED = (
     "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
     "`hamgr app start --force`"
 )
-_RELEASE = "release"
-"""Once this step has a result, the software may have changed."""
-_MIGRATING = "migration begun"
-"""Once this step has a result, the data may have changed."""
-_CHECKED = "checked"
-"""Once this step has a result, users may have written with the new version."""
 
 
-class UpgradeApp(Procedure, frozen=True):
+class DowngradeState(Struct, forbid_unknown_fields=True):
+    """The checkpoint of a downgrade."""
+
+    serving: list[NodeName] = []
+    """The nodes that served users when the operation began."""
+    restore: RestoreState = field(default_factory=RestoreState)
+    is_withdrawn: bool = False
+    """The configuration no longer has the release."""
+
+
+class UpgradeState(Struct, forbid_unknown_fields=True):
+    """The checkpoint of an upgrade."""
+
+    former_version: str = ""
+    number: str = ""
+    """The key of the new release in `StoredApp.releases`."""
+    predicted_s: int | None = None
+    """The downtime that the rehearsal predicts, or None without a rehearsal."""
+    restore_point: int = 0
+    """The Unix time to which the data returns if the upgrade is undone."""
+    snapshot: str = ""
+    """The backup of the files at the restore point."""
+    software_s: float = 0.0
+    migration_s: float = 0.0
+    start_s: float = 0.0
+    back: DowngradeState = field(default_factory=DowngradeState)
+    """The checkpoint of the downgrade's actions, which undo a failed upgrade."""
+
+
+class UpgradeApp(AppProcedure, frozen=True):
     """Rehearses an upgrade, performs it, and returns to the former version if it fails."""
 
     name = "app upgrade"
-    app: str
+    step_list = UpgradeSteps
+    state_type = UpgradeState
     release: StoredRelease
     migrates: bool = True
     only_rehearses: bool = False
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the nodes have one version, and there can be a way back."""
-        has_backups = _check_changeable(inputs, self.app)
-        if (stop := inputs.group_plan(f"{self.app}-app").stop) and stop.until == self.name:
-            raise OperationError(f"an upgrade is unfinished; {_UNFINISHED}")
-        started_group(inputs, f"{self.app}-app")
-        for node, report in reports(inputs, self.app).items():
-            if report.problems or report.is_outdated:
-                raise OperationError(f"{self.app} is not set up on {node}; see `hamgr status`")
-        if len(_versions(inputs, self.app)) > 1:
-            raise OperationError("the nodes have different versions; see `hamgr status`")
+        checks.require_changeable(inputs, self.app)
+        servers = f"{self.app}-app"
+        order = inputs.group_plan(servers).stop
+        if order and order.until == self.name:
+            raise OperationError("an upgrade is unfinished", _UNFINISHED)
+        started_group(inputs, servers)
+        checks.require_one_version(inputs, self.app)
         needed = 2 if self.release.install or not self.migrates else 1
-        if len(running_on(inputs, f"{self.app}-app")) < needed:
-            raise OperationError("too few nodes serve users to take one out; see `hamgr status`")
+        if len(checks.running_on(inputs, servers)) < needed:
+            raise OperationError("too few nodes serve users to take one out", "see `hamgr status`")
+        has_backups = bool(checks.find_application(inputs, self.app).backup_group)
         if self.migrates or self.only_rehearses:
             if not has_backups:
                 raise OperationError(
-                    "the rehearsal and the way back need backups; "
-                    "run `hamgr app configure --backup`"
+                    "the rehearsal and the way back need backups",
+                    "run `hamgr app configure --backup`",
                 )
-            RestoreApp(self.app).check(inputs)
+            checks.require_restorable(inputs, self.app)
         if self.only_rehearses:
             return ""
         if self.migrates:
-            _require_no_stray(inputs, self.app)
+            checks.require_no_stray(inputs, self.app)
             return "After a rehearsal, users will get a maintenance page during the migration."
         unverified = "" if has_backups else " Without backups, hamgr cannot rehearse that."
         return f"Both versions will serve users from the same database for a while.{unverified}"
 
-    def run(self, run: OperationAttempt) -> str:
-        """Upgrade the application, and describe the result."""
-        change = ReleaseChange(run, self.app)
-        former = run.remember("version", lambda: self._version(run))
-        serving = change.serving_nodes()
-        predicted = run.remember("prediction", partial(self._rehearse, change))
-        if predicted and self.migrates:
-            text = f"the rehearsal predicts a downtime of {format_duration(float(predicted))}"
-        else:
-            text = (
-                "the rehearsal has found no migration" if predicted else "no rehearsal is possible"
-            )
-        run.step(text, lambda: change.await_software([*change.app.nodes]))
-        if self.only_rehearses:
-            return text
-        if self.migrates:
-            # Check the present version first. If it fails too, the upgrade would be undone, and
-            # users would have had a downtime for nothing.
-            run.remember("healthy", lambda: change.await_servers(serving))
-            times = self._migrate(change, serving, 2 * float(predicted) + MARGIN_S)
-        else:
-            times = ""
-            change.roll(self._adding(run, self.release), serving)
-        return f"{self.app} has changed from version {former} to {self._version(run)}{times}"
 
-    def undo(self, run: OperationAttempt) -> str:
-        """Return to the former version, unless users may have written to a migrated database."""
-        change = ReleaseChange(run, self.app)
-        downtime = Downtime(run, self.app)
-        if run.result(_CHECKED) is not None:
-            downtime.end()
-            return "nothing was undone, as users may have worked; see `hamgr app downgrade`"
-        if (number := run.result(_RELEASE)) is None:
-            downtime.abandon()
-            change.await_software([*change.app.nodes])
-            return "nothing has changed"
-        point = 0 if run.result(_MIGRATING) is None else int(run.result("restore point") or 0)
-        back = DowngradeApp(self.app, number, point, run.result("snapshot") or "")
-        nodes = change.serving_nodes()
-        with run.part("going back"):
-            if self.migrates:
-                # Stop the servers before any step that can fail: the maintenance page ends with the
-                # operation, and users would then reach a half-upgraded application.
-                downtime.begin(self.name, run.checkpoint.planned_until - time.time())
-                # End a migration that an earlier worker has started, or it would go on to change
-                # the restored data.
-                run.remember(
-                    "migration ended", lambda: _end_job(run, change.app.group("db"), UPGRADE_JOB)
-                )
-                try:
-                    back.while_stopped(run)
-                except OperationError as error:
-                    is_stopped = run.result("open") is None
-                    raise OperationError(
-                        f"{error}; {_UNFINISHED}" if is_stopped else str(error)
-                    ) from None
-            else:
-                back.in_turn(run, nodes[::-1])
-        return f"{self.app} has returned to version {run.result('version')}, and has lost nothing"
-
-    def _rehearse(self, change: ReleaseChange) -> str:
-        """Return the predicted downtime in seconds, or "" if no rehearsal is possible."""
-        run = change.run
-        app = change.app
-        if not app.backup:
-            return ""
-        with run.part("rehearsal"):
-            for node in running_on(run.inputs(), app.group("db")) if self.release.install else ():
-                change.vacate(node)
-        seconds = run.step(
-            "rehearsing on a copy of the data",
-            lambda: run_job(run, app.group("db"), UPGRADE_JOB, "rehearse").details.get("seconds"),
-        )
-        runs = (
-            row.last_success for row in job_rows(run.inputs()) if row.group == app.group("backup")
-        )
-        backup_s = sum(each.ended_at - each.started_at for each in runs if each)
-        return seconds and str(round(float(seconds) + backup_s + OVERHEAD_S))
-
-    def _migrate(self, change: ReleaseChange, serving: list[str], planned_s: float) -> str:
-        """Run the steps of the downtime, and describe their durations."""
-        run = change.run
-        downtime = Downtime(change.run, self.app)
-        app = change.app
-        downtime.begin(self.name, planned_s, keeps_backups=True)
-        run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
-        point = int(
-            run.remember("restore point", lambda: _next_second(run.inputs(), app.group("db")))
-        )
-
-        def switch() -> None:
-            digest = change.store(self._adding(run, replace(self.release, restore_point=point)))
-            # End a scheduled backup in favour of an urgent one: its low priority would prolong the
-            # downtime.
-            _end_job(run, app.group("backup"), FILES_JOB)
-            time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
-            back_up = partial(run_job, run, app.group("backup"), FILES_JOB, URGENT)
-            run.remember("snapshot", lambda: back_up().details.get("snapshot", ""))
-            await_revision(run, digest)
-            change.await_software([*app.nodes])
-            versions = _versions(run.inputs(), self.app)
-            if len(versions) > 1:
-                raise OperationError(f"the nodes have got the versions {' and '.join(versions)}")
-
-        def start() -> None:
-            downtime.start_servers()
-            change.await_servers(serving)
-
-        software = _timed(run, "saving the files, and changing the software on all nodes", switch)
-        downtime.start_services()
-        migration = _timed(run, "migrating", lambda: _run_migration(run, app.group("db")))
-        started = _timed(run, "checking the new version", start)
-        run.remember(_CHECKED, lambda: "")
-        downtime.end()
-        _back_up(run, self.app)
-        return (
-            f"; the files and the software took {software}, the migration {migration}, "
-            f"the start {started}"
-        )
-
-    def _adding(self, run: OperationAttempt, release: StoredRelease) -> Callable[[str], str]:
-        number = run.remember(_RELEASE, lambda: str(applied_record(run.run_dir).revision + 1))
-        return partial(with_release, name=self.app, number=number, release=release)
-
-    def _version(self, run: OperationAttempt) -> str:
-        return " and ".join(_versions(run.inputs(), self.app)) or "unknown"
-
-
-class DowngradeApp(Procedure, frozen=True):
+class DowngradeApp(AppProcedure, frozen=True):
     """Withdraws a release, and returns the data to the time before its migration."""
 
     name = "app downgrade"
-    app: str
+    step_list = DowngradeSteps
+    state_type = DowngradeState
     number: str
     restore_point: int = 0
+    """A Unix time, or 0 if the upgrade had no migration."""
     snapshot: str = ""
-    """That of `RestoreApp`, if users have not been let in since the upgrade began."""
+    """See `RestoreApp.snapshot`. Only an upgrade that undoes itself has one."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, or restarted on one node at a time."""
-        _check_changeable(inputs, self.app)
+        checks.require_changeable(inputs, self.app)
         if self.restore_point:
-            RestoreApp(self.app).check(inputs)
-            _require_no_stray(inputs, self.app)
+            checks.require_restorable(inputs, self.app)
+            checks.require_no_stray(inputs, self.app)
         else:
             started_group(inputs, f"{self.app}-app")
         return ""
-
-    def run(self, run: OperationAttempt) -> str:
-        """Return to the former version."""
-        if self.restore_point:
-            notes = self.while_stopped(run)
-        else:
-            notes = self.in_turn(run, ReleaseChange(run, self.app).serving_nodes())
-        return f"{self.app} has its former version; {notes}"
-
-    def undo(self, run: OperationAttempt) -> str:
-        """Finish once the software or the data has changed, because they must match."""
-        if run.result("replaced" if self.restore_point else "spared") is not None:
-            return self.run(run)
-        return self._restore.undo(run) if self.restore_point else "nothing has changed"
-
-    def while_stopped(self, run: OperationAttempt) -> str:
-        """Run the steps behind the maintenance page, which the caller may have begun."""
-        change = ReleaseChange(run, self.app)
-        downtime = Downtime(run, self.app)
-        notes = ""
-        if self.restore_point:
-            self._restore.await_target(run)
-            self._restore.prepare(run)
-        downtime.begin(self.name, PLANNED_S)
-        # Skip this check when undoing a failed upgrade: that has made it already, and the servers
-        # have not been open since.
-        if not run.checkpoint.failure:
-            run.remember("no stray", lambda: _require_no_stray(run.inputs(), self.app))
-        if self.restore_point:
-            notes = self._restore.replace(run)
-        digest = change.store(self._withdrawal)
-        run.step("changing the software on all nodes", lambda: await_revision(run, digest))
-        change.clear_failures()
-        downtime.end()
-        _back_up(run, self.app)
-        run.remember("software", lambda: change.await_software([*change.app.nodes]))
-        return notes
-
-    def in_turn(self, run: OperationAttempt, nodes: list[str]) -> str:
-        """Run the steps on one node at a time."""
-        ReleaseChange(run, self.app).roll(self._withdrawal, nodes)
-
-        def unrestarted() -> str:
-            """A node that has kept the former version has had other settings in between."""
-            found = reports(run.inputs(), self.app)
-            return " ".join(node for node in found if found[node].needs_restart)
-
-        if run.remember("unrestarted", unrestarted):
-            with run.part("restart"):
-                RestartApp(self.app).run(run)
-        return "its data is unchanged"
-
-    @property
-    def _restore(self) -> RestoreApp:
-        return RestoreApp(
-            self.app, self.restore_point, accepts_version=True, snapshot=self.snapshot
-        )
-
-    def _withdrawal(self, text: str) -> str:
-        return without_release(text, self.app, self.number)
-
-
-def _check_changeable(inputs: StatusInputs, app: str) -> bool:
-    """Refuse during maintenance or a trial. Return whether the application has backups."""
-    found = find_application(inputs, app)
-    check_stop(inputs, [name for name in found.groups if cluster_of(inputs).group(name)])
-    require_no_trial(inputs)
-    return bool(found.backup_group)
-
-
-def _require_no_stray(inputs: StatusInputs, app: str) -> None:
-    """Refuse if an unreachable node could serve its own clients with the wrong version.
-
-    Without an address, each proxy has clients, and a node can reach the database before ZooKeeper.
-    """
-    servers = cluster_of(inputs).group(f"{app}-app")
-    if not servers or cluster_of(inputs).group(f"{app}-address"):
-        return
-    for node in servers.nodes:
-        if is_down(inputs, node) and not has_ended(inputs, node):
-            raise OperationError(
-                f"{node} is unreachable, and its users would get another version than the data "
-                f"has; repair it, or switch it off and run `hamgr fence --confirm {node}`"
-            )
-
-
-def _versions(inputs: StatusInputs, app: str) -> list[str]:
-    return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
-
-
-def _next_second(inputs: StatusInputs, database: GroupName) -> str:
-    """Return a Unix time after all commits. The primary's clock may be ahead of this node's."""
-    clocks = (inputs.agents[node].wall_clock for node in running_on(inputs, database))
-    return str(
-        int(max([time.time(), *(datetime.fromisoformat(c).timestamp() for c in clocks)])) + 1
-    )
-
-
-def _run_migration(run: OperationAttempt, group: GroupName) -> None:
-    """Within a step, run the migration at most once, since a half of it may not be repeatable."""
-    may_have_begun = run.result(_MIGRATING) is not None
-    run.remember(_MIGRATING, lambda: "")
-
-    def begin() -> str:
-        if may_have_begun:
-            raise OperationError("the leader has failed at the start of the migration")
-        try:
-            return json.encode(jobs.start(run.run_dir, group, UPGRADE_JOB, ["migrate"])).decode()
-        except (AgentDown, AgentRefused) as error:
-            raise OperationError(f"the migration has not started: {error}") from None
-
-    run_job(run, group, UPGRADE_JOB, only=json.decode(run.remember("migration", begin), type=Run))
-
-
-def _end_job(run: OperationAttempt, group: GroupName, name: str) -> None:
-    with suppress(AgentDown, AgentRefused):
-        last = jobs.cancel(run.run_dir, group, name)
-        jobs.follow(run.run_dir, group, name, last, lambda _: None)
-
-
-def _timed(run: OperationAttempt, text: str, action: Callable[[], None]) -> str:
-    def timed() -> str:
-        began = time.monotonic()
-        action()
-        return f"{time.monotonic() - began:.0f} s"
-
-    return run.step(text, timed)
-
-
-def _back_up(run: OperationAttempt, app: str) -> None:
-    """Begin a backup, which records the version, and the files as they are now."""
-    with suppress(AgentDown, AgentRefused):
-        jobs.start(run.run_dir, f"{app}-backup", FILES_JOB, ("allow-empty",))

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
 
+from hamgr.model.jobs import Run
 from hamgr.model.errors import Finding
 
 TIMEOUT_MAX_S = 86400
@@ -47,6 +48,10 @@ class TaskOrder(Struct, frozen=True, kw_only=True):
     id: str
     request: dict[str, Any]
     """One of the types in `hamgr.app.tasks`."""
+    caller: str = ""
+    """Identifies the place in the procedure that waits for the result."""
+    run: Run | None = None
+    """The run of the task's job as it was queued, or None until that is known."""
 
 
 class TaskReport(Struct, frozen=True, kw_only=True):

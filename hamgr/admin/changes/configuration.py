@@ -99,8 +99,12 @@ class ConfigClient:
     Once `read` finds the agent down, all further calls go directly to ZooKeeper.
     """
 
-    def __init__(self, run_dir: Path, config_file: Path) -> None:
-        """`config_file` provides the ZooKeeper servers and the key file if the agent is down."""
+    def __init__(self, run_dir: Path, config_file: Path, operation: str = "") -> None:
+        """`config_file` provides the ZooKeeper servers and the key file if the agent is down.
+
+        `operation` is the ID of the operation that writes, if any (rule 35.5).
+        """
+        self._sender = {"operation": operation} if operation else {}
         self._run_dir = run_dir
         self._config_file = config_file
         self._agent_error = ""
@@ -165,7 +169,7 @@ class ConfigClient:
     def write(self, record: ConfigRecord, progress: Progress) -> None:
         """Replace the preceding revision with `record`. Raises ChangeRefused or StateUnknown."""
         if not self._agent_error:
-            message = {"do": "apply", "config": record}
+            message = {"do": "apply", "config": record, **self._sender}
             try:
                 agent.run(self._run_dir, message, progress, WRITE_TIMEOUT_S)
                 self._wait_until_read(record)

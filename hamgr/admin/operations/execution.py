@@ -60,7 +60,37 @@ class OperationAttempt:
         self.title = request.operation.title
         self.progress: StepProgress | None = None
         """An obstacle can set this, and `poll` then stores it with the obstacle's text."""
+        self.is_cancellable = True
+        """A procedure clears this once it can only finish."""
+        self.inherited_task = self.checkpoint.task
+        """The task that the previous worker had ordered, until this one has taken it over."""
         self._prefix = ""
+        self._scope = ""
+
+    @contextlib.contextmanager
+    def scope(self, name: str) -> Iterator[None]:
+        """Like `part`, but the operator does not see `name`."""
+        outer = self._scope
+        self._scope += f"{name}/"
+        try:
+            yield
+        finally:
+            self._scope = outer
+
+    def key(self, name: str) -> str:
+        """Return what identifies a step of the current scope and part in the whole operation."""
+        return self._scope + self._prefix + name
+
+    def show(self, text: str) -> None:
+        """Act on a cancellation, and add a line to the operator's log unless it is there."""
+        self._continue()
+        line = self._prefix + text
+        if line not in self.checkpoint.log:
+            self.save(log=(*self.checkpoint.log, line))
+
+    def fail(self, error: OperationError, **changes: Any) -> None:
+        """Like `save`, and record that the operation is to be undone because of `error`."""
+        self.save(failure=str(error)[:DETAIL_LENGTH_MAX] or "failed", **changes)
 
     @contextlib.contextmanager
     def part(self, name: str) -> Iterator[None]:
@@ -74,7 +104,7 @@ class OperationAttempt:
 
     def result(self, name: str) -> str | None:
         """Return the result of a step, or None if it has not finished."""
-        return self.checkpoint.results.get(self._prefix + name)
+        return self.checkpoint.results.get(self.key(name))
 
     def inputs(self) -> StatusInputs:
         """Return the current status of all agents that answer."""
@@ -91,7 +121,7 @@ class OperationAttempt:
         `name` must be unique in the operation. An interrupted action is repeated. It must not block
         for more than a minute, except in the methods of this class.
         """
-        if (name := self._prefix + name) not in self.checkpoint.results:
+        if (name := self.key(name)) not in self.checkpoint.results:
             self._continue()
             result = action() or ""
             self.save(results={**self.checkpoint.results, name: result}, detail="")
@@ -99,9 +129,8 @@ class OperationAttempt:
 
     def step(self, text: str, action: Callable[[], str | None]) -> str:
         """Like `remember`, and show `text` to the operator."""
-        if (line := self._prefix + text) not in self.checkpoint.log:
-            self._continue()
-            self.save(log=(*self.checkpoint.log, line))
+        if self.result(text) is None:
+            self.show(text)
         return self.remember(text, action)
 
     def wait(self, text: str, obstacle: Obstacle) -> None:
@@ -137,7 +166,7 @@ class OperationAttempt:
             attempts = itertools.count()
             own = self._request
             while True:
-                name = f"{own.id}-{text_hash(self._prefix + text)}-{next(attempts)}"
+                name = f"{own.id}-{text_hash(self.key(text))}-{next(attempts)}"
                 answer = self._answer(
                     Request(id=name, kind=kind, by=own.by, parent=own.id, **fields)
                 )
@@ -163,7 +192,7 @@ class OperationAttempt:
     def _continue(self) -> None:
         """Tell the agent that the worker is alive, and act on a cancellation."""
         self.save()
-        if self.cancelled_by and not self.checkpoint.failure:
+        if self.cancelled_by and self.is_cancellable and not self.checkpoint.failure:
             raise OperationCancelledError(f"cancelled by {self.cancelled_by}")
 
     def _answer(self, request: Request) -> Request:

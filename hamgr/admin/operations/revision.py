@@ -1,10 +1,12 @@
 """The step by which an operation changes the configuration (rule 35.5)."""
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamgr.model.errors import HamgrError
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import cluster_of, is_down
 from hamgr.client import agent
@@ -60,6 +62,26 @@ def store_revision(run: OperationAttempt, change: Callable[[str], str]) -> str:
     if error := run.poll(obstacle, WRITE_S):
         raise OperationError(f"the configuration cannot be changed: {error}")
     return stored
+
+
+def settled_record(run: OperationAttempt) -> ConfigRecord:
+    """Within a step, return the latest revision, which no earlier write can still replace."""
+    records = []
+
+    def obstacle(_: StatusInputs) -> str:
+        # Rewrite the record, which is a compare-and-set. If an earlier write has succeeded, this
+        # one fails, and we read again. Otherwise, the earlier one can no longer succeed.
+        try:
+            record = applied_record(run.run_dir)
+            record = replace(record, serial=record.serial + 1, proposal=None)
+            agent.run(run.run_dir, {"do": "apply", "config": record}, lambda _: None, WRITE_S)
+        except HamgrError as error:
+            return str(error)
+        records.append(record)
+        return ""
+
+    run.poll(obstacle, math.inf)
+    return records[0]
 
 
 def await_revision(run: OperationAttempt, wanted: str) -> None:

@@ -48,7 +48,7 @@ def _outcome(
         try:
             return OperationState.DONE, procedure.run(run)
         except OperationError as error:
-            run.save(failure=str(error)[:DETAIL_LENGTH_MAX])
+            run.fail(error)
     state = OperationState.CANCELLED if run.cancelled_by else OperationState.FAILED
     try:
         remainder = procedure.undo(run)

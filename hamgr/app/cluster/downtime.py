@@ -1,7 +1,7 @@
-"""Steps for the operations that must stop an application, such as a restore.
+"""Stops and starts an application for the procedures that change its data.
 
 Users get the maintenance page meanwhile, and the status calls the outage planned (rules 34.6 and
-35.10). The procedure must have the field `app`. To repeat a step, use `OperationAttempt.part`.
+35.10).
 """
 
 import math
@@ -23,16 +23,10 @@ from hamgr.model.records import StopOrder
 from hamgr.model.types import GroupName, RequestKind
 from hamgr.status.inputs import StatusInputs
 
+RESTORE_S = 600.0
+"""In a restore, users wait for a stop, a promotion, one replica's copy, and a start."""
 _STOPPED = ("app", "services", "jobs", "backup")
-"""The suffixes of the groups. A backup of the files must not see a part of a change."""
-
-
-def find_application(inputs: StatusInputs, name: str) -> ExpectedApplication:
-    """Return an application. Raises OperationError."""
-    for each in inputs.expected.applications:
-        if each.name == name:
-            return each
-    raise OperationError(f"no application is named {name}; see `hamgr status`")
+"""The suffixes of the groups that stop. The backups do, or one could save half of a restore."""
 
 
 @dataclass(frozen=True)
@@ -42,19 +36,20 @@ class Downtime:
     run: OperationAttempt
     app: str
 
-    def begin(self, operation: str, planned_s: float, *, keeps_backups: bool = False) -> None:
+    def order(self) -> StopOrder | None:
+        """Return the order by which the servers are stopped, if they are."""
+        return self.run.inputs().group_plan(self._servers).stop
+
+    def begin(
+        self, operation: str, planned_s: float = RESTORE_S, *, keeps_backups: bool = False
+    ) -> None:
         """Stop the servers, services and schedulers until the operation with this name succeeds.
 
-        An outage that lasts longer than `planned_s` raises an alert.
+        An outage that lasts for more than `planned_s` after the first call raises an alert.
         """
         run = self.run
-
-        def announce() -> str:
-            run.save(closed=(self._servers,), planned_until=int(time.time() + planned_s))
-            order = self._order()
-            return "" if order is None else order.until or "stopped"
-
-        run.remember("downtime", announce)
+        until = run.checkpoint.planned_until or int(time.time() + planned_s)
+        run.save(closed=(self._servers,), planned_until=until)
         groups = self._groups(*(_STOPPED[:-1] if keeps_backups else _STOPPED))
         stop_groups(run, groups, self._servers, until=operation)
 
@@ -70,18 +65,18 @@ class Downtime:
         """Start what `begin` has stopped, and wait until users are served."""
         run = self.run
         text = "starting the application"
-        run.remember("open", lambda: run.save(closed=()))
+        run.save(closed=())
         self._start(text, self._groups(*_STOPPED), self._groups("proxy", "address"))
 
-    def abandon(self) -> None:
-        """Return to the state before `begin`, if that has run and the data has not changed."""
-        before = self.run.result("downtime")
-        if before == "":
+    def abandon(self, former: StopOrder | None) -> None:
+        """Undo `begin`, before which the servers had the order `former`. The data is unchanged."""
+        if former is None:
             self.end()
-        elif before is not None:
-            until = "" if before == "stopped" else before
-            with self.run.part("as before"):
-                stop_groups(self.run, self._groups("app"), self._servers, until=until)
+            return
+        stop_groups(self.run, self._groups("app"), self._servers, until=former.until)
+        # `hamgr app stop` leaves the services and the backups running, so they start again.
+        if not former.until:
+            self._start("starting the services", self._groups("services", "backup"))
 
     def _start(self, text: str, names: list[GroupName], awaited: Sequence[GroupName] = ()) -> None:
         run = self.run
@@ -98,63 +93,9 @@ class Downtime:
     def _servers(self) -> GroupName:
         return f"{self.app}-app"
 
-    def _order(self) -> StopOrder | None:
-        return self.run.inputs().group_plan(self._servers).stop
-
     def _groups(self, *suffixes: str) -> list[GroupName]:
-        """Return those that exist. An unfinished installation has no servers."""
+        """Return the groups with these suffixes that exist, or none if there are no servers."""
         cluster = cluster_of(self.run.inputs())
         candidates = (f"{self.app}-{each}" for each in suffixes)
         names = [name for name in candidates if cluster.group(name)]
         return names if cluster.group(self._servers) else []
-
-
-def run_job(
-    run: OperationAttempt,
-    group: GroupName,
-    name: str,
-    *arguments: str,
-    meanwhile: Callable[[], object] = lambda: None,
-    only: Run | None = None,
-) -> Run:
-    """Within a step, run a job until it has succeeded, and repeat it if its node fails.
-
-    The job must be repeatable, unless the caller has started its `only` run. `meanwhile` is called
-    at each poll. If it raises OperationError, the run is cancelled. A run that has failed raises
-    OperationError with its last line.
-    """
-    current = only
-    last_contact = time.monotonic()
-
-    def obstacle(inputs: StatusInputs) -> str:
-        nonlocal current, last_contact
-        meanwhile()
-        if (
-            only
-            and current
-            and (current.state is RunState.INTERRUPTED or is_down(inputs, only.node))
-        ):
-            raise OperationError(f"the job {name} was interrupted on {only.node}")
-        try:
-            if current is None or current.state is RunState.INTERRUPTED:
-                current = jobs.start(run.run_dir, group, name, arguments)
-            else:
-                current = jobs.query(run.run_dir, group, name, current)
-        except (AgentDown, AgentRefused) as error:
-            if time.monotonic() > last_contact + max(SILENCE_S, run.timeout_s):
-                raise OperationError(str(error)) from None
-            return str(error)
-        last_contact = time.monotonic()
-        if current.state in (RunState.FAILED, RunState.CANCELLED):
-            raise OperationError(current.text.removeprefix("exit status 1: "))
-        return "" if current.state is RunState.SUCCEEDED else current.text or "waiting for the job"
-
-    try:
-        run.poll(obstacle, math.inf)
-    except OperationError:
-        if current is not None and not current.is_finished:
-            with suppress(AgentDown, AgentRefused):
-                jobs.cancel(run.run_dir, group, name)
-        raise
-    assert current is not None
-    return current

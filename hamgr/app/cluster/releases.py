@@ -9,6 +9,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
+from hamgr.admin.operations.revision import settled_record
+from hamgr.app import edits
+from hamgr.app.cluster import checks
+from hamgr.app.cluster.checks import reports, running_on
+from hamgr.app.cluster.setup import applied_application
+from hamgr.app.health import check_server
+from hamgr.app.restart import RestartApp
+from hamgr.config.apps.table import StoredRelease
 from hamgr.admin.operations.clone_restart import RETRY_S, CloneRestart
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import is_down, standby_nodes
@@ -29,16 +37,6 @@ CHECK_S = 30.0
 """How long a server that has started may fail the health check."""
 
 
-def reports(inputs: StatusInputs, app: str) -> dict[NodeName, AppReport]:
-    """Return the report of each node of an application that answers."""
-    return {node: each.apps[app] for node, each in inputs.agents.items() if app in each.apps}
-
-
-def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
-    """Return the nodes that answer, and on which a group is up."""
-    return [n for n in sorted(inputs.agents) if (view := inputs.group_view(group, n)) and view.up]
-
-
 @dataclass(frozen=True)
 class ReleaseChange:
     """One change of the releases. The methods raise OperationError."""
@@ -49,49 +47,112 @@ class ReleaseChange:
     @cached_property
     def app(self) -> Application:
         """The application, before or after the change."""
-        return valid_config(applied_record(self.run.run_dir).document).application(self.name)
+        return applied_application(self.run, self.name)
 
     def serving_nodes(self) -> list[NodeName]:
-        """Return the nodes whose servers ran at the first call."""
-        run = self.run
-        return run.remember(
-            "nodes", lambda: " ".join(running_on(run.inputs(), self._servers))
-        ).split()
+        """Return the nodes whose servers run."""
+        return running_on(self.run.inputs(), self._servers)
 
-    def store(self, change: Callable[[str], str]) -> str:
-        """Run a step that stores the revision, and return its digest."""
-        return self.run.remember("revision", lambda: store_revision(self.run, change))
+    def version(self) -> str:
+        """Return the version of the nodes' software, for a message."""
+        return " and ".join(checks.versions(self.run.inputs(), self.name)) or "unknown"
 
-    def roll(self, change: Callable[[str], str], nodes: Sequence[NodeName]) -> None:
-        """Store the revision, and let one node after the other follow it and pass the check."""
+    def next_number(self) -> str:
+        """Return the number for a new release, which is that of the next revision."""
+        return str(applied_record(self.run.run_dir).revision + 1)
+
+    def require_no_stray(self) -> None:
+        """Refuse if an unreachable node could go on serving users with its present version."""
+        checks.require_no_stray(self.run.inputs(), self.name)
+
+    def add(self, number: str, release: StoredRelease) -> None:
+        """Store a revision with the release. All nodes begin to install it."""
+        change = partial(edits.with_release, name=self.name, number=number, release=release)
+        digest = store_revision(self.run, change)
+        # Wait until the leader has read its own write, from which later actions take the revision.
+        self.run.require(lambda _: "" if self._digest() == digest else "reading the revision")
+
+    def await_one_version(self) -> None:
+        """Wait until the running nodes have followed `add`, and require the same result on all."""
+        await_revision(self.run, self._digest())
+        self.await_software()
+        versions = checks.versions(self.run.inputs(), self.name)
+        if len(versions) > 1:
+            raise OperationError(f"the nodes have got the versions {' and '.join(versions)}")
+
+    def withdraw(self, number: str) -> None:
+        """Store a revision without the release, and wait until the running nodes have read it."""
+        self._remove(number)
+        self._clear_failures()
+
+    def roll_out(self, number: str, release: StoredRelease, nodes: Sequence[NodeName]) -> None:
+        """Like `add`, but let one node after the other install the release and pass the check."""
+        self.run.remember("spare all", lambda: self._spare([*self.app.nodes]))
+        self.add(number, release)
+        await_revision(self.run, self._digest())
+        self._roll(nodes, is_return=False)
+
+    def roll_back(self, number: str, nodes: Sequence[NodeName]) -> None:
+        """Undo all or a part of `roll_out`, on one node after the other."""
+        self.run.remember("spare all", lambda: self._spare([*self.app.nodes]))
+        self._remove(number)
+        self._roll(nodes, is_return=True)
+        self.run.remember("restart", self._restart_outdated)
+
+    def vacate_primary(self) -> None:
+        """Move the processes that run only once away from the node of the database's primary."""
+        with self.run.part("rehearsal"):
+            for node in running_on(self.run.inputs(), self.app.group("db")):
+                self._vacate(node)
+
+    def await_software(self) -> None:
+        """Wait until each running node has the software of the revision that it uses."""
+        self._await_software([*self.app.nodes])
+
+    def _digest(self) -> str:
+        return applied_record(self.run.run_dir).digest
+
+    def _remove(self, number: str) -> None:
+        # A write of `add` whose answer was lost could otherwise arrive after we have found nothing
+        # to remove, and the new version would then run on data that was never migrated.
+        settled_record(self.run)
+        change = partial(edits.without_release, name=self.name, number=number)
+        await_revision(self.run, store_revision(self.run, change))
+
+    def _roll(self, nodes: Sequence[NodeName], *, is_return: bool) -> None:
         run = self.run
-        run.remember("spared", lambda: self._spare([*self.app.nodes]))
-        digest = self.store(change)
-        run.remember("adopted", lambda: await_revision(run, digest))
         for index, node in enumerate(nodes):
             with run.part(node):
                 run.step("changing the software", partial(self._switch, node, nodes[index + 1 :]))
-                if run.checkpoint.failure:
-                    self.clear_failures()
+                if is_return:
+                    self._clear_failures()
                 run.step("checking the new servers", partial(self._return, node))
 
-    def vacate(self, node: NodeName) -> None:
-        """Within a step, move the single processes away, which would otherwise fail over."""
-        for group in self.app.process_groups:
-            inputs = self.run.inputs()
-            if group != self._servers and node in running_on(inputs, group):
-                self.run.request(
-                    f"moving {group} away", RequestKind.SWITCHOVER, RETRY_S, group=group
-                )
+    def _restart_outdated(self) -> None:
+        """Restart the processes if their generated files have changed since their start.
 
-    def clear_failures(self) -> None:
-        """Run steps after which the failures of one version no longer delay another."""
+        A node that never got the new software still had the new settings for a while.
+        """
+        if any(each.needs_restart for each in reports(self.run.inputs(), self.name).values()):
+            self.run.remember("restart begun", lambda: None)
+        # Finish a restart that an earlier leader has begun, because it may have stopped a process.
+        if self.run.result("restart begun") is not None:
+            with self.run.part("restart"):
+                RestartApp(self.name).run(self.run)
+
+    def _vacate(self, node: NodeName) -> None:
+        """Move the processes that run only once away, because they would otherwise fail over."""
+        for group in self.app.process_groups:
+            if group != self._servers and node in running_on(self.run.inputs(), group):
+                text = f"moving {group} away"
+                self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=group)
+
+    def _clear_failures(self) -> None:
+        """Forget the failures of one version, so that they do not delay the start of another."""
         for group in self.app.process_groups:
             self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
 
-    def await_software(self, nodes: Sequence[NodeName]) -> None:
-        """Within a step, wait until those of the nodes that run have the revision's software."""
-
+    def _await_software(self, nodes: Sequence[NodeName]) -> None:
         def obstacle(inputs: StatusInputs) -> str:
             found = reports(inputs, self.name)
             waiting = []
@@ -99,7 +160,7 @@ class ReleaseChange:
                 if node not in found or found[node].is_outdated:
                     waiting.append(node)
                 if node in found and found[node].has_failed:
-                    raise OperationError(f"on {node}, {found[node].problems[0].partition('; ')[0]}")
+                    raise OperationError(f"on {node}, {found[node].problems[0].cause}")
                 if node in found and (refusal := inputs.agents[node].process.config_refused):
                     raise OperationError(f"{node} has rejected the revision: {refusal}")
             return f"waiting for {', '.join(waiting)}" if waiting else ""
@@ -107,7 +168,7 @@ class ReleaseChange:
         self.run.require(obstacle)
 
     def await_servers(self, nodes: Sequence[NodeName]) -> None:
-        """Within a step, wait until the servers of those nodes that can serve pass the check."""
+        """Wait until the servers of those nodes that can serve pass the check."""
         run = self.run
         began = time.monotonic()
 
@@ -126,11 +187,8 @@ class ReleaseChange:
             return f"waiting for {', '.join(missing)}" if missing else ""
 
         def unhealthy(inputs: StatusInputs) -> str:
-            for node in expected(inputs):
-                origin = f"http://{bracketed(str(self.app.nodes[node][0]))}:{self.app.ports[MAIN_SERVER]}"
-                if error := check_health(self.app, origin):
-                    return f"{node} fails the health check: {error}"
-            return ""
+            errors = (check_server(self.app, node) for node in expected(inputs))
+            return next(filter(None, errors), "")
 
         run.require(starting)
         if error := run.poll(unhealthy, CHECK_S):
@@ -150,9 +208,9 @@ class ReleaseChange:
 
         if (report := reports(self.run.inputs(), self.name).get(node)) and report.is_outdated:
             self.run.require(obstacle)
-            self.vacate(node)
+            self._vacate(node)
         self._spare(later)
-        self.await_software([node])
+        self._await_software([node])
 
     def _return(self, node: NodeName) -> None:
         def obstacle(inputs: StatusInputs) -> str:

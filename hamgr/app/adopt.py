@@ -1,0 +1,113 @@
+"""`hamgr app adopt`: takes over the installation of a single server, with its data.
+
+The command has examined the old installation, and stored what it has found (`drafts.adoption`).
+The old installation keeps serving while hamgr copies its data and tries the new servers.
+
+The commit is the revision with the stage RUNNING. Before it, any failure returns the users to the
+old installation, whose database server stays under hamgr. After it, users can have uploaded files
+to the new installation, so the old one never starts again.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from hamgr.app import tasks
+from hamgr.app.install import InstallApp, InstallState, InstallSteps
+from hamgr.app.steps import Step, StepList
+from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING
+
+
+class AdoptState(Struct, forbid_unknown_fields=True):
+    """The checkpoint of an adoption. Its facts outlast it, and so are in `StoredAdoption`."""
+
+
+class AdoptSteps(StepList["AdoptApp", AdoptState]):
+    """The steps of an adoption."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        install = InstallSteps(self.request, InstallState(), self.cluster, self.save)
+        yield Step(
+            "restarting the database under hamgr; users wait for it",
+            self.take_database,
+            undo=[self.resume_old],
+        )
+        yield Step("setting up the nodes and replicating the database", self.replicate_database)
+        yield Step("copying the files", self.copy_files)
+        yield Step("trying the new servers, without users", self.try_new_servers)
+        yield Step("preparing the backups, if any", install.create_repository)
+        yield Step(
+            "switching over; users wait for the last files and the new proxy",
+            self.stop_old,
+            undo=[self.resume_old],
+        )
+        yield Step("opening the new installation", self.open_new, commit=self.is_new_open)
+        yield Step("starting the servers", install.start_servers)
+        yield Step("verifying the result", install.verify)
+
+    def take_database(self) -> None:
+        """Have hamgr run the old database server, unless an earlier attempt has done that."""
+        setup = self.cluster.setup
+        setup.announce(in_use=(), is_brief=True)
+        if setup.stage() not in (COPYING, TESTING):
+            setup.enter_stage(RESTARTING)
+        self.resume_old()
+        setup.announce(in_use=("db",))
+
+    def resume_old(self) -> None:
+        """Start the old units, which the cutover or a restart of their database has stopped."""
+        setup = self.cluster.setup
+        if setup.stage() in (RESTARTING, COPYING, TESTING):
+            # Wait without a limit. If the operation ended while the old server is switched off,
+            # nothing would allow its units to start again when it returns.
+            setup.await_old_server()
+            setup.await_groups("db")
+            self.cluster.nodes.call(tasks.ResumeOldInstallation())
+
+    def replicate_database(self) -> None:
+        """Add the replicas, the poolers and the shared files, and a login for the new servers."""
+        self.cluster.setup.enter_stage(COPYING)
+        self.cluster.setup.await_groups("db", "data")
+        self.cluster.nodes.call(tasks.AddLogin())
+
+    def copy_files(self) -> None:
+        """Copy the files while they are in use, so that few remain for the cutover."""
+        self.cluster.nodes.call(tasks.CopyOldFiles())
+
+    def try_new_servers(self) -> None:
+        """Start servers on the other nodes, and require everything that the cutover relies on."""
+        setup = self.cluster.setup
+        setup.enter_stage(TESTING)
+        setup.await_groups("services", "app")
+        setup.await_healthy_servers()
+        setup.await_replicas()
+        setup.test_stage(RUNNING)
+
+    def stop_old(self) -> None:
+        """Stop the old installation, also across a reboot, and copy its last changes."""
+        self.cluster.nodes.call(tasks.StopOldInstallation())
+
+    def open_new(self) -> None:
+        """Store the revision that gives the old server's ports and users to hamgr's proxy."""
+        self.cluster.setup.enter_stage(RUNNING)
+
+    def is_new_open(self) -> bool:
+        """Return whether `open_new` has stored its revision. If not, it never will."""
+        return self.cluster.setup.settled_stage() == RUNNING
+
+    def after_success(self) -> str:
+        """Say what has become of the old installation."""
+        return "the old installation is disabled, and its files are kept"
+
+    def after_undo(self) -> str:
+        """Say who serves the users."""
+        return "the old installation has the users; remove the cause, and repeat the command"
+
+
+class AdoptApp(InstallApp, frozen=True):
+    """Adopts the installation that the applied configuration describes."""
+
+    name = "app adopt"
+    step_list = AdoptSteps
+    state_type = AdoptState

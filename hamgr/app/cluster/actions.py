@@ -1,0 +1,39 @@
+"""All that the steps of an application's procedures can do."""
+
+import time
+from dataclasses import dataclass
+
+from hamgr.admin.operations.execution import OperationAttempt
+from hamgr.app.cluster.calls import NodeCalls
+from hamgr.app.cluster.database import DatabaseActions
+from hamgr.app.cluster.downtime import Downtime
+from hamgr.app.cluster.releases import ReleaseChange
+from hamgr.app.cluster.setup import SetupActions
+
+
+@dataclass(frozen=True, kw_only=True)
+class AppCluster:
+    """One operation's access to one application. All actions are repeatable.
+
+    The steps use nothing else, so a test can run them against a model of the cluster.
+    """
+
+    label: str
+    """The time of the operation's request, in a form that can be part of a file name."""
+    setup: SetupActions
+    downtime: Downtime
+    database: DatabaseActions
+    releases: ReleaseChange
+    nodes: NodeCalls
+
+    @classmethod
+    def of(cls, run: OperationAttempt, app: str) -> "AppCluster":
+        """Return the access through the agent that runs the operation."""
+        return cls(
+            label=time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at)),
+            setup=SetupActions(run, app),
+            downtime=Downtime(run, app),
+            database=DatabaseActions(run, app),
+            releases=ReleaseChange(run, app),
+            nodes=NodeCalls(run, app),
+        )

@@ -1,0 +1,217 @@
+"""Has another node execute a request of `app.tasks`, and returns its result (rule 35.12).
+
+The request is stored in the operation's checkpoint, and the result comes in the node's status. The
+task runs as a job, so it ends when its node loses the group, before another node can repeat it.
+"""
+
+import math
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, cast, get_args
+
+import msgspec
+
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
+from hamgr.admin.operations.procedure import is_down
+from hamgr.admin.operations.restore import SILENCE_S
+from hamgr.app.cluster.checks import reports
+from hamgr.app.tasks import ORDER_OPTION, BackUpFiles, NodeTask, ResultT
+from hamgr.client import jobs
+from hamgr.client.agent import AgentError
+from hamgr.config.apps.application import ALLOW_EMPTY, FILES_JOB, TASK_JOB
+from hamgr.model.jobs import Run, RunState, job_unit_name
+from hamgr.model.operation import TaskOrder, TaskReport
+from hamgr.model.types import GroupName
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.jobs import job_rows
+
+REPORT_S = 10.0
+"""How long a task's report may take to arrive after its job has ended."""
+STARTS_MAX = 5
+"""Limits the repetitions of a task whose process or node keeps dying."""
+
+
+@dataclass(frozen=True)
+class NodeCalls:
+    """The tasks and the backup job of one application. The methods raise OperationError."""
+
+    run: OperationAttempt
+    app: str
+
+    def call(
+        self, task: NodeTask[ResultT], meanwhile: Callable[[], object] = lambda: None
+    ) -> ResultT:
+        """Return the result of a task, however long that takes.
+
+        `meanwhile` is called several times a second. If it raises, the task is cancelled.
+        """
+        result = _Call(self.run, self.app, task, meanwhile).result()
+        [result_type] = get_args(vars(type(task))["__orig_bases__"][0])
+        return cast(ResultT, msgspec.convert(result, result_type))
+
+    def end_tasks(self) -> None:
+        """Cancel the task that runs on the primary's node, if any, and wait for its end."""
+        self._end_job(f"{self.app}-db", TASK_JOB)
+
+    def back_up_after(self, point: int) -> str:
+        """Save the files once a Unix time has passed. Return the snapshot's ID, or ""."""
+        # End a scheduled backup instead of waiting for it: its low priority would prolong the
+        # downtime.
+        self._end_job(self._backups, FILES_JOB)
+        time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
+        return self.call(BackUpFiles())
+
+    def begin_backup(self) -> None:
+        """Start a backup of the files and the version, without waiting for it.
+
+        Until there is one, a restore to a time after this operation would also get files from
+        before it. If the backup cannot start now, the next scheduled one does the same.
+        """
+        with suppress(AgentError):
+            jobs.start(self.run.run_dir, self._backups, FILES_JOB, (ALLOW_EMPTY,))
+
+    def backup_s(self) -> float:
+        """Return the seconds that the last backup of the files took, or 0."""
+        rows = job_rows(self.run.inputs())
+        runs = (row.last_success for row in rows if row.group == self._backups)
+        return sum(each.ended_at - each.started_at for each in runs if each)
+
+    @property
+    def _backups(self) -> GroupName:
+        return f"{self.app}-backup"
+
+    def _end_job(self, group: GroupName, name: str) -> None:
+        with suppress(AgentError):
+            last = jobs.cancel(self.run.run_dir, group, name)
+            jobs.follow(self.run.run_dir, group, name, last, lambda _: None)
+
+
+class _Call:
+    """Starts the job of one task, or follows the run that an earlier leader has started."""
+
+    def __init__(
+        self,
+        run: OperationAttempt,
+        app: str,
+        task: NodeTask[Any],
+        meanwhile: Callable[[], object],
+    ) -> None:
+        self._run = run
+        self._app = app
+        self._task = task
+        self._meanwhile = meanwhile
+        self._group = f"{app}-{task.group_suffix}"
+        self._last_contact = time.monotonic()
+        self._report: TaskReport | None = None
+        self._job_run: Run | None = None
+
+    def result(self) -> object:
+        try:
+            for attempt in range(STARTS_MAX if self._task.is_repeatable else 1):
+                if attempt or not self._resume():
+                    self._start()
+                self._run.poll(self._running, math.inf)
+                if report := self._final_report():
+                    return report.result
+            raise OperationError(
+                f"the job {self._group}/{self._task.job} was interrupted", "see `hamgr job list`"
+            )
+        except OperationError:
+            # Withdraw the order before the cancellation, which may not arrive. A run that is still
+            # queued then finds nothing to do.
+            self._run.save(task=None)
+            if not (self._job_run and self._job_run.is_finished):
+                with suppress(AgentError):
+                    jobs.cancel(self._run.run_dir, self._group, self._task.job)
+            raise
+
+    @property
+    def _caller(self) -> str:
+        return self._run.key(type(self._task).__name__)
+
+    def _resume(self) -> bool:
+        """Take over the run that an earlier worker has started for this call, if there is one."""
+        order = self._run.inherited_task
+        if order is None or order.caller != self._caller or order != self._run.checkpoint.task:
+            return False
+        # The step may send the same request again after a failover, and then needs a new result.
+        self._run.inherited_task = None
+        if order.run is None and not self._task.is_repeatable:
+            raise OperationError("the leader has failed at the start of work that runs only once")
+        self._job_run = order.run
+        return order.run is not None
+
+    def _start(self) -> None:
+        run = self._run
+        request = msgspec.to_builtins(self._task)
+        order = TaskOrder(id=secrets.token_hex(8), caller=self._caller, request=request)
+        run.save(task=order)
+        self._job_run = None
+        self._report = None
+
+        def obstacle(_: StatusInputs) -> str:
+            self._meanwhile()
+            arguments = (ORDER_OPTION, order.id)
+            try:
+                self._job_run = jobs.start(run.run_dir, self._group, self._task.job, arguments)
+            except AgentError as error:
+                # The job may have started although its answer was lost.
+                if not self._task.is_repeatable:
+                    raise OperationError(error.cause, error.remedy) from None
+                return self._tolerate(error)
+            return ""
+
+        run.poll(obstacle, math.inf)
+        run.save(task=msgspec.structs.replace(order, run=self._job_run))
+
+    def _running(self, inputs: StatusInputs) -> str:
+        """Return what the job is doing, or "" once it has ended or its node has failed."""
+        assert self._job_run is not None
+        self._meanwhile()
+        self._missing_report(inputs)
+        if is_down(inputs, self._job_run.node):
+            return ""
+        try:
+            current = jobs.query(self._run.run_dir, self._group, self._task.job, self._job_run)
+        except AgentError as error:
+            return self._tolerate(error)
+        self._job_run = current
+        self._last_contact = time.monotonic()
+        return "" if current.is_finished else current.text or f"working on {current.node}"
+
+    def _tolerate(self, error: AgentError) -> str:
+        """Return an error as an obstacle for as long as a failover can explain it."""
+        if time.monotonic() > self._last_contact + max(SILENCE_S, self._run.timeout_s):
+            raise OperationError(error.cause, error.remedy) from None
+        return str(error)
+
+    def _missing_report(self, inputs: StatusInputs) -> str:
+        """Read the task's report from its node's status. Return "" if it has the result."""
+        order = self._run.checkpoint.task
+        assert order is not None and self._job_run is not None
+        status = reports(inputs, self._app).get(self._job_run.node)
+        if status and status.task and status.task.id == order.id:
+            self._report = status.task
+            self._run.progress = status.task.progress
+        return "" if self._report and self._report.is_finished else "waiting for the result"
+
+    def _final_report(self) -> TaskReport | None:
+        """Return the report of a success, or None after an interruption. Raise the task's error."""
+        ended = self._job_run
+        assert ended is not None
+        if ended.state is RunState.CANCELLED:
+            raise OperationError(ended.text)
+        if ended.state not in (RunState.SUCCEEDED, RunState.FAILED):
+            return None
+        self._run.poll(self._missing_report, REPORT_S)
+        report = self._report
+        if report and report.error:
+            raise OperationError(f"on {ended.node}, {report.error.cause}", report.error.remedy)
+        if ended.state is RunState.FAILED:
+            unit = job_unit_name(self._group, self._task.job)
+            remedy = f"read `journalctl -u {unit}` there"
+            raise OperationError(f"the job failed on {ended.node}: {ended.text}", remedy)
+        return report if report and report.is_finished else None

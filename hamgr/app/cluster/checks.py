@@ -1,0 +1,88 @@
+"""What the status says about an application. A function that refuses raises OperationError."""
+
+from hamgr.admin.operations.execution import OperationError
+from hamgr.admin.operations.groups import check_stop
+from hamgr.admin.operations.procedure import (
+    cluster_of,
+    has_ended,
+    is_down,
+    require_no_trial,
+    started_group,
+)
+from hamgr.model.probes import ExpectedApplication
+from hamgr.model.types import GroupName, NodeName
+from hamgr.ports import AppReport
+from hamgr.status.inputs import StatusInputs
+
+
+def find_application(inputs: StatusInputs, name: str) -> ExpectedApplication:
+    """Return an application, and refuse an unknown name."""
+    for each in inputs.expected.applications:
+        if each.name == name:
+            return each
+    raise OperationError(f"no application is named {name}", "see `hamgr status`")
+
+
+def find_database(inputs: StatusInputs, app: str) -> tuple[GroupName, str]:
+    """Return the group and the service of the database, and refuse one without backups."""
+    name = find_application(inputs, app).parts["database"][0]
+    for group, service in inputs.expected.backups:
+        if group == name:
+            return group, service
+    raise OperationError(f"{app} has no backups", "see `hamgr app configure --backup`")
+
+
+def reports(inputs: StatusInputs, app: str) -> dict[NodeName, AppReport]:
+    """Return the report of each node of an application that answers."""
+    return {node: each.apps[app] for node, each in inputs.agents.items() if app in each.apps}
+
+
+def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
+    """Return the nodes that answer, and on which a group is up."""
+    return [n for n in sorted(inputs.agents) if (view := inputs.group_view(group, n)) and view.up]
+
+
+def versions(inputs: StatusInputs, app: str) -> list[str]:
+    """Return the distinct versions on the nodes that have followed the latest revision."""
+    return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
+
+
+def require_changeable(inputs: StatusInputs, app: str) -> None:
+    """Refuse if a node would miss an order to stop, or a configuration is still on trial."""
+    groups = find_application(inputs, app).groups
+    check_stop(inputs, [name for name in groups if cluster_of(inputs).group(name)])
+    require_no_trial(inputs)
+
+
+def require_restorable(inputs: StatusInputs, app: str) -> None:
+    """Refuse unless the application has backups, and its database and files may run."""
+    group, _ = find_database(inputs, app)
+    require_changeable(inputs, app)
+    started_group(inputs, group)
+    started_group(inputs, f"{app}-data")
+
+
+def require_one_version(inputs: StatusInputs, app: str) -> None:
+    """Refuse unless all nodes that answer are set up, with the same version."""
+    for node, report in reports(inputs, app).items():
+        if report.problems or report.is_outdated:
+            raise OperationError(f"{app} is not set up on {node}", "see `hamgr status`")
+    if len(versions(inputs, app)) > 1:
+        raise OperationError("the nodes have different versions", "see `hamgr status`")
+
+
+def require_no_stray(inputs: StatusInputs, app: str) -> None:
+    """Refuse if an unreachable node could serve users with another version than the data has.
+
+    Without a VIP, users come to each node's proxy. A node whose network returns can reach the
+    database before it has read the order to stop.
+    """
+    servers = cluster_of(inputs).group(f"{app}-app")
+    if not servers or cluster_of(inputs).group(f"{app}-address"):
+        return
+    for node in servers.nodes:
+        if is_down(inputs, node) and not has_ended(inputs, node):
+            raise OperationError(
+                f"{node} is unreachable, and its users would get another version than the data has",
+                f"repair it, or switch it off and run `hamgr fence --confirm {node}`",
+            )

@@ -1,0 +1,234 @@
+"""Moves an application through the stages of its installation, and waits for their groups."""
+
+import math
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from hamgr.admin.operations.revision import settled_record
+from hamgr.admin.operations.procedure import is_down
+from hamgr.admin.changes.configuration import ConfigClient
+from hamgr.admin.changes.proposal import propose
+from hamgr.admin.operations.execution import OperationAttempt, OperationError
+from hamgr.admin.operations.revision import (
+    applied_record,
+    await_revision,
+    store_revision,
+    valid_config,
+)
+from hamgr.admin.provision import files
+from hamgr.app import edits
+from hamgr.app.cluster.checks import reports
+from hamgr.app.health import check_server
+from hamgr.config.apps.application import GROUP_SUFFIXES, Application
+from hamgr.config.apps.table import RUNNING
+from hamgr.config.revisions import split_header
+from hamgr.model.errors import HamgrError
+from hamgr.model.types import GroupName, InstanceState, RequestKind
+from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.status.model import ProblemCode
+from hamgr.status.services import RUNNING_STATES
+
+SETTLE_S = 60.0
+"""How long servers that have started may fail their check, or have warnings."""
+FAILURES_MAX = 3
+FIRST_INSTALLATION_S = 6 * 3600
+"""An installation or adoption that takes longer raises an alert. It may have to copy all data."""
+
+
+@dataclass(frozen=True)
+class SetupActions:
+    """The actions of one application's installation. The methods raise HamgrError."""
+
+    run: OperationAttempt
+    name: str
+
+    def stage(self) -> str:
+        """Return the stage in the latest revision that the leader has read."""
+        return self._application().state.stage
+
+    def has_backups(self) -> bool:
+        """Return whether the application has a `backup` table."""
+        return self._application().backup is not None
+
+    def announce(self, *, in_use: Collection[str], is_brief: bool = False) -> None:
+        """Keep the installation from raising alerts, except for an outage of the groups `in_use`.
+
+        The groups are given by their suffixes. A brief announcement lasts for one step's timeout.
+        """
+        unused = tuple(f"{self.name}-{each}" for each in GROUP_SUFFIXES if each not in in_use)
+        within_s = self.run.timeout_s if is_brief else FIRST_INSTALLATION_S
+        self.run.save(unused=unused, setup_until=int(time.time() + within_s))
+
+    def enter_stage(self, stage: str) -> None:
+        """Store a revision with this stage, and wait until the running nodes use it."""
+
+        def change(text: str) -> str:
+            # Never leave the stage RUNNING. A request that has waited for another installation
+            # would otherwise take the servers away from their users.
+            if stage != RUNNING and valid_config(text).application(self.name).is_installed:
+                raise OperationError(f"{self.name} is installed already", "see `hamgr status`")
+            return edits.with_stage(text, self.name, stage)
+
+        self._apply(change)
+
+    def settled_stage(self) -> str:
+        """Return the stage, after making sure that no earlier write can still change it."""
+        return valid_config(settled_record(self.run).document).application(self.name).state.stage
+
+    def test_stage(self, stage: str) -> None:
+        """Have each node verify that it has the software, ports and addresses for a stage."""
+        record = applied_record(self.run.run_dir)
+        text = edits.with_stage(split_header(record.document).document, self.name, stage)
+        client = _Client(self.run)
+        record, _ = propose(client, record, text, valid_config(text).node)
+        client.amend(record, proposal=None)
+
+    def enable_alerts(self) -> None:
+        """Name the stored receivers in the configuration."""
+        self._apply(edits.with_alerts)
+
+    def await_groups(self, *suffixes: str) -> None:
+        """Wait until these groups run, and users are served if that includes the proxies."""
+        app = self._application()
+        groups = [*map(app.group, suffixes)]
+        for group in failed_groups(self.run.inputs(), groups):
+            self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
+        self.run.require(partial(missing_group, app, groups, needs_all=True))
+
+    def await_old_server(self) -> None:
+        """Wait until the node of the old installation answers, for however long it is off."""
+        node = self._application().old_server
+        absent = f"the old installation is on {node}, which does not answer; start that node"
+        self.run.poll(lambda inputs: "" if node in inputs.agents else absent, math.inf)
+
+    def await_healthy_servers(self) -> None:
+        """Wait until each server passes the profile's health check."""
+        app = self._application()
+
+        def obstacle(_: StatusInputs) -> str:
+            errors = (check_server(app, node) for node in app.server_nodes)
+            return next(filter(None, errors), "")
+
+        if cause := self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S)):
+            raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
+
+    def await_replicas(self) -> None:
+        """Wait until each node has a copy of the database, for as long as a copy makes progress."""
+        group = f"{self.name}-db"
+
+        def obstacle(inputs: StatusInputs) -> str:
+            groups = (each for each in build_status(inputs).groups if each.name == group)
+            rows = (row for each in groups for row in each.services if row.role)
+            late = {row.node for row in rows if row.problem or row.state not in RUNNING_STATES}
+            return f"the database has no copy on {', '.join(sorted(late))} yet" if late else ""
+
+        before = None
+        while cause := self.run.poll(obstacle, self.run.timeout_s):
+            status = self.run.inputs().agent
+            summaries = status.databases.get(group, {}).values() if status else ()
+            copied = [each.parsed.copy_progress for one in summaries for each in one.members]
+            if copied == before or not any(copied):
+                raise OperationError(cause, "see `hamgr database status`")
+            before = copied
+
+    def await_no_problem(self) -> None:
+        """Wait for a while if the status has a problem of the application. One may remain."""
+        app = self._application()
+        within_s = min(self.run.timeout_s, SETTLE_S)
+        self.run.poll(lambda inputs: "waiting" if problems_of(app, inputs) else "", within_s)
+
+    def require_same_shipped_files(self) -> None:
+        """Refuse if the nodes' software differs in the files with which new directories start.
+
+        Only the primary's node copies its files, so the application would lack the others'.
+        """
+        app = self._application()
+        nodes: dict[str, list[str]] = {}
+        for node, report in sorted(reports(self.run.inputs(), self.name).items()):
+            if report.shipped:
+                nodes.setdefault(report.shipped, []).append(node)
+        if len(nodes) > 1 and not app.state.profile:
+            sides = " than on ".join(", ".join(each) for each in nodes.values())
+            raise OperationError(
+                f"{' or '.join(app.shipped_paths.values())} has other files on {sides}",
+                "give all nodes the files with which the application is to start, and run "
+                "`systemctl start hamgr-apps` on each",
+            )
+
+    def _application(self) -> Application:
+        return applied_application(self.run, self.name)
+
+    def _apply(self, change: Callable[[str], str]) -> None:
+        await_revision(self.run, store_revision(self.run, change))
+        for node, status in self.run.inputs().agents.items():
+            if refusal := status.process.config_refused:
+                raise OperationError(f"{node} has rejected the revision: {refusal}")
+
+
+class _Client(ConfigClient):
+    """Writes on behalf of an operation."""
+
+    def __init__(self, run: OperationAttempt) -> None:
+        super().__init__(run.run_dir, Path(files.CONFIG), operation=run.id)
+        self._run = run
+
+    def inputs(self) -> StatusInputs:
+        # Repeat the checkpoint during a long test, or the agent would take the worker for hung.
+        self._run.save()
+        return self._run.inputs()
+
+
+def applied_application(run: OperationAttempt, name: str) -> Application:
+    """Return an application as the latest revision has it. Raises OperationError."""
+    config = valid_config(applied_record(run.run_dir).document)
+    if name not in config.app:
+        raise OperationError(f"the configuration has no application {name}", "repeat the command")
+    return config.application(name)
+
+
+def failed_groups(inputs: StatusInputs, groups: Collection[GroupName]) -> list[GroupName]:
+    """Return those of the groups whose start an earlier attempt's failure would delay."""
+    rows = (row for row in build_status(inputs).groups if row.name in groups)
+    return [row.name for row in rows if any(each.last_error for each in row.services)]
+
+
+def problems_of(app: Application, inputs: StatusInputs) -> list[str]:
+    """Return the status's messages about an application."""
+    own = (app.name, *map(app.group, GROUP_SUFFIXES))
+    return [each.message for each in build_status(inputs).problems if each.about.group in own]
+
+
+def missing_group(
+    app: Application, groups: Collection[GroupName], inputs: StatusInputs, *, needs_all: bool
+) -> str:
+    """Return what the groups wait for, or "". Raises OperationError if a service keeps failing.
+
+    With `needs_all`, a clone must run on each of its nodes that is up, and otherwise on one.
+    """
+    status = build_status(inputs)
+    rows = [row for row in status.groups if row.name in groups]
+    if app.is_installed and any(inputs.group_plan(row.name).stop for row in rows):
+        return ""
+    for row in rows:
+        spec = inputs.spec.group(row.name) if inputs.spec else None
+        nodes = spec.nodes if spec and spec.clone and needs_all else ()
+        if row.active and all(node in row.active or is_down(inputs, node) for node in nodes):
+            continue
+        for each in row.services:
+            if each.state is InstanceState.BLOCKED or (each.failures or 0) >= FAILURES_MAX:
+                cause = f"{row.name}/{each.name} fails on {each.node}: {each.last_error}"
+                raise OperationError(cause, "see `hamgr app logs`")
+        for node, report in reports(inputs, app.name).items():
+            if report.problems:
+                return f"{node}: {report.problems[0]}"
+        return f"{row.name} is starting"
+    served = {
+        each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
+    }
+    if app.group("proxy") in groups and served.isdisjoint(groups):
+        return f"{app.url} does not pass the profile's health check yet"
+    return ""

@@ -1,0 +1,96 @@
+"""`hamgr app install`: runs an application with a new database.
+
+The command has checked the nodes, and stored the application's table and secrets (`drafts`). Each
+stage of the installation then adds groups to the configuration.
+
+No step needs undoing, because users cannot connect before the data is complete. After a failure
+the database keeps running, so that the operator can examine it and repeat the command.
+"""
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from hamgr.admin.operations.procedure import require_no_trial
+from hamgr.app import tasks
+from hamgr.app.steps import AppProcedure, Step, StepList, at_once
+from hamgr.config.apps.application import GROUP_SUFFIXES
+from hamgr.config.apps.table import INITIALIZING, RUNNING
+from hamgr.status.inputs import StatusInputs
+
+
+class InstallState(Struct, forbid_unknown_fields=True):
+    """The checkpoint of an installation."""
+
+    has_new_database: bool = False
+
+
+class InstallSteps(StepList["InstallApp", InstallState]):
+    """The steps of an installation. An adoption and a site recovery use some of them too."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        yield Step("setting up the nodes and starting the database", self.start_database)
+        yield Step("initializing the application", self.initialize)
+        yield Step("preparing the backups, if any", self.create_repository)
+        yield Step("starting the servers", self.start_servers, commit=at_once)
+        yield Step("verifying the result", self.verify)
+
+    def start_database(self) -> None:
+        """Have the nodes generate their files, and start the database and the shared files."""
+        self.cluster.setup.announce(in_use=())
+        self.cluster.setup.enter_stage(INITIALIZING)
+        self.cluster.setup.await_groups("db", "data")
+
+    def initialize(self) -> None:
+        """Create and fill the database, unless an earlier installation has left its data."""
+        self.cluster.setup.require_same_shipped_files()
+        self.state.has_new_database = self.cluster.nodes.call(tasks.InitializeData())
+
+    def create_repository(self) -> None:
+        """Create the repository of the files, because a scheduled backup never creates one."""
+        if self.cluster.setup.has_backups():
+            self.cluster.nodes.call(tasks.CreateRepository())
+
+    def start_servers(self) -> None:
+        """Add the remaining groups, and wait until a request through the proxy succeeds."""
+        self.cluster.setup.enter_stage(RUNNING)
+        self.cluster.setup.await_groups(*GROUP_SUFFIXES)
+
+    def verify(self) -> None:
+        """Let the warnings of the first start pass, and only then send alerts to the receivers."""
+        self.cluster.setup.await_no_problem()
+        if self.request.enables_alerts:
+            self.cluster.setup.enable_alerts()
+
+    def after_success(self) -> str:
+        """Say whether the data is new."""
+        if self.state.has_new_database:
+            return "initialized the database"
+        return "kept the existing database"
+
+    def after_undo(self) -> str:
+        """Say how to continue."""
+        return self.if_unfinished()
+
+    def if_unfinished(self) -> str:
+        """Say how to continue."""
+        return (
+            "the installation is not finished; see `hamgr status` and `hamgr app logs`, remove the "
+            "cause, and repeat the command"
+        )
+
+
+class InstallApp(AppProcedure, frozen=True):
+    """Installs an application whose table is in the applied configuration."""
+
+    name = "app install"
+    step_list = InstallSteps
+    state_type = InstallState
+    enables_alerts: bool = False
+    """The stored secrets have receivers of alerts, which the configuration does not name yet."""
+
+    def check(self, inputs: StatusInputs) -> str:
+        """Refuse while another change of the configuration could still be rolled back."""
+        require_no_trial(inputs)
+        return ""

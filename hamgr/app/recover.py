@@ -1,0 +1,52 @@
+"""`hamgr init --from-backup`: installs the application of a lost site from its repository.
+
+The command has created the cluster, and stored the saved table and secrets (`drafts.lost_site`).
+The steps are those of an installation, with a restore in the place of the initialization. Users
+cannot connect before the restore has finished.
+"""
+
+from collections.abc import Iterator
+
+from hamgr.app.install import InstallApp, InstallState, InstallSteps
+from hamgr.app.restore import RestoreApp, RestoreState, RestoreSteps
+from hamgr.app.steps import Step, StepList
+
+
+class RecoverSteps(StepList["RecoverApp", RestoreState]):
+    """The steps of a site's recovery."""
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps in their order."""
+        install = InstallSteps(self.request, InstallState(), self.cluster, self.save)
+        restore = self._restore
+        yield Step("setting up the nodes and starting the database", install.start_database)
+        yield Step("restoring the latest data", restore.stage, undo=[restore.discard])
+        yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
+        yield Step("putting the files into place", restore.replace_files)
+        yield Step("starting the servers", install.start_servers)
+        yield Step("verifying the result", install.verify)
+
+    @property
+    def _restore(self) -> RestoreSteps:
+        request = RestoreApp(
+            self.request.app, accepts_version=self.request.accepts_version, is_old_site_down=True
+        )
+        return RestoreSteps(request, self.state, self.cluster, self.save)
+
+    def after_success(self) -> str:
+        """Say which data the application has."""
+        return self._restore.after_success()
+
+    def after_undo(self) -> str:
+        """Say how to continue."""
+        return "the restore is not finished; remove the cause, and repeat the command"
+
+
+class RecoverApp(InstallApp, frozen=True):
+    """Recovers an application whose saved table is in the applied configuration."""
+
+    name = "app recover"
+    step_list = RecoverSteps
+    state_type = RestoreState
+    accepts_version: bool = False
+    """The data may be that of another version of the application."""
