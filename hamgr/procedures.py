@@ -6,9 +6,6 @@ Usage: python -m hamgr.procedures RUN_DIRECTORY OPERATION_ID
 import sys
 from pathlib import Path
 
-from hamgr.app.adopt import AdoptApp
-from hamgr.app.install import InstallApp
-from hamgr.app.recover import RecoverApp
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.operations.database_upgrade import UpgradeDatabase
 from hamgr.admin.operations.drill_cleanup import DrillCleanup
@@ -23,6 +20,9 @@ from hamgr.admin.operations.pending_restarts import RestartPending
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.admin.operations.worker import execute
+from hamgr.app.adopt import AdoptApp
+from hamgr.app.install import InstallApp
+from hamgr.app.recover import RecoverApp
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.restore import RestoreApp
 from hamgr.app.upgrade import DowngradeApp, UpgradeApp

@@ -6,12 +6,11 @@ from typing import Any
 import tomlkit
 from msgspec.structs import replace
 
-from hamgr.config.apps.table import RUNNING
-from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.config.apps.stored import with_stored, without_stored
-from hamgr.config.apps.table import StoredRelease
+from hamgr.config.apps.table import RUNNING, StoredRelease
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
+from hamgr.options.secrets import WEB_DIRECTORY
 
 ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 """Where the nodes keep the receivers that `--alerts` has given."""

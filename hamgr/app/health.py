@@ -2,12 +2,11 @@
 
 import http.client
 
-from hamgr.config.apps.application import bracketed
+from hamgr.config.apps.application import Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER
-from hamgr.model.types import NodeName
-from hamgr.config.apps.application import Application
 from hamgr.drivers.checks.probes import ProbeError, probe_http
 from hamgr.drivers.checks.settings import Probe
+from hamgr.model.types import NodeName
 
 
 def check_health(app: Application, origin: str) -> str:

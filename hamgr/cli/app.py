@@ -12,16 +12,25 @@ import click
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
-from hamgr.app.drafts.adoption import AppAdoption, exclusive, starting_point
+from hamgr.app.adopt import AdoptApp
+from hamgr.app.drafts.adoption import AppAdoption, starting_point
 from hamgr.app.drafts.certificate import expiry
-from hamgr.app.drafts.changes import ALERTS_FILE, AppChanges, AppDraft
-from hamgr.app.node.old_installation import OldFacts
+from hamgr.app.drafts.changes import AppChanges, AppDraft
+from hamgr.app.edits import ALERTS_FILE
+from hamgr.app.install import InstallApp
+from hamgr.app.node.old_installation import OldFacts, database_server
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.secrets import AppError
 from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.app_differences import differences, require_same_options
-from hamgr.cli.operation import EXIT_HELP, operation_options, run_operation
+from hamgr.cli.operation import (
+    EXIT_HELP,
+    await_earlier,
+    complete_operation,
+    operation_options,
+    run_operation,
+)
 from hamgr.cli.options import (
     assignments,
     run_dir_option,
@@ -123,13 +132,14 @@ def install(
     that the nodes lack. It then creates the database, secrets, files and units, and prints the URL
     and the first login. On a terminal, it asks for what no option gives.
 
-    Repeat the command to continue after an interruption. It keeps existing data, and refuses other
-    options for an installed application; use `hamgr app configure` for those.
+    The cluster continues if the command is interrupted. A repeated command keeps existing data, and
+    refuses other options for an installed application; use `hamgr app configure` for those.
     """
     with app_changes(run_dir, timeout) as cluster:
         cluster.await_leader()
+        name = name or _default_name(cluster)
+        await_earlier(InstallApp(name), run_dir)
         text, config, _ = cluster.applied()
-        name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         state = config.stored.app.get(name)
         if state and state.adoption.node and not state.profile:
             raise AppError(f"{name} is being adopted; repeat `hamgr app adopt`, or give a --name")
@@ -149,12 +159,23 @@ def install(
             draft = cluster.share_files(cluster.fit(draft))
             cluster.check(draft)
             _confirm(draft.app, yes)
-            with cluster.announced(draft):
-                draft = cluster.prepare(draft)
-                cluster.initialize(draft)
-                _have_passphrase_saved(draft, yes)
-                problems = cluster.open(draft)
+            cluster.store(draft)
+            _have_passphrase_saved(draft, yes)
+            procedure = InstallApp(name, enables_alerts=draft.enables_alerts)
+            problems = complete_installation(cluster, draft, procedure)
     screen.echo("\n".join(summary(draft, problems)))
+
+
+def complete_installation(cluster: AppChanges, draft: AppDraft, procedure: InstallApp) -> list[str]:
+    """Have the cluster install a stored draft, and return its warnings. Exit after a failure."""
+    report = complete_operation(procedure, timeout=cluster.timeout_s, run_dir=cluster.run_dir)
+    cluster.progress(report.reason)
+    return cluster.problems(draft.app)
+
+
+def _default_name(cluster: AppChanges) -> str:
+    _, config, _ = cluster.applied()
+    return next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME
 
 
 def _is_installed(config: Config, name: str) -> bool:
@@ -164,15 +185,14 @@ def _is_installed(config: Config, name: str) -> bool:
 def _finish_installation(cluster: AppChanges, applied: Config, draft: AppDraft) -> list[str]:
     """Repeat the last step unless that would change the application, and return warnings.
 
-    An application counts as installed once its servers may start. A command that was interrupted
+    An application counts as installed once its servers may start. An operation that has failed
     then has neither waited for them nor turned the alerts on.
     """
     remedy = f"run `hamgr app configure {draft.name}`"
     pending = [f"not applied: {line}; {remedy}" for line in differences(applied, draft)]
     if pending:
         return pending
-    with cluster.announced(draft):
-        return cluster.open(draft)
+    return cluster.configure(draft)
 
 
 @app.command(epilog=EXIT_HELP, short_help="Take over a running installation with its data.")
@@ -210,23 +230,24 @@ def adopt(
 
     It keeps serving while hamgr copies it and tries the new servers, and also after an error.
     Users wait while its database restarts, and at the cutover. Afterwards it cannot start again,
-    but its files are kept. Repeat the command to continue after an interruption.
+    but its files are kept. The cluster continues if the command is interrupted.
 
     --unit and the options after it are needed only if the command says so. Most are repeatable.
     """
     facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
-    with app_changes(run_dir, timeout) as changes, exclusive():
+    with app_changes(run_dir, timeout) as changes:
         changes.await_leader()
         cluster = AppAdoption(run_dir, timeout, changes.progress)
+        name = name or _default_name(cluster)
+        await_earlier(AdoptApp(name), run_dir)
         text, config, _ = cluster.applied()
-        name = name or (next(iter(config.app)) if len(config.app) == 1 else DEFAULT_NAME)
         adoption, defaults = starting_point(config, name)
-        cluster.undo_cutover(name)
         asks = not yes
         keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
         if _is_installed(config, name):
             require_same_options(text, config, name, keys, receivers)
-            draft = cluster.share_files(cluster.draft(name, keys, receivers))
+            draft = cluster.draft(name, keys, receivers)
+            problems = _finish_installation(cluster, config, draft)
         else:
             draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
             screen.echo("\n".join(_adoption_plan(draft)))
@@ -234,11 +255,12 @@ def adopt(
             cluster.check(draft)
             if not yes:
                 screen.confirm("")
-        with cluster.announced(draft):
-            if not draft.app.is_installed:
-                draft = cluster.take_over(draft)
-            problems = cluster.open(draft)
-        _have_passphrase_saved(draft, yes)  # Users must not wait for the answer.
+            cluster.store(draft)
+            _have_passphrase_saved(draft, yes)
+            if not draft.app.is_adopting:
+                database_server(draft.app).prepare_restart()
+            procedure = AdoptApp(name, enables_alerts=draft.enables_alerts)
+            problems = complete_installation(cluster, draft, procedure)
     screen.echo("\n".join(summary(draft, problems)))
 
 
@@ -418,9 +440,8 @@ def configure(
         _confirm_differences(config, draft, yes=yes)
         # Even without a difference, these steps finish what an interrupted command has begun.
         draft = cluster.share_files(draft)
-        with cluster.announced(draft):
-            _have_passphrase_saved(draft, yes)
-            problems = cluster.open(draft)
+        _have_passphrase_saved(draft, yes)
+        problems = cluster.configure(draft)
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
     for line in _advice(draft, problems):
         screen.echo(line)

@@ -6,16 +6,15 @@ from pathlib import Path
 
 import click
 
-from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
-from hamgr.admin.provision.files import ProvisionError
+from hamgr.admin.changes.configuration import StateUnknown
 from hamgr.app.drafts.changes import AppChanges
 from hamgr.app.secrets import AppError
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import DatabaseError
+from hamgr.client.agent import AgentDown
 from hamgr.config.apps.application import Application
 from hamgr.config.schema import Config
+from hamgr.model.errors import Finding, HamgrError
 
 STEP_S = 600
 name_argument = click.argument("name", default="")
@@ -26,19 +25,11 @@ def app_changes(run_dir: Path, timeout_s: float = STEP_S) -> Iterator[AppChanges
     """Yield the access to the cluster, and exit with a message after an error."""
     try:
         yield AppChanges(run_dir, timeout_s, lambda step: screen.echo(f"  {step}"))
-    except (
-        AppError,
-        ChangeRefused,
-        AgentRefused,
-        DatabaseError,
-        ProvisionError,
-        OSError,
-        screen.Cancelled,
-    ) as error:
-        screen.fail(error, EXIT_REFUSED)
     except (StateUnknown, AgentDown) as error:
-        advice = "" if "repeat" in str(error) else "\nrepeat this command when `hamgr status` works"
-        screen.fail(f"{error}{advice}", EXIT_UNKNOWN)
+        remedy = error.remedy or "repeat this command when `hamgr status` works"
+        screen.fail(str(Finding(error.cause, remedy)), EXIT_UNKNOWN)
+    except (HamgrError, OSError) as error:
+        screen.fail(error, EXIT_REFUSED)
 
 
 def select(config: Config, name: str) -> Application:

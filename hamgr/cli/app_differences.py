@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterator, Mapping
 
 from hamgr.app.drafts.certificate import expiry
-from hamgr.app.drafts.changes import ALERTS_FILE, AppDraft, validated
-from hamgr.app.edits import with_keys
+from hamgr.app.drafts.changes import AppDraft, validated
+from hamgr.app.edits import ALERTS_FILE, with_keys
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.load import to_tables

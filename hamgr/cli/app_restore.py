@@ -48,7 +48,7 @@ def restore(
 
     Users are served until both have been restored beside the present data, and then get a
     maintenance page until that has been replaced, and a replica has copied the database. The
-    replaced data is kept. After an interruption, repeat the command.
+    replaced data is kept. The cluster continues if the command is interrupted.
 
     A copy has no network and runs no scheduler, so it reaches neither production nor a mail server.
 

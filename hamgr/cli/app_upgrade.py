@@ -51,7 +51,9 @@ def upgrade(
         release = StoredRelease(settings=_settings(app, keys), install=install, revert=revert)
         for warning in cluster.check_release(app.name, release):
             screen.echo(f"warning: {warning}", err=True)
-    run_operation(UpgradeApp(app.name, release, not no_migration, rehearse), **options)
+    run_operation(
+        UpgradeApp(app.name, release, migrates=not no_migration, only_rehearses=rehearse), **options
+    )
 
 
 def _settings(app: Application, texts: tuple[str, ...]) -> dict[str, Any]:

@@ -9,10 +9,12 @@ import click
 
 from hamgr.app.drafts.changes import BACKUP_FILE_KEYS, AppDraft, hosts_of
 from hamgr.app.drafts.lost_site import OLD_CONFIGURATION, AppRecovery, LostSite
+from hamgr.app.recover import RecoverApp
 from hamgr.app.secrets import AppError
 from hamgr.cli import screen
-from hamgr.cli.app import ask_s3_keys, summary
+from hamgr.cli.app import ask_s3_keys, complete_installation, summary
 from hamgr.cli.app_access import app_changes
+from hamgr.cli.operation import await_earlier
 from hamgr.client.agent import RUN_DIR
 from hamgr.options.times import format_time
 
@@ -46,16 +48,20 @@ def recover_site(
             return
         cluster = AppRecovery(changes.run_dir, changes.timeout_s, changes.progress)
         cluster.await_leader()
+        await_earlier(RecoverApp(lost.saved.app), cluster.run_dir)
         own = {key: value for key, value in keys.items() if not key.startswith(_PREFIX)}
         draft = cluster.recovery_draft(lost, own)
-        if not draft.app.is_installed:
+        if draft.app.is_installed:
+            problems = cluster.configure(draft)
+        else:
             draft = cluster.fit(draft)
             cluster.check(draft)
-        with cluster.announced(draft):
-            if not draft.app.is_installed:
-                draft = cluster.prepare(draft)
-                screen.echo(cluster.restore(draft, lost, accepts_version=accept_version))
-            problems = cluster.open(draft)
+            lost.keep_configuration()
+            cluster.store(draft)
+            procedure = RecoverApp(
+                draft.name, enables_alerts=draft.enables_alerts, accepts_version=accept_version
+            )
+            problems = complete_installation(cluster, draft, procedure)
     screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
 
 

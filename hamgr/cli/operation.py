@@ -84,6 +84,21 @@ def complete_operation(procedure: Procedure, *, timeout: float, run_dir: Path) -
     return report
 
 
+def await_earlier(procedure: Procedure, run_dir: Path) -> None:
+    """Follow the operation that an interrupted command has begun for this procedure, if it runs.
+
+    Exit if its result stays unknown.
+    """
+    title = procedure.as_operation(TIMEOUT_MAX_S).title
+    for earlier in _reports(run_dir):
+        if earlier.state.is_open and earlier.title == title:
+            screen.echo(f"{title} is still running")
+            report = _watch(run_dir, earlier, quiet=False)
+            if report.state is OperationState.UNKNOWN:
+                _exit(report, as_json=False)
+            _print(report, as_json=False)
+
+
 def _submit(
     procedure: Procedure,
     timeout: float,

@@ -5,8 +5,8 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field
 
-from hamgr.model.jobs import Run
 from hamgr.model.errors import Finding
+from hamgr.model.jobs import Run
 
 TIMEOUT_MAX_S = 86400
 Timeout = Annotated[float, Meta(ge=1, le=TIMEOUT_MAX_S)]

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.model.errors import HamgrError
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import cluster_of, is_down
 from hamgr.client import agent
@@ -14,6 +13,7 @@ from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.load import digest, parse
 from hamgr.config.revisions import next_record, split_header
 from hamgr.config.schema import Config
+from hamgr.model.errors import HamgrError
 from hamgr.model.records import ConfigRecord
 from hamgr.status.inputs import StatusInputs
 

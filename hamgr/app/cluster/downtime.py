@@ -4,24 +4,16 @@ Users get the maintenance page meanwhile, and the status calls the outage planne
 35.10).
 """
 
-import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from hamgr.admin.operations.execution import OperationAttempt, OperationError
+from hamgr.admin.operations.execution import OperationAttempt
 from hamgr.admin.operations.groups import start_obstacle, stop_groups
-from hamgr.admin.operations.procedure import cluster_of, is_down
-from hamgr.admin.operations.restore import SILENCE_S
-from hamgr.client import jobs
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.model.jobs import Run, RunState
-from hamgr.model.probes import ExpectedApplication
+from hamgr.admin.operations.procedure import cluster_of
 from hamgr.model.records import StopOrder
 from hamgr.model.types import GroupName, RequestKind
-from hamgr.status.inputs import StatusInputs
 
 RESTORE_S = 600.0
 """In a restore, users wait for a stop, a promotion, one replica's copy, and a start."""

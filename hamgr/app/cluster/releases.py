@@ -5,32 +5,28 @@ itself and follows, also one that returns later.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 
-from hamgr.admin.operations.revision import settled_record
-from hamgr.app import edits
-from hamgr.app.cluster import checks
-from hamgr.app.cluster.checks import reports, running_on
-from hamgr.app.cluster.setup import applied_application
-from hamgr.app.health import check_server
-from hamgr.app.restart import RestartApp
-from hamgr.config.apps.table import StoredRelease
 from hamgr.admin.operations.clone_restart import RETRY_S, CloneRestart
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.admin.operations.procedure import is_down, standby_nodes
 from hamgr.admin.operations.revision import (
     applied_record,
     await_revision,
+    settled_record,
     store_revision,
-    valid_config,
 )
-from hamgr.app.health import check_health
-from hamgr.config.apps.application import Application, bracketed
-from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.app import edits
+from hamgr.app.cluster import checks
+from hamgr.app.cluster.checks import reports, running_on
+from hamgr.app.cluster.setup import applied_application
+from hamgr.app.health import check_server
+from hamgr.app.restart import RestartApp
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import StoredRelease
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
-from hamgr.ports import AppReport
 from hamgr.status.inputs import StatusInputs
 
 CHECK_S = 30.0

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from hamgr.admin.operations.revision import settled_record
-from hamgr.admin.operations.procedure import is_down
 from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.admin.changes.proposal import propose
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
+from hamgr.admin.operations.procedure import is_down
 from hamgr.admin.operations.revision import (
     applied_record,
     await_revision,
+    settled_record,
     store_revision,
     valid_config,
 )
@@ -25,7 +25,6 @@ from hamgr.app.health import check_server
 from hamgr.config.apps.application import GROUP_SUFFIXES, Application
 from hamgr.config.apps.table import RUNNING
 from hamgr.config.revisions import split_header
-from hamgr.model.errors import HamgrError
 from hamgr.model.types import GroupName, InstanceState, RequestKind
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs

@@ -1,14 +1,12 @@
-"""The steps of `hamgr app install`, `configure` and `remove`.
+"""Drafts, checks and stores the configuration of an application, for the `hamgr app` commands.
 
-Each step applies a revision or runs a job, so the nodes do the work, and the cluster is consistent
-wherever the command ends. A repeated command finds its place from `StoredApp.stage`.
+After `store`, an operation installs the application. `configure` and `remove` need none: each is
+one revision, which the cluster keeps or rolls back by itself.
 """
 
-import re
 import shutil
-import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,22 +23,20 @@ from hamgr.admin.changes.proposal import absence
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.provision import files
+from hamgr.app.cluster.setup import SETTLE_S, failed_groups, missing_group, problems_of
+from hamgr.app.databases import newest_version
 from hamgr.app.drafts.certificate import with_certificate
-from hamgr.app.edits import with_keys, with_release
+from hamgr.app.edits import ALERTS_FILE, with_alerts, with_keys, with_release, with_stage
 from hamgr.app.node.repository import AppRepository, database_key, prepare_directory
 from hamgr.app.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
-from hamgr.client import jobs
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config import sizing
-from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import GROUP_SUFFIXES, SETUP, Application, backup_file
+from hamgr.config.apps.application import GROUP_SUFFIXES, Application, backup_file
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
 from hamgr.config.apps.table import (
     COPYING,
-    INITIALIZING,
     PORTS,
-    POSTGRESQL,
     REMOVED,
     RUNNING,
     App,
@@ -51,29 +47,16 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
-from hamgr.model.jobs import RunState, job_unit_name
 from hamgr.model.records import Request
-from hamgr.model.types import GroupName, InstanceState, RequestKind
+from hamgr.model.types import RequestKind
 from hamgr.options.backup import SECRET_KEYS
-from hamgr.options.secrets import WEB_DIRECTORY
-from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ProblemCode
+from hamgr.waiting import wait_while
 
-ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 FIRST_USER_ID = 60800
 """Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
 NODES_WAIT_S = 120.0
-SETTLE_S = 60.0
 POLL_S = 1.0
-PROGRESS_S = 5.0
-FAILURES_MAX = 3
-FIRST_INSTALLATION_S = 6 * 3600.0
-"""An installation or adoption that takes longer raises an alert. It may have to copy all data."""
-_UNFINISHED = (
-    "the installation is not finished: {}\n"
-    "see `hamgr status` and `hamgr app logs`, remove the cause, and repeat this command"
-)
 BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
 PASSPHRASE_CHARS_MIN = 20
 """The database's user has a hash of the passphrase, and must be unable to guess it."""
@@ -101,23 +84,24 @@ class AppDraft:
 
     def at_stage(self, stage: str) -> str:
         """Return the text in which the application has this stage."""
-        stored = self.config.stored
-        state = structs.replace(self.app.state, stage=stage)
-        if stage == RUNNING:
-            state = structs.replace(state, profile=self.app.table.profile)
-        return with_stored(self.text, structs.replace(stored, app=stored.app | {self.name: state}))
+        return with_stage(self.text, self.name, stage)
+
+    @property
+    def enables_alerts(self) -> bool:
+        """Whether the secrets have receivers of alerts that the configuration does not name yet."""
+        return ALERTS_FILE in self.secrets.copies and not self.config.alerts.urls_file
 
 
 @dataclass(frozen=True)
 class AppChanges:
     """Changes applications through the local agent.
 
-    The methods raise AppError, ChangeRefused, StateUnknown, AgentDown and AgentRefused.
+    The methods raise HamgrError and OSError.
     """
 
     run_dir: Path
     timeout_s: float
-    """The limit of each step except the initialization."""
+    """The limit of each wait."""
     progress: Progress
 
     def applied(self) -> tuple[str, Config, int]:
@@ -180,11 +164,10 @@ class AppChanges:
         secrets = structs.replace(secrets, values={**secrets.values, **(values or {})})
         if not renew:
             secrets = structs.replace(secrets, copies=_copies(app, secrets, alerts))
-        versions = prerequisites.postgresql_versions() if app.product == POSTGRESQL else []
         state = structs.replace(
             app.state,
             user_id=app.state.user_id or FIRST_USER_ID + len(old.stored.app),
-            database_version=app.state.database_version or max(versions, default=0),
+            database_version=app.state.database_version or newest_version(app),
             secrets=(secrets == before and app.state.secrets) or seal(secrets, key, name),
         )
         stored = structs.replace(
@@ -247,10 +230,7 @@ class AppChanges:
         """Have the application's nodes report what they lack for the finished installation."""
         self._await_nodes(draft)
         self.progress("checking the software, ports and addresses of all nodes")
-        try:
-            rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
-        except ChangeRefused as error:
-            raise ChangeRefused(_one_per_line(str(error))) from None
+        rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
         prepare_directory(draft.app)
 
     def check_release(self, name: str, release: StoredRelease) -> tuple[str, ...]:
@@ -266,77 +246,44 @@ class AppChanges:
             return self.check_release(name, structs.replace(release, settings={}))
         return rehearse(self._client(), diff).adoption
 
-    # ---- The installation
+    # ---- The changes
 
-    def announced(self, draft: AppDraft) -> AbstractContextManager[None]:
-        """Have the status call the effects of the block planned. What has users must serve them."""
+    def store(self, draft: AppDraft) -> None:
+        """Apply a draft that has passed `check`. Its stage stays, so nothing starts yet."""
+        self._apply(draft, draft.text, test=False)
+
+    def configure(self, draft: AppDraft) -> list[str]:
+        """Apply a draft of an installed application, and return the problems that remain."""
         app = draft.app
-        if app.is_installed:
-            # The limit allows for the revision, and for the restart of each database member.
-            within_s = self.timeout_s * (1 + len(app.nodes))
-            return announced(app.name, within_s, (app.group("backup"),))
-        in_use = ("db",) if app.adoption.node and not app.is_recovering else ()
-        stopped = tuple(app.group(each) for each in GROUP_SUFFIXES if each not in in_use)
-        return announced(app.name, FIRST_INSTALLATION_S, stopped)
+        # The limit allows for the revision, and for the restart of each database member.
+        within_s = self.timeout_s * (1 + len(app.nodes))
+        with announced(app.name, within_s, (app.group("backup"),)):
+            if app.backup and draft.has_new_repository:
+                # Create the repository only now that a revision stores its passphrase. Otherwise a
+                # repeated command would generate another passphrase, and could not open it.
+                AppRepository(app.backup, draft.secrets.copies, app).create()
+            self.progress("updating the nodes")
+            applied = self._apply(draft, draft.text, rollback=True)
+            self._await_groups(app)
+            if draft.adds_backup:
+                self._restart_database(app)
+            self.progress("verifying the result")
+            problems = self.problems(app, min(self.timeout_s, SETTLE_S))
+            if draft.enables_alerts:
+                # Enable alerts last, or the receivers would be told about this command's restarts.
+                self._apply(applied, with_alerts(applied.text), test=False)
+        return problems
 
-    def prepare(self, draft: AppDraft) -> AppDraft:
-        """Have the nodes generate their files, and start all that the application builds on."""
-        self.progress("setting up the nodes and starting the database")
-        draft = self._apply(draft, draft.at_stage(INITIALIZING), test=False)
-        self._await(draft.app, ("db", "data"))
-        return draft
+    def problems(self, app: Application, within_s: float = 0) -> list[str]:
+        """Wait until the status has no problem of the application. Return those that remain."""
 
-    def initialize(self, draft: AppDraft) -> None:
-        """Create and fill the database, unless that has been done."""
-        if not draft.app.state.profile:
-            _require_same_shipped_files(draft.app, self._client().inputs())
-        self.progress("initializing the application")
-        group = draft.app.group("db")
-        shown = ""
-        shown_at = time.monotonic()
+        def present() -> list[str]:
+            try:
+                return problems_of(app, self._client().inputs())
+            except (StateUnknown, AgentRefused) as error:  # The agent may be restarting.
+                return [str(error)]
 
-        def progress(line: str) -> None:
-            nonlocal shown, shown_at
-            if time.monotonic() >= shown_at + PROGRESS_S:
-                shown = line
-                shown_at = time.monotonic()
-                self.progress(f"  {line}")
-
-        run = jobs.run(self.run_dir, group, SETUP, (), progress)
-        run = jobs.repeat_if_interrupted(self.run_dir, group, SETUP, run, (), progress)
-        if run.state is not RunState.SUCCEEDED:
-            raise AppError(
-                f"the initialization failed on {run.node}: {run.text}\nread `journalctl -u "
-                f"{job_unit_name(group, SETUP)}` there, remove the cause, and repeat this command"
-            )
-        if run.text != shown:
-            self.progress(run.text)
-
-    def open(self, draft: AppDraft) -> list[str]:
-        """Start or update the servers, wait until users are served, and return what is amiss."""
-        app = draft.app
-        if app.backup and draft.has_new_repository:
-            # Create the repository only now that a revision stores its passphrase. Otherwise a
-            # repeated command would generate another passphrase, and could not open it.
-            AppRepository(app.backup, draft.secrets.copies, app).create()
-        self.progress("updating the nodes" if app.is_installed else "starting the servers")
-        opened = self._apply(draft, draft.at_stage(RUNNING), rollback=app.is_installed)
-        self._await(app, GROUP_SUFFIXES)
-        if draft.adds_backup:
-            self._restart_database(app)
-        self.progress("verifying the result")
-
-        def problems(inputs: StatusInputs) -> str:
-            own = (app.name, *map(app.group, GROUP_SUFFIXES))
-            found = build_status(inputs).problems
-            return "\n".join(each.message for each in found if each.about.group in own)
-
-        amiss = self._poll(problems, min(self.timeout_s, SETTLE_S), quiet=True).splitlines()
-        if ALERTS_FILE in draft.secrets.copies and not draft.config.alerts.urls_file:
-            # Enable alerts last, or the first start of the servers would be reported as an outage.
-            text = with_keys(opened.text, ("alerts",), {"urls_file": ALERTS_FILE})
-            self._apply(opened, with_stored(text, opened.config.stored), test=False)
-        return amiss
+        return wait_while(present, within_s, POLL_S)
 
     def update(self, draft: AppDraft) -> None:
         """Apply a draft without changing the stage."""
@@ -387,95 +334,48 @@ class AppChanges:
         result = apply_diff(self._client(), diff, self.timeout_s, lambda step: None, options)
         if result.state != "done":
             error = ChangeRefused if result.state == "refused" else StateUnknown
-            raise error(_one_per_line(result.reason))
+            raise error(result.reason)
 
     def _compare(self, text: str, revision: int) -> ConfigDiff:
         file = Path("the new configuration")
         return _usable(compare(self._client(), file, parse(text), has_state=True), revision)
 
-    def _await(self, app: Application, suffixes: tuple[str, ...]) -> None:
-        """Wait until these groups run, and users are served if that includes the proxies."""
-        groups = [*map(app.group, suffixes)]
+    def _await_groups(self, app: Application) -> None:
+        """Wait until all groups of the application run, and users are served."""
+        groups = [*map(app.group, GROUP_SUFFIXES)]
         client = self._client()
-        for row in build_status(client.inputs()).groups:
-            if row.name in groups and any(each.last_error for each in row.services):
-                # Clear the failure of an earlier attempt, so that the group starts again: the
-                # operator repeats the command after removing the cause.
-                request = Request(
-                    id=new_request_id(),
-                    kind=RequestKind.CLEAR,
-                    group=row.name,
-                    by=current_operator(),
-                )
-                client.submit(request, lambda step: None, self.timeout_s)
-        if cause := self._poll(partial(_obstacle, app, groups), self.timeout_s):
-            raise StateUnknown(_UNFINISHED.format(cause))
+        for group in failed_groups(client.inputs(), groups):
+            # Clear the failure of an earlier attempt, so that the group starts again: the operator
+            # repeats the command after removing the cause.
+            request = Request(
+                id=new_request_id(), kind=RequestKind.CLEAR, group=group, by=current_operator()
+            )
+            client.submit(request, lambda step: None, self.timeout_s)
+        obstacle = partial(missing_group, app, groups, needs_all=False)
+        if cause := self._poll(obstacle, self.timeout_s):
+            raise StateUnknown(
+                f"the change is not finished: {cause}",
+                "see `hamgr status` and `hamgr app logs`, and repeat this command",
+            )
 
-    def _poll(
-        self, obstacle: Callable[[StatusInputs], str], within_s: float, *, quiet: bool = False
-    ) -> str:
-        """Wait until `obstacle` returns "". Return its last result."""
-        deadline = time.monotonic() + within_s
+    def _poll(self, obstacle: Callable[[StatusInputs], str], within_s: float) -> str:
+        """Wait until `obstacle` returns "", and show each new cause. Return its last result."""
         shown = {""}
-        while True:
+
+        def shown_cause() -> str:
             try:
                 cause = obstacle(self._client().inputs())
             except (StateUnknown, AgentRefused) as error:  # The agent may be restarting.
                 cause = str(error)
-            if not cause or time.monotonic() > deadline:
-                return cause
-            if cause not in shown and not quiet:
+            if cause not in shown:
                 shown.add(cause)
                 self.progress(f"  waiting: {cause}")
-            time.sleep(POLL_S)
+            return cause
+
+        return wait_while(shown_cause, within_s, POLL_S)
 
     def _client(self) -> ConfigClient:
         return ConfigClient(self.run_dir, Path(files.CONFIG))
-
-
-def _obstacle(app: Application, groups: list[GroupName], inputs: StatusInputs) -> str:
-    """Return what the groups wait for, or "". Raises AppError if a service keeps failing.
-
-    The first installation needs all nodes. Afterwards, some may be down or in standby.
-    """
-    status = build_status(inputs)
-    rows = [row for row in status.groups if row.name in groups]
-    if app.is_installed and any(inputs.group_plan(row.name).stop for row in rows):
-        return ""
-    for row in rows:
-        if len(row.active or ()) >= (len(app.nodes) if row.clone and not app.is_installed else 1):
-            continue
-        for each in row.services:
-            if each.state is InstanceState.BLOCKED or (each.failures or 0) >= FAILURES_MAX:
-                cause = f"{row.name}/{each.name} fails on {each.node}: {each.last_error}"
-                raise AppError(_UNFINISHED.format(cause))
-        reports = ((node, agent.apps.get(app.name)) for node, agent in inputs.agents.items())
-        problems = (
-            f"{node}: {each.problems[0]}" for node, each in reports if each and each.problems
-        )
-        return next(problems, f"{row.name} is starting")
-    served = (
-        each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
-    )
-    if app.group("proxy") in groups and {*served}.isdisjoint(groups):
-        return f"{app.url} does not pass the profile's health check yet"
-    return ""
-
-
-def _require_same_shipped_files(app: Application, inputs: StatusInputs) -> None:
-    """Only one node's files are copied, so the application would lack those of the others."""
-    nodes: dict[str, list[str]] = {}
-    for node, agent in sorted(inputs.agents.items()):
-        report = agent.apps.get(app.name)
-        if report and report.shipped:
-            nodes.setdefault(report.shipped, []).append(node)
-    if len(nodes) > 1:
-        sides = " than on ".join(", ".join(each) for each in nodes.values())
-        raise AppError(
-            f"{' or '.join(app.shipped_paths.values())} has other files on {sides}; give all nodes "
-            "the files with which the application is to start, run `systemctl start hamgr-apps` on "
-            "each, and repeat this command"
-        )
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
@@ -544,9 +444,3 @@ def _usable(diff: ConfigDiff, revision: int) -> ConfigDiff:
     if diff.errors:
         raise ChangeRefused("\n".join(diff.errors))
     return diff
-
-
-def _one_per_line(message: str) -> str:
-    """Break the message about a failed test into lines, since it lists all that is missing."""
-    lines = re.sub(r";? (on [\w., -]+:) ", r"\n\1\n  ", message)
-    return lines.replace(" / ", "\n  ")

@@ -1,7 +1,4 @@
-"""The steps of `hamgr init --from-backup`, which installs an application from its repository.
-
-They are those of `hamgr app install`, with the saved secrets and a restore for the initialization.
-"""
+"""Drafts the configuration of `hamgr init --from-backup` from what a lost site has saved."""
 
 import time
 import tomllib
@@ -15,11 +12,9 @@ from typing import Any
 import tomlkit
 from msgspec import structs
 
-from hamgr.admin.operations import tracking
 from hamgr.admin.provision import files
 from hamgr.app.drafts.certificate import with_certificate
 from hamgr.app.drafts.changes import (
-    ALERTS_FILE,
     BACKUP_FILE_KEYS,
     AppChanges,
     AppDraft,
@@ -27,9 +22,8 @@ from hamgr.app.drafts.changes import (
     hosts_of,
     validated,
 )
-from hamgr.app.edits import with_keys
+from hamgr.app.edits import ALERTS_FILE, with_keys
 from hamgr.app.node.repository import AppRepository, SavedConfiguration
-from hamgr.app.restore import RestoreApp
 from hamgr.app.secrets import AppError, seal, sealed_key, secrets_key, unseal
 from hamgr.config.apps.application import backup_file
 from hamgr.config.apps.stored import with_stored, without_stored
@@ -38,7 +32,6 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.files import write_file
-from hamgr.model.operation import OperationState
 from hamgr.options.backup import validate
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
@@ -102,7 +95,7 @@ class LostSite:
             own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
         tables: dict[tuple[str, ...], dict[str, Any]] = {("app", name): own}
         tables |= {(key,): tree[key] for key in _PORTABLE_TABLES if key in tree}
-        # Omit `urls_file` for now. `AppChanges.open` adds it once the nodes have that file.
+        # Omit `urls_file` for now. The recovery's last step adds it, once the nodes have that file.
         alerts = {k: v for k, v in tables.pop(("alerts",), {}).items() if k != "urls_file"}
         if "alerts" in tree and "command" not in alerts:
             tables["alerts",] = alerts
@@ -129,6 +122,10 @@ class LostSite:
         )
         taken = self.tables(hosts)
         return [".".join(path) for path in paths if path not in taken]
+
+    def keep_configuration(self) -> None:
+        """Write the old site's tables to OLD_CONFIGURATION, for the operator. Raises OSError."""
+        write_file(OLD_CONFIGURATION, without_stored(self.saved.document).encode())
 
     def state(self) -> StoredApp:
         """Return the application's state at the new site, which has no old installation."""
@@ -206,20 +203,3 @@ class AppRecovery(AppChanges):
         state = structs.replace(state, secrets=seal(secrets, key, name))
         text = with_stored(text, structs.replace(stored, app=stored.app | {name: state}))
         return AppDraft(name, text, validated(text), secrets, revision)
-
-    def restore(self, draft: AppDraft, lost: LostSite, *, accepts_version: bool) -> str:
-        """Restore the latest data, and return the result's description."""
-        write_file(OLD_CONFIGURATION, without_stored(lost.saved.document).encode())
-        procedure = RestoreApp(draft.name, accepts_version=accepts_version, is_old_site_down=True)
-        shown = set[str]()
-        began = tracking.begin(self.run_dir, procedure.as_operation(self.timeout_s))
-        for report in tracking.follow(self.run_dir, began):
-            for line in (each for each in report.log if each not in shown):
-                shown.add(line)
-                self.progress(line)
-        if report.state is not OperationState.DONE:
-            raise AppError(
-                f"the restore is not finished ({report.state}): {report.reason}\nremove the cause, "
-                "and repeat this command"
-            )
-        return report.reason
