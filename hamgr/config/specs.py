@@ -1,5 +1,6 @@
 """Conversion of the configuration to the specifications that the engine and the drivers use."""
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -167,8 +168,10 @@ def drivers_config(config: Config) -> DriversConfig:
 
 def _databases(config: Config, name: GroupName) -> Iterator[ServiceKey]:
     """Yield the databases of a group, and of all that it follows, starts after or proxies."""
-    names = [name]
-    for each in names:
+    seen = {name}
+    queue = deque([name])
+    while queue:
+        each = queue.popleft()
         group = config.group[each]
         needed = [*group.start_after, *(c.group for c in group.colocate_with if c.score > 0)]
         for service in group.service:
@@ -180,7 +183,9 @@ def _databases(config: Config, name: GroupName) -> Iterator[ServiceKey]:
             if pooled := proxy.quiesce_use(service.settings):
                 needed.append(pooled.database_group)
             needed.append(service.restart_with_primary)
-        names += sorted({*needed}.intersection(config.group).difference(names))
+        found = set(needed).intersection(config.group) - seen
+        seen |= found
+        queue.extend(sorted(found))
 
 
 def service_configs(config: Config) -> tuple[ServiceConfig[Any], ...]:

@@ -199,25 +199,41 @@ def _missing_clone(
 def must_stop_nonexclusive(
     group: ManagedGroup, groups: Groups, view: ClusterView, now: Instant, *, shutting_down: bool
 ) -> bool:
-    """Return whether the replicas or the clone instance of a group must not run on this node.
+    """Return whether the replicas or the clone instance of a group must not run on this node."""
+    spec = group.local.spec
+    if spec.clone:
+        return _must_stop_clone(group, groups, view, now, shutting_down=shutting_down)
+    return _must_stop_replicas(spec, view, shutting_down=shutting_down)
 
-    Replicas stop only for standby, shutdown and a stop order. A clone also obeys conditions and
-    constraints. A running clone waits for the groups that depend on it, and its last instance in
-    the cluster keeps running despite standby or a failed condition.
+
+def _must_stop_replicas(spec: GroupSpec, view: ClusterView, *, shutting_down: bool) -> bool:
+    """Replicas stop only for a stop order, a shutdown and standby."""
+    return _is_stop_due(spec, view) or shutting_down or view.is_standby()
+
+
+def _is_stop_due(spec: GroupSpec, view: ClusterView) -> bool:
+    """Return whether a group has a stop order, and no node has a grant for it any more.
+
+    The replicas must run until then, to receive all that the primary writes (rule 34.3).
+    """
+    plan = view.planned.get(spec.name, UNPLANNED)
+    return plan.stop is not None and not plan.grants
+
+
+def _must_stop_clone(
+    group: ManagedGroup, groups: Groups, view: ClusterView, now: Instant, *, shutting_down: bool
+) -> bool:
+    """A clone stops for the same reasons as replicas, and also obeys conditions and constraints.
+
+    A running clone waits for the groups that depend on it, and its last instance in the cluster
+    keeps running despite standby or a failed condition.
     """
     spec = group.local.spec
-    plan = view.planned.get(spec.name, UNPLANNED)
-    # The replicas must receive all that the primary writes before it stops (rule 34.3).
-    if plan.stop is not None and not plan.grants:
-        return not (
-            spec.clone
-            and _has_active_dependent(
-                spec, groups, view, is_draining=False, shutting_down=shutting_down
-            )
+    if _is_stop_due(spec, view):
+        return not _has_active_dependent(
+            spec, groups, view, is_draining=False, shutting_down=shutting_down
         )
     is_draining = shutting_down or view.is_standby()
-    if not spec.clone:
-        return is_draining
     dampener = group.eligibility.dampener
     is_excluded = is_draining or group.eligibility.network_failure is not None
     if not any(service.is_probed and service.may_be_running for service in group.local.services):

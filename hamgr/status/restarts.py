@@ -34,6 +34,14 @@ class Pending(NamedTuple):
         return f"{self.name} on {self.node}"
 
 
+class Choice(NamedTuple):
+    """The next target of a rolling restart, as the operation's checkpoint stores it."""
+
+    target: Pending
+    groups: list[GroupName]
+    """The groups that the restart interrupts on the target's node."""
+
+
 def pending_restarts(inputs: StatusInputs) -> list[Pending]:
     """Return what the agents that answer have found."""
     return [

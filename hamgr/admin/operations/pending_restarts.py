@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec import json
@@ -30,6 +31,7 @@ from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, ProblemCode
 from hamgr.status.restarts import (
+    Choice,
     Pending,
     databases_of,
     exclusion,
@@ -50,6 +52,17 @@ _EXCUSED = (
     ProblemCode.END_TO_END_FAILING,  # The restart may be the cure.
 )
 """Any other problem prevents a restart, unless it cannot affect a failover."""
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """The next restart must wait for something that should end soon."""
+
+    reason: str
+
+
+class Postponed:
+    """This operation restarts nothing more. A later one restarts what remains, if anything."""
 
 
 class RestartPending(Procedure, frozen=True):
@@ -76,7 +89,7 @@ class RestartPending(Procedure, frozen=True):
             run.step("searching for replaced files", lambda: time.sleep(restarts.NOTICE_S + 1))
         done: list[str] = []
         while chosen := run.remember(TARGET_STEP.format(len(done)), partial(self._choose, run)):
-            target, groups = json.decode(chosen, type=tuple[Pending, list[GroupName]])
+            target, groups = json.decode(chosen, type=Choice)
             if str(target) in done:
                 raise OperationError(f"{target} still uses an old {target.found.file}")
             run.remember(f"{target}: restart", partial(_restart, run, target, groups))
@@ -120,24 +133,32 @@ class RestartPending(Procedure, frozen=True):
         return sorted(wanted, key=rank)
 
     def _choose(self, run: OperationAttempt) -> str:
-        chosen = ""
+        """Wait for a decision. Return the `Choice` as JSON for the checkpoint, or "" to end."""
+        decision: Choice | Waiting | Postponed = Postponed()
 
         def obstacle(inputs: StatusInputs) -> str:
-            nonlocal chosen
-            targets = self.targets(inputs)
-            chosen = ""
-            if self._postponement(inputs):
-                return ""
-            if (waiting := _installation(inputs) or _missing_reports(inputs)) or not targets:
-                return waiting
-            target, waiting = _first(inputs, targets)
-            if self._work_in_progress(inputs, target):
-                return ""  # That can take hours, so a later operation continues.
-            chosen = json.encode((target, interrupted_groups(inputs, target))).decode()
-            return waiting
+            nonlocal decision
+            decision = self._decide(inputs)
+            return decision.reason if isinstance(decision, Waiting) else ""
 
         run.require(obstacle)
-        return chosen
+        return json.encode(decision).decode() if isinstance(decision, Choice) else ""
+
+    def _decide(self, inputs: StatusInputs) -> Choice | Waiting | Postponed:
+        if self._postponement(inputs):
+            return Postponed()
+        if reason := _installation(inputs) or _missing_reports(inputs):
+            return Waiting(reason)
+        targets = self.targets(inputs)
+        if not targets:
+            return Postponed()
+        target, obstacle = _first(inputs, targets)
+        if self._work_in_progress(inputs, target):
+            # A job can take hours, and waiting for it would block all other operations.
+            return Postponed()
+        if obstacle:
+            return Waiting(obstacle)
+        return Choice(target, interrupted_groups(inputs, target))
 
     def _work_in_progress(self, inputs: StatusInputs, target: Pending) -> str:
         """Return the job or schema change that an automatic restart would abort, or ""."""
