@@ -1,6 +1,6 @@
-"""Tells the local agent that a command such as `hamgr app install` is at work.
+"""Tells the local agent that `hamgr app configure` is at work.
 
-Such a command is no operation, so the cluster has no record of it. It holds a lock on a file in
+That command is no operation, so the cluster has no record of it. It holds a lock on a file in
 memory instead. The kernel releases the lock however the command ends, so that a command that was
 killed suppresses no alert.
 """

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from hamgr.model.types import NodeName
+from hamgr.model.types import NodeName, RequestState
 from hamgr.ports import AppReport
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, Requirement, degraded, met
@@ -23,17 +23,16 @@ def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
                 yield degraded(ProblemCode.APP_SETUP, f"{name}/{node}", text, remedy)
             else:
                 yield met(ProblemCode.APP_SETUP, f"{name}/{node}")
-        if found := next(_common_problems(name, reports), None):
+        if found := next(_common_problems(inputs, name, reports), None):
             yield degraded(ProblemCode.APP_SETUP, name, *found)
 
 
-def _common_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[tuple[str, str]]:
+def _common_problems(
+    inputs: StatusInputs, name: str, reports: dict[NodeName, AppReport]
+) -> Iterator[tuple[str, str]]:
     """Yield the text and the remedy of each problem, the most important first."""
     if any(each.is_unfinished for each in reports.values()):
-        yield (
-            f"the installation of {name} is not finished",
-            f"run `hamgr app install --name {name}`, or repeat `hamgr app adopt`",
-        )
+        yield f"the installation of {name} is not finished", _unfinished_remedy(inputs, name)
     if listed := _differences({node: each.user_id for node, each in reports.items()}):
         remedy = "give it the same ID on all nodes with `usermod --uid`"
         yield f"the user of {name} has different IDs: {listed}", remedy
@@ -43,6 +42,16 @@ def _common_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[
     if outdated := [node for node, each in reports.items() if each.needs_restart]:
         text = f"{name} runs with its former settings on {', '.join(outdated)}"
         yield text, f"run `hamgr app restart {name}`"
+
+
+def _unfinished_remedy(inputs: StatusInputs, name: str) -> str:
+    """Advise a command only if no operation is still setting the application up, or undoing it."""
+    for request in inputs.records.requests if inputs.records else ():
+        operation = request.operation
+        is_open = request.state == RequestState.OPEN
+        if is_open and operation and operation.arguments.get("app") == name:
+            return f'wait for "{operation.title}"; `hamgr operation wait` shows the progress'
+    return f"run `hamgr app install --name {name}`, or repeat `hamgr app adopt`"
 
 
 def _differences(values: Mapping[NodeName, object]) -> str:

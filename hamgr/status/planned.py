@@ -23,7 +23,7 @@ from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import Health, Problem, RequirementState
 from hamgr.status.probes import subject_of
-from hamgr.status.restarts import Pending, needs_agent_restart
+from hamgr.status.restarts import Choice, needs_agent_restart
 
 REBOOT_S = 300.0
 """The time in which a node must return after an orderly shutdown."""
@@ -78,7 +78,7 @@ def with_planned(problems: Sequence[Problem], inputs: StatusInputs) -> tuple[Pro
         return tuple(problems)
     remedies = {
         each.key: work.remedy
-        for source in (_switchovers, _reboots, _installations, _operations)
+        for source in (_switchovers, _reboots, _announcements, _operations)
         for work in source(inputs)
         for each in problems
         if _is_expected(each, work, inputs)
@@ -129,17 +129,32 @@ def _reboots(inputs: StatusInputs) -> Iterator[Work]:
                 yield Work(remedy=remedy, node=node, groups=groups, units=(AGENT, WEB, ZOOKEEPER))
 
 
-def _installations(inputs: StatusInputs) -> Iterator[Work]:
+def _announcements(inputs: StatusInputs) -> Iterator[Work]:
     for node, agent in inputs.agents.items():
         for each in agent.announcements:
-            groups = _application_groups(inputs, each.app)
-            subjects = ("", each.app, *groups)
-            yield Work(
-                remedy=f"wait for the command on {node} that sets {each.app} up",
-                groups=groups,
-                stopped=each.stopped,
-                warnings=[(code, name) for code in _OF_INSTALLATIONS for name in subjects],
-            )
+            remedy = f"wait for the command on {node} that configures {each.app}"
+            yield _setup_work(inputs, each.app, each.stopped, remedy)
+
+
+def _installation(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
+    """Yield the work of an installation, an adoption or a site recovery, until it overruns."""
+    assert inputs.agent is not None
+    checkpoint = operation.checkpoint
+    until = checkpoint.setup_until
+    if until and datetime.fromisoformat(inputs.agent.wall_clock).timestamp() < until:
+        app = str(operation.arguments.get("app"))
+        yield _setup_work(inputs, app, checkpoint.unused, _RUNNING.format(operation.title))
+
+
+def _setup_work(inputs: StatusInputs, app: str, unused: Collection[GroupName], remedy: str) -> Work:
+    groups = _application_groups(inputs, app)
+    subjects = ("", app, *groups)
+    return Work(
+        remedy=remedy,
+        groups=groups,
+        stopped=unused,
+        warnings=[(code, name) for code in _OF_INSTALLATIONS for name in subjects],
+    )
 
 
 def _operations(inputs: StatusInputs) -> Iterator[Work]:
@@ -149,6 +164,7 @@ def _operations(inputs: StatusInputs) -> Iterator[Work]:
             continue
         yield from _application_work(operation, inputs)
         if not (operation.cancelled_by or operation.checkpoint.failure):
+            yield from _installation(operation, inputs)
             yield from _restarts(operation, inputs)
 
 
@@ -182,7 +198,7 @@ def _restarts(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
     count = sum(TARGET_STEP.format(index) in results for index in range(len(results)))
     chosen = results.get(TARGET_STEP.format(count - 1), "")
     try:
-        target, groups = json.decode(chosen, type=tuple[Pending, list[GroupName]])
+        target, groups = json.decode(chosen, type=Choice)
     except MsgspecError:  # No target has been chosen yet, or none is left.
         return
     yield Work(

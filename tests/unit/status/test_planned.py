@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from hamgr.adapters import announcements
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.event_log import PLANNED, EntryKind
+from hamgr.model.operation import Checkpoint, Operation, OperationState
 from hamgr.model.reasons import Code
-from hamgr.model.types import SECOND, CheckState, MemberState
-from hamgr.ports import AnnouncedWork, CheckStatus, ServiceDetails
+from hamgr.model.records import Request
+from hamgr.model.types import SECOND, CheckState, MemberState, RequestKind
+from hamgr.ports import AnnouncedWork, AppReport, CheckStatus, ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, degraded
@@ -35,6 +37,14 @@ def unplanned(agent):
     problems = build_status(StatusInputs.from_agent(agent)).problems
     assert problems
     return {each.key for each in problems if not each.is_planned}
+
+
+def with_adoption(agent, app="crm", **changes):
+    running = Checkpoint(state=OperationState.RUNNING, setup_until=2 * 10**9, unused=("crm-app",))
+    operation = Operation(name="app adopt", arguments={"app": app})
+    request = Request(id="1", kind=RequestKind.OPERATION, by="ann", operation=operation)
+    request = request.with_checkpoint(replace(running, **changes))
+    return replace(agent, snapshot=replace(agent.snapshot, requests=(request,)))
 
 
 def after_shutdown(ago_s, state=MemberState.LEFT, **faults):
@@ -75,7 +85,7 @@ def test_failure_during_a_reboot_is_not_planned(faults, key):
 )
 def test_adoption_explains_a_start_but_no_failure(faults, is_planned):
     agent = agent_with(**faults)
-    adopting = replace(agent, announcements=(AnnouncedWork(app="crm", stopped=("crm-app",)),))
+    adopting = with_adoption(agent)
     assert unplanned(agent)
     assert unplanned(adopting) == (set() if is_planned else unplanned(agent))
 
@@ -99,8 +109,7 @@ def test_former_primary_has_time_to_become_a_replica(cause, ago_s, nodes):
 @pytest.mark.parametrize("waiting", [{}, {"crm-app": STARTING}])
 def test_failing_check_is_planned_only_while_its_server_starts(waiting):
     check = CheckStatus(name="crm-web-ready", kind="tcp", group="crm-app", state=CheckState.FAILING)
-    work = AnnouncedWork(app="crm", stopped=("crm-app",))
-    agent = replace(agent_with(waiting=waiting), checks=(check,), announcements=(work,))
+    agent = with_adoption(replace(agent_with(waiting=waiting), checks=(check,)))
     assert unplanned(agent) == (set() if waiting else {"check_failing/crm-web-ready/n2"})
 
 
@@ -129,3 +138,29 @@ def test_replica_may_be_unable_to_archive_while_backups_are_being_added():
     agent = replace(agent, service_details=agent.service_details | details)
     assert unplanned(agent)
     assert not unplanned(replace(agent, announcements=(AnnouncedWork(app="crm"),)))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"setup_until": 1}, {"failure": "no space"}, {"unused": ()}, {"state": OperationState.DONE}],
+)
+def test_outage_counts_once_an_adoption_overruns_fails_or_has_users(changes):
+    agent = agent_with(waiting={"crm-app": STARTING})
+    assert "group_not_running/crm-app" in unplanned(with_adoption(agent, **changes))
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_advised"),
+    [
+        ({}, False),
+        ({"setup_until": 1}, False),
+        ({"failure": "no space"}, False),
+        ({"state": OperationState.FAILED}, True),
+        ({"app": "other"}, True),
+    ],
+)
+def test_command_is_advised_only_after_its_operation(changes, is_advised):
+    agent = replace(agent_with(), apps={"crm": AppReport(is_unfinished=True)})
+    problems = build_status(StatusInputs.from_agent(with_adoption(agent, **changes))).problems
+    [remedy] = [each.remedy for each in problems if each.key == "app_setup/crm"]
+    assert ("hamgr app adopt" in remedy) == is_advised
