@@ -16,6 +16,7 @@ from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.tracking import OperationReport
 from hamgr.cli import screen
 from hamgr.cli.layout import styled_table
+from hamgr.cli.operation_progress import describe_step, display
 from hamgr.cli.options import (
     EXIT_OK,
     EXIT_REFUSED,
@@ -149,20 +150,15 @@ def _await_leader(run_dir: Path, within_s: float, quiet: bool) -> None:
 def _watch(
     run_dir: Path, first: OperationReport, quiet: bool, *, no_wait: bool = False
 ) -> OperationReport:
-    shown = set[str]()
     report = first
-    with contextlib.suppress(KeyboardInterrupt), screen.progress(first.title, quiet=quiet) as show:
+    with contextlib.suppress(KeyboardInterrupt), display(first.title, quiet=quiet) as show:
         for report in tracking.follow(run_dir, first):
-            waits = [f"  {report.reason}"] if report.state.is_open and report.reason else []
-            for line in (*report.log, *waits):
-                if line not in shown:
-                    shown.add(line)
-                    show(line)
+            show(report)
             if no_wait and report.log and report.state.is_open:
                 return replace(report, reason=f"run `hamgr operation wait {report.id}`")
         return report
     reason = "the operation continues; run `hamgr operation wait` or `hamgr operation cancel`"
-    return replace(report, state=OperationState.UNKNOWN, reason=reason)
+    return replace(report, state=OperationState.UNKNOWN, reason=reason, progress=None)
 
 
 def _print(report: OperationReport, as_json: bool) -> None:
@@ -220,7 +216,9 @@ def list_(as_json: bool, run_dir: Path) -> None:
     elif not reports:
         screen.echo("no operation has run")
     else:
-        rows = [(r.id, r.title, r.by, r.state, r.reason or "".join(r.log[-1:])) for r in reports]
+        rows = [
+            (r.id, r.title, r.by, r.state, describe_step(r) or "".join(r.log[-1:])) for r in reports
+        ]
         header = ("ID", "OPERATION", "BY", "STATE", "DETAIL")
         screen.echo_styled(styled_table(header, rows, screen.width()))
 

@@ -97,6 +97,34 @@ def progress(title: str, *, quiet: bool) -> Iterator[Callable[[str], None]]:
 
 
 @contextmanager
+def progress_bar(title: str) -> Iterator[Callable[[Sequence[str], str, int | None], None]]:
+    """Yield a callback that updates a display on the terminal, which is removed on exit.
+
+    Its arguments are lines to print above the display, a text about the current step, and the
+    percentage for the bar, or None for no bar.
+    """
+    from rich.console import Group, RenderableType
+    from rich.progress_bar import ProgressBar
+    from rich.text import Text
+
+    console = _console()
+    heading = Text(printable(title))
+
+    def draw(lines: Sequence[str], text: str, percent: int | None) -> None:
+        for line in lines:
+            console.print(Text(printable(f"  {line}")), soft_wrap=True)
+        parts: list[RenderableType] = [heading]
+        if text:
+            parts.append(Text(printable(text)))
+        if percent is not None:
+            parts.append(ProgressBar(completed=percent, width=40))
+        status.update(Group(*parts))
+
+    with console.status(heading, spinner="line") as status:
+        yield draw
+
+
+@contextmanager
 def full_screen() -> Iterator[Callable[[str, "Text"], None]]:
     """Switch to the alternate screen and yield a callback that draws a title and a text.
 

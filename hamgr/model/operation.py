@@ -41,6 +41,11 @@ class StepProgress(Struct, frozen=True, kw_only=True):
     remaining_s: int | None = None
     """The estimated time until the end, or None if the rate is not known yet."""
 
+    @property
+    def percent(self) -> int:
+        """The share that is done, from 0 to 100, rounded down. It is 0 without a total."""
+        return min(100, 100 * self.done // self.total) if self.total else 0
+
 
 class TaskOrder(Struct, frozen=True, kw_only=True):
     """The work that an operation has asked one node to do (rule 35.12)."""

@@ -3,6 +3,8 @@
 import re
 from collections.abc import Iterable
 
+from hamgr.model.operation import StepProgress
+
 MANUAL = "/usr/share/doc/hamgr/manual"
 MANUAL_PAGE = r"[a-z][a-z/-]*\.md"
 """A regular expression for the path of a page within the manual."""
@@ -49,3 +51,17 @@ def format_size(count: int) -> str:
         if count >= size:
             return f"{count / size:.1f} {unit}"
     return f"{count} B"
+
+
+def format_progress(progress: StepProgress) -> str:
+    """Return a text such as "1.0 GB of 4.0 GB (25%), about 3m10s left"."""
+    if progress.unit == "bytes":
+        text = f"{format_size(progress.done)} of {format_size(progress.total)}"
+    else:
+        text = f"{progress.done} of {plural(progress.total, 'file')}"
+    text += f" ({progress.percent}%)"
+    seconds = progress.remaining_s
+    if not seconds:
+        return text
+    remaining = f"{seconds} s" if seconds < 60 else format_duration(seconds)
+    return f"{text}, about {remaining} left"

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from hamgr.admin import backups
@@ -15,8 +15,10 @@ from hamgr.model.database.details import Details
 from hamgr.model.database.state import NO_BALLOT, Ballot, State
 from hamgr.model.database.summary import BLOCKED, MemberSummary
 from hamgr.model.jobs import Run, RunState
+from hamgr.model.operation import StepProgress
 from hamgr.model.types import GroupName, NodeName
 from hamgr.options.times import format_time
+from hamgr.progress import ProgressEstimator
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.jobs import job_rows
 
@@ -74,7 +76,7 @@ class RestoreDatabase(Procedure, frozen=True):
 
     def await_members(self, run: OperationAttempt, has_backups: bool = True) -> str:
         """Run the steps that follow `install`. Return a clause about absent members, or ""."""
-        run.step("rebuilding the replicas", lambda: self._wait(run, self._missing_replica))
+        run.step("rebuilding the replicas", lambda: self._await_replicas(run))
         if has_backups:
             run.step(
                 "taking a new backup",
@@ -117,10 +119,12 @@ class RestoreDatabase(Procedure, frozen=True):
     def await_copy(self, run: OperationAttempt, meanwhile: _Poll = _ignore) -> str:
         """Run a step that waits until clients can commit (rule R14). Return a warning, or ""."""
         last_contact = time.monotonic()
+        copies = _Copies()
 
         def obstacle(inputs: StatusInputs) -> str:
             nonlocal last_contact
             meanwhile(inputs)
+            run.progress = max(copies.measure(self._members(inputs)), key=_share, default=None)
             if (primary := self._primary(inputs)) is None:
                 if time.monotonic() - last_contact >= SILENCE_S:
                     raise OperationError("the primary has failed before a replica had its data")
@@ -210,10 +214,12 @@ class RestoreDatabase(Procedure, frozen=True):
                 state = backups.send(database, self.node, task)
                 last_contact = time.monotonic()
             except (DatabaseError, AgentDown, AgentRefused) as error:
+                run.progress = None
                 is_replaced = (primary := self._primary(inputs)) and primary.node != self.node
                 if is_replaced or time.monotonic() - last_contact >= silence_s:
                     raise OperationError(str(error)) from None
                 return str(error)
+            run.progress = state.measured
             is_done = state.error or state.result or (state.is_staged and task.is_held)
             return "" if is_done else state.progress or "preparing"
 
@@ -232,6 +238,16 @@ class RestoreDatabase(Procedure, frozen=True):
             if remaining in seen and not is_working(run.inputs()):
                 raise OperationError(f"no progress for {run.timeout_s:g} s: {remaining}")
             seen.add(remaining)
+
+    def _await_replicas(self, run: OperationAttempt) -> None:
+        """Wait for all replicas, and report the progress of the copy that is furthest behind."""
+        copies = _Copies()
+
+        def obstacle(inputs: StatusInputs) -> str:
+            run.progress = min(copies.measure(self._members(inputs)), key=_share, default=None)
+            return self._missing_replica(inputs)
+
+        self._wait(run, obstacle)
 
     def _has_copy(self, inputs: StatusInputs) -> bool:
         return any(member.state is State.STREAMING for member in self._members(inputs))
@@ -272,3 +288,22 @@ class RestoreDatabase(Procedure, frozen=True):
         assert inputs.agent is not None
         summary = inputs.agent.databases.get(self.group, {}).get(self.service)
         return summary.members if summary else ()
+
+
+class _Copies:
+    """Estimates the remaining time of each replica's copy from the amounts that it reports."""
+
+    def __init__(self) -> None:
+        self._estimators: dict[NodeName, ProgressEstimator] = {}
+
+    def measure(self, members: Iterable[MemberSummary]) -> Iterator[StepProgress]:
+        """Yield the progress of each member that is copying."""
+        for member in members:
+            details = member.parsed
+            if details.copy_total_bytes:
+                estimator = self._estimators.setdefault(member.node, ProgressEstimator("bytes"))
+                yield estimator.update(details.copied_bytes or 0, details.copy_total_bytes)
+
+
+def _share(progress: StepProgress) -> float:
+    return progress.done / progress.total

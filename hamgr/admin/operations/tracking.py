@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentAccessDenied, AgentDown, AgentRefused
 from hamgr.control import AgentStatus
-from hamgr.model.operation import Operation, OperationState
+from hamgr.model.operation import Operation, OperationState, StepProgress
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind
 
@@ -32,6 +32,8 @@ class OperationReport(Struct, frozen=True, kw_only=True):
     """The description of the result, or what the current step waits for."""
     log: tuple[str, ...] = ()
     """The steps that have begun. An operation that has ended keeps only the last ones."""
+    progress: StepProgress | None = None
+    """How far the current step has come, if the operation runs and the step can measure it."""
 
 
 def report(request: Request) -> OperationReport:
@@ -46,6 +48,7 @@ def report(request: Request) -> OperationReport:
         state=state,
         reason=request.reason or operation.checkpoint.detail,
         log=operation.checkpoint.log,
+        progress=operation.checkpoint.progress if state.is_open else None,
     )
 
 
@@ -125,7 +128,7 @@ def follow(run_dir: Path, last: OperationReport) -> Iterator[OperationReport]:
                 f"this node has had no contact with a leader for {CONTACT_S:g} s, and the "
                 "operation may continue; run `hamgr operation list` on another node"
             )
-            last = replace(last, state=OperationState.UNKNOWN, reason=reason)
+            last = replace(last, state=OperationState.UNKNOWN, reason=reason, progress=None)
         yield last
 
 

@@ -14,6 +14,7 @@ from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
 from hamgr.model import retention
 from hamgr.model.database.backups import REPEATED
+from hamgr.model.operation import StepProgress
 from hamgr.options.backup import BackupSettings
 from hamgr.options.schedule import next_time
 from hamgr.options.times import format_time
@@ -29,7 +30,7 @@ async def run(work: Callable[[Progress], Awaitable[str]]) -> int:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     os.nice(10)
 
-    def show(line: str) -> None:
+    def show(line: str, measured: StepProgress | None = None) -> None:
         nonlocal shown
         if line != shown:
             os.write(1, f"{line}\n".encode())

@@ -50,6 +50,7 @@ from hamgr.databases.runtime.unit_client import UnitClient
 from hamgr.databases.self_electing.evidence import CommitBlockedError
 from hamgr.databases.self_electing.server import SelfElectingServer
 from hamgr.files import write_file
+from hamgr.model.database.details import copy_details
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, TRANSACTIONS, WARNING
 
 NO_QUORUM_S = 10.0
@@ -117,6 +118,7 @@ class MariadbServer(SelfElectingServer):
         self._ancestors: defaultdict[str, str] = defaultdict(str)
         self._certificate = ""
         self._source_mb = self._pid_with_data = 0
+        self._copied_bytes = 0
         self._client_settings: dict[str, int] = {}
         self._binary_log = self._upgrade_error = ""
         self._space_error = ""
@@ -287,10 +289,17 @@ class MariadbServer(SelfElectingServer):
             return BootstrapObservation(problem="catching up with the cluster" if progress else "")
         if self._space_error:
             return BootstrapObservation(phase=ServerPhase.FAILED, problem=self._space_error)
+        self._copied_bytes = usage.table_bytes
         total = f" of about {self._source_mb}" if self._source_mb else ""
         return BootstrapObservation(
             is_copying=True, problem=f"copied {usage.table_bytes >> 20}{total} MB"
         )
+
+    def transfer_details(self) -> dict[str, str]:
+        """Return the amounts of a running state transfer, if its size is known."""
+        if not (self._seen.is_copying and self._source_mb):
+            return {}
+        return copy_details(self._copied_bytes, self._source_mb << 20)
 
     def hung_start_remedy(self) -> str:
         """Add the ports of the state transfer."""

@@ -131,6 +131,8 @@ class GaleraRuntime(SelfElectingRuntime):
 
     def _details(self) -> dict[str, str]:
         details = super()._details()
+        if server := cast("MariadbServer | None", self._server):
+            details |= server.transfer_details()
         policy = self._config.policy
         own = self._member.report.server
         node = arbitrator_node(policy.members, policy.voters)

@@ -10,7 +10,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from hamgr.databases.postgresql import volumes
 from hamgr.databases.postgresql.layout import Layout
 from hamgr.databases.postgresql.transfer import transfer
 from hamgr.databases.postgresql.volumes import WAL, Inventory
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 
@@ -109,9 +110,7 @@ def plan(
     return locations
 
 
-async def fetch(
-    layout: Layout, conninfo: str, keep: bool, on_progress: Callable[[str], None]
-) -> None:
+async def fetch(layout: Layout, conninfo: str, keep: bool, on_progress: Progress) -> None:
     """Copy the source's data to the staging directories. Raises ServerError or OSError."""
     source = await volumes.read_inventory(conninfo)
     locations = await run_blocking(lambda: plan(layout, source, keep))

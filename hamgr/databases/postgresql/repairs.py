@@ -12,6 +12,8 @@ from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.rewind import RewindImpossibleError, clear_marker, rewind
 from hamgr.databases.promotion.model import Create, Fetch, Install, Rewind
 from hamgr.databases.runtime.system import ServerError
+from hamgr.model.database.details import copy_details
+from hamgr.model.operation import StepProgress
 from hamgr.model.types import NodeName
 
 
@@ -57,9 +59,10 @@ class Repairs:
         files = self._files
         layout = self._layout
 
-        def show(progress: str) -> None:
+        def show(progress: str, measured: StepProgress | None = None) -> None:
             name = "rewind_progress" if isinstance(action, Rewind) else "copy_progress"
-            self.progress = {name: progress}
+            amounts = copy_details(measured.done, measured.total) if measured else {}
+            self.progress = {name: progress, **amounts}
 
         match action:
             case Create():

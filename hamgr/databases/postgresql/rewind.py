@@ -4,7 +4,6 @@ import logging
 import re
 import shutil
 import stat
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from hamgr.databases.postgresql.session import PostgresqlSession
 from hamgr.databases.postgresql.transfer import transfer
 from hamgr.databases.postgresql.volumes import WAL, Inventory
 from hamgr.databases.promotion.model import Rewind
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, run
 from hamgr.files import make_directory, sync_directory, sync_tree, write_file
 
@@ -36,7 +36,7 @@ class RewindImpossibleError(ServerError):
 
 
 async def rewind(
-    files: ServerFiles, archiver: Archiver, action: Rewind, on_progress: Callable[[str], None]
+    files: ServerFiles, archiver: Archiver, action: Rewind, on_progress: Progress
 ) -> None:
     """Run pg_rewind on the stopped server. Raises ServerError or OSError.
 

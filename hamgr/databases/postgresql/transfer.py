@@ -2,11 +2,12 @@
 
 import asyncio
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, run
+from hamgr.progress import ProgressEstimator
 
 POLL_S = 1.0
 STALL_POLLS = 60
@@ -15,17 +16,19 @@ PREPARATION_POLLS = 900
 """The limit before the copying begins. A checkpoint on the source shows no progress."""
 
 
-async def transfer(program: Path, *arguments: object, on_progress: Callable[[str], None]) -> None:
+async def transfer(program: Path, *arguments: object, on_progress: Progress) -> None:
     """Run a program with --progress, and pass on the work left. Raises ServerError or OSError."""
     pids: list[int] = []
     limit = PREPARATION_POLLS
+    estimator = ProgressEstimator("bytes")
 
     def on_output(output: str) -> None:
         nonlocal limit
         if lines := re.findall(r"(\d+)/(\d+) kB \((\d+%)\)", output):
             done, total, percentage = lines[-1]
             limit = STALL_POLLS
-            on_progress(f"{percentage}, {(int(total) - int(done)) >> 10} MB left")
+            measured = estimator.update(int(done) * 1024, int(total) * 1024)
+            on_progress(f"{percentage}, {(int(total) - int(done)) >> 10} MB left", measured)
 
     task = asyncio.create_task(
         run(program, *arguments, "--progress", on_output=on_output, on_start=pids.append)

@@ -17,10 +17,10 @@ from hamgr.databases.runtime.server_thread import ServerThread
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Task, TaskKind, TaskResult, TaskState
 from hamgr.model.database.state import NO_BALLOT, Ballot
+from hamgr.model.operation import StepProgress
 
 log = logging.getLogger(__name__)
 
-Progress = Callable[[str], None]
 Release = Callable[[], Awaitable[None]]
 """Returns when staged data may be installed. Raises ServerError. It can run in any thread."""
 FOREIGN = "another cluster has written these backups; see --old-site-down"
@@ -33,6 +33,13 @@ RUNNING_MAX = 4
 REMEMBERED_MAX = 32
 _STAGING = (TaskKind.RESTORE, TaskKind.REHEARSE, TaskKind.UPGRADE)
 _POLL_S = 0.05
+
+
+class Progress(Protocol):
+    """Receives the progress of a task or job."""
+
+    def __call__(self, text: str, measured: StepProgress | None = None, /) -> None:
+        """Report the current activity and, if it is known, how far it has come."""
 
 
 class Backups(Protocol):
@@ -118,8 +125,8 @@ class BackupTasks(ABC):
         self._states[task.id] = TaskState(progress="archiving the latest commits")
 
     async def _run(self, task: Task) -> None:
-        def progress(text: str) -> None:
-            self._states[task.id] = TaskState(progress=text)
+        def progress(text: str, measured: StepProgress | None = None) -> None:
+            self._states[task.id] = TaskState(progress=text, measured=measured)
 
         state = TaskState(error="the command was cancelled")
         try:

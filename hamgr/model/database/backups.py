@@ -5,6 +5,7 @@ from enum import StrEnum
 from msgspec import Struct, json
 
 from hamgr.model.database.state import NO_BALLOT, Ballot
+from hamgr.model.operation import StepProgress
 
 # The details that a primary reports. Times are in ISO 8601.
 RECOVERABLE_FROM = "recoverable_from"
@@ -114,6 +115,8 @@ class TaskState(Struct, frozen=True, kw_only=True):
     """A member's reply. The task is running unless there is an error or a result."""
 
     progress: str = ""
+    measured: StepProgress | None = None
+    """How far the activity that `progress` names has come, if that is known."""
     error: str = ""
     result: TaskResult | None = None
     is_staged: bool = False

@@ -20,6 +20,9 @@ class Details(Struct, frozen=True, kw_only=True):
     lag_s: int | None = None
     lag_transactions: int | None = None
     rollback_files: int | None = None
+    copied_bytes: int | None = None
+    copy_total_bytes: int | None = None
+    """The expected size of the copy or rewind that is in progress."""
     operation: str = ""
     pending_restart: str = ""
     copy_progress: str = ""
@@ -39,3 +42,8 @@ class Details(Struct, frozen=True, kw_only=True):
     def numbers(self) -> dict[str, int]:
         """Return the numeric details that are present, by name."""
         return {name: value for name, value in asdict(self).items() if isinstance(value, int)}
+
+
+def copy_details(done: int, total: int) -> dict[str, str]:
+    """Return the details of a member that has received `done` of `total` bytes of a copy."""
+    return {"copied_bytes": str(done), "copy_total_bytes": str(total)}

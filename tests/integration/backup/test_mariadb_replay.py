@@ -119,7 +119,7 @@ class Source:
 
         async def recover() -> None:
             try:
-                await recovery.run(directory, lambda text: None, examine)
+                await recovery.run(directory, lambda *_: None, examine)
             finally:  # The event loop must outlast a killed server.
                 await asyncio.to_thread(
                     wait_for, lambda: {*children(os.getpid())} <= before, "the server's end"

@@ -16,6 +16,9 @@ from msgspec.structs import replace
 from hamgr.config.specs import server_nodes
 from hamgr.control import Timeline
 from hamgr.model.event_log import EntryKind
+from hamgr.model.operation import Checkpoint, Operation, OperationState, StepProgress
+from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
 from hamgr.ports import ServiceDetails
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
@@ -333,3 +336,22 @@ def test_backups_are_green_only_with_a_period_for_database_and_files(faults, htt
     for start in ('id="backups"', 'data-part="backups"'):
         level = re.search(rf'(?s){start}.*?class="badge (\w+)"', page)[1]
         assert level == ("degraded" if faults else "healthy")
+
+
+def test_long_step_has_a_bar_and_a_field_in_the_api(http, tmp_path, monkeypatch):
+    progress = StepProgress(done=1, total=4, unit="files", remaining_s=190)
+    checkpoint = Checkpoint(state=OperationState.RUNNING, progress=progress)
+    operation = Operation(name="app restore", checkpoint=checkpoint)
+    request = Request(id="1", kind=RequestKind.OPERATION, by="ann", operation=operation)
+    original = Scene.status
+
+    def status(*arguments, **options):
+        agent = original(*arguments, **options)
+        return replace(agent, snapshot=replace(agent.snapshot, requests=(request,)))
+
+    monkeypatch.setattr(Scene, "status", status)
+    with serve(Scene(), tmp_path) as site:
+        for path in ("", "operations"):
+            assert re.search(r'3m10s.*<progress[^>]*value="25"', http.get(site.url + path).text)
+        [report] = http.get(site.url + "api/v1/operations").json()
+    assert StepProgress(**report["progress"]) == progress

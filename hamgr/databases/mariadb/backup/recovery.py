@@ -30,6 +30,7 @@ from hamgr.databases.mysql.settings import arguments
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.options.times import format_time
+from hamgr.progress import ProgressEstimator
 
 # The directories in the snapshot of a backup.
 DATA = "data"
@@ -145,8 +146,10 @@ class LogRecovery:
                 while not await run_blocking(lambda: _answers(session)):
                     if (await asyncio.wait([process], timeout=_POLL_S))[0]:
                         raise ServerError(f"the restored data is unusable: {process.exception()}")
+                estimator = ProgressEstimator("files")
                 for number, entry in enumerate(self._chain):
-                    progress(f"replaying logs: {number * 20 // len(self._chain) * 5}%")
+                    measured = estimator.update(number, len(self._chain))
+                    progress(f"replaying logs: {number * 20 // len(self._chain) * 5}%", measured)
                     if number:
                         await self._fetch(entry, directory / LOGS)
                     if await self._replay(session, entry, directory):

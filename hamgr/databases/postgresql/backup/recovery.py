@@ -213,7 +213,9 @@ class BackupRecovery:
                 "--target-timeline=current",
                 "--log-level-console=detail",
                 timeout_s=None,
-                on_line=percentage(f"restoring backup {label}", progress),
+                on_line=percentage(
+                    f"restoring backup {label}", progress, self.chain.backup.info.size
+                ),
             )
         except ProgramError as error:
             raise ServerError(f"{damaged_backup(label)}: {error}") from None

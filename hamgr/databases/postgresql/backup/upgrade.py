@@ -28,6 +28,7 @@ from hamgr.databases.postgresql.volumes import WAL, Inventory
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines, run
 from hamgr.files import make_directory, write_file
+from hamgr.model.operation import StepProgress
 
 _INHERITED = (
     *("shared_preload_libraries", "dynamic_library_path", "maintenance_work_mem"),
@@ -83,13 +84,14 @@ class Conversion:
         began = time.monotonic()
         copy_s = 0.0
 
+        def show(text: str, measured: StepProgress | None = None) -> None:
+            self._progress(f"copying: {text}", measured)
+
         async def work() -> None:
             nonlocal copy_s
             files.write_passfile()
             source = files.conninfo(files.service.node, "hamgr copy")
-            await rebuild.fetch(
-                layout, source, keep=True, on_progress=lambda at: self._progress(f"copying: {at}")
-            )
+            await rebuild.fetch(layout, source, keep=True, on_progress=show)
             copy_s = time.monotonic() - began
             self._new.rename(self._old)
             await self._convert(timeline=2)

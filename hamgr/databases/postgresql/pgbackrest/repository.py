@@ -20,6 +20,7 @@ from hamgr.databases.postgresql.pgbackrest import settings
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.options.backup import BackupSettings
+from hamgr.progress import ProgressEstimator
 
 FILE_BYTES_MAX = 1100 << 20
 """The largest WAL file that PostgreSQL supports, with a margin for its compressed form."""
@@ -83,12 +84,19 @@ def _readable(error: str) -> str:
     return " ".join(_CONTROL.sub(" ", error).split())[:400]
 
 
-def percentage(activity: str, progress: Progress) -> Callable[[str], None]:
-    """Return an `on_line` that reports how far a backup or a restore has come."""
+def percentage(activity: str, progress: Progress, total_bytes: int = 0) -> Callable[[str], None]:
+    """Return an `on_line` that reports how far a backup or a restore has come.
+
+    pgBackRest logs only a percentage, so an amount is reported only if `total_bytes` is given.
+    """
+    estimator = ProgressEstimator("bytes")
 
     def on_line(line: str) -> None:
-        if match := re.search(r"B, (\d+)(\.\d+)?%\)", line):
-            progress(f"{activity}: {int(match[1]) // 5 * 5}%")
+        if match := re.search(r"B, (\d+(?:\.\d+)?)%\)", line):
+            percent = float(match[1])
+            done = int(total_bytes * percent / 100)
+            measured = estimator.update(done, total_bytes) if total_bytes else None
+            progress(f"{activity}: {int(percent) // 5 * 5}%", measured)
 
     return on_line
 

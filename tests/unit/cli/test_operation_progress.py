@@ -1,0 +1,78 @@
+"""The estimate of a long step's remaining time, and its display."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.admin.operations import tracking
+from hamgr.admin.operations.groups import StartCluster
+from hamgr.cli import operation, screen
+from hamgr.cli.operation_progress import LINES_PER_STEP, display
+from hamgr.databases.postgresql.pgbackrest.repository import percentage
+from hamgr.model.operation import OperationState, StepProgress
+from hamgr.progress import ProgressEstimator
+
+pytestmark = pytest.mark.quick
+
+RUNNING = tracking.OperationReport(id="1", title="t", state=OperationState.RUNNING, log=("copy",))
+
+
+def copied(done):
+    progress = StepProgress(done=done, total=1000, unit="files", remaining_s=190)
+    return replace(RUNNING, reason=f"at {done}", progress=progress)
+
+
+@pytest.mark.parametrize(
+    ("done_at", "remaining_s"),
+    [
+        pytest.param({0: 0, 1: 100}, None, id="too early"),
+        pytest.param({0: 500, 10: 600}, 40, id="resumed"),
+        pytest.param({0: 0, 10: 800, 110: 900}, 100, id="slower"),
+        pytest.param({0: 0, 10: 800, 110: 800}, None, id="stalled"),
+        pytest.param({0: 0, 10: 800, 20: 0, 30: 100}, 90, id="begun again"),
+        pytest.param({0: 0, 10: 1200}, None, id="larger than expected"),
+    ],
+)
+def test_remaining_time_follows_the_recent_rate(done_at, remaining_s):
+    estimator = ProgressEstimator("bytes", iter(done_at).__next__)
+    estimates = [estimator.update(done, 1000) for done in done_at.values()]
+    assert estimates[-1].remaining_s == remaining_s
+
+
+def test_percentage_of_pgbackrest_becomes_an_amount():
+    seen = []
+    on_line = percentage("restoring", lambda text, measured=None: seen.append(measured), 1000)
+    on_line("P01 DETAIL: restore file /d/base/1/1255 (768KB, 12.50%) checksum 0a")
+    assert seen == [StepProgress(done=125, total=1000, unit="bytes")]
+
+
+def test_plain_output_is_bounded_for_each_step(capsys):
+    with display("t", quiet=False) as show:
+        for done in range(1000):
+            show(copied(done))
+        assert len(capsys.readouterr().out.splitlines()) == 1 + 10
+        for count in range(1000):
+            show(replace(RUNNING, log=("copy", "replay"), reason=str(count)))
+        assert len(capsys.readouterr().out.splitlines()) == 1 + LINES_PER_STEP
+
+
+def test_terminal_shows_a_bar(capsys, monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(screen, "is_terminal", lambda: True)
+    with display("t", quiet=False) as show:
+        show(copied(250))
+    output = capsys.readouterr().out
+    assert all(part in output for part in ("copy", "1000", "25%", "3m10s", "━" * 10))
+
+
+def test_command_continues_only_after_success(capsys, monkeypatch):
+    done = replace(RUNNING, state=OperationState.DONE, reason="the result")
+    results = iter([done, replace(done, state=OperationState.FAILED)])
+    monkeypatch.setattr(operation, "_await_leader", lambda *_, **__: None)
+    monkeypatch.setattr(tracking, "begin", lambda *_: next(results))
+    assert operation.complete_operation(StartCluster(), timeout=9, run_dir=Path()) == done
+    assert done.reason not in "".join(capsys.readouterr())
+    with pytest.raises(SystemExit, match="1"):
+        operation.complete_operation(StartCluster(), timeout=9, run_dir=Path())
+    assert done.reason in capsys.readouterr().err
