@@ -11,9 +11,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from tests.integration.app.harness import AppCluster
+from hamgr.options.times import format_time
+from tests.integration.app.harness import App, AppCluster
 from tests.integration.app.users import ERRORS, Session
+from tests.integration.install.cluster import status
 from tests.integration.install.nodes import CLIENT_ADDRESS, Site
 from tests.support import s3
 
@@ -137,3 +140,31 @@ class Ledger:
         ]
         assert expected
         assert [each.name for each in expected if session.download(each.name) != each.content] == []
+
+
+def last_drill(app: App) -> dict[str, Any]:
+    [job] = (each for each in status(app.cluster.site.nodes[0])["jobs"] if "drill" in each["name"])
+    assert not job["failure"], job
+    return dict(job["last_success"] or {})
+
+
+def moment() -> int:
+    """Return a whole second, which all databases can restore, between two requests."""
+    time.sleep((at := math.ceil(time.time())) + 1 - time.time())
+    return at
+
+
+def lose_attachment(app: App) -> tuple[Ledger, int]:
+    """Return a ledger, and a time at which a deleted attachment still existed."""
+    ledger, session = Ledger(), app.log_in()
+    ledger.write(session)
+    attachment, _ = ledger.upload(session), ledger.upload(session)
+    at = moment()
+    app.cluster.site.nodes[0].run("hamgr job run crm-backup/files")
+    ledger.delete(session, attachment)
+    ledger.write(session)
+    return ledger, at
+
+
+def restore_command(at: float | None, options: str = "") -> str:
+    return f"hamgr app restore --to {'latest' if at is None else format_time(at)} --yes {options}"

@@ -7,12 +7,14 @@ For a cluster that stays until you remove it:
     python -m tests.integration.install --site SITE down
 """
 
+import json
 import os
 import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from typing import Any
 
 from tests.integration.app import users
 from tests.integration.app.products import PRODUCTS, Product
@@ -24,6 +26,20 @@ from tests.soak import health
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")
 TIMING = os.environ.get("HAMGR_TIMING", "virtual-machine")
 INSTALL_S = 1800
+SITE_AUTHORITY = "/etc/site-ca.pem"
+"""The issuer of a single server's certificate, which the adopted application keeps."""
+
+
+def operations(node: Node, name: str) -> list[dict[str, Any]]:
+    """Return the recent operations with a name such as "app adopt", oldest first."""
+    listed = json.loads(node.run("hamgr operation list --json"))["operations"]
+    return [each for each in listed if each["title"].startswith(name)]
+
+
+def await_operation(node: Node, name: str) -> None:
+    """Wait for the last operation of this name. Raises LabError if it fails."""
+    found = wait_for(lambda: operations(node, name), f"the operation {name}")
+    print(node.run(f"hamgr operation wait {found[-1]['id']}", INSTALL_S))  # noqa: T201
 
 
 @dataclass
@@ -63,12 +79,16 @@ class App:
         output = self.cluster.site.nodes[0].run(self.configure_command(options), INSTALL_S)
         print(output)  # noqa: T201 - pytest shows this only for a failed test
 
+    def authority(self) -> str:
+        """Return the CA certificate that users trust, or "" before the installation."""
+        first = self.cluster.site.nodes[0]
+        return first.read(SITE_AUTHORITY) or first.read(f"/etc/hamgr/apps/{self.name}/ca.pem")
+
     def browser(self, node: Node | None = None) -> Browser:
         """Return a browser for the users' address, or else for `node` or the first node."""
         site = self.cluster.site
-        authority = site.nodes[0].read(f"/etc/hamgr/apps/{self.name}/ca.pem")
         address = self.vip or (node or site.nodes[0]).address
-        browser = Browser(site.switch, address, self.hostname, authority)
+        browser = Browser(site.switch, address, self.hostname, self.authority())
         self.cluster.cleanup.callback(browser.close)
         return browser
 
@@ -114,7 +134,10 @@ class AppCluster(Cluster):
 
     def prepare(self, node: Node) -> None:
         """Install the software on a fresh node."""
-        node.run("apt-get update -qq; apt-get install -y hamgr")
+        # The flush below makes it unnecessary that dpkg flushes each file.
+        node.run(
+            "apt-get update -qq; apt-get install -y -o Dpkg::Options::=--force-unsafe-io hamgr"
+        )
         self.app.product.install_software(node)
         node.flush()  # Whatever hamgr writes from now on, it must flush itself.
 

@@ -7,30 +7,31 @@ import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from datetime import timedelta
 from itertools import pairwise
 
 import pytest
 
-from hamgr.adapters import certificates
 from tests.integration.app import users
-from tests.integration.app.harness import INSTALL_S, KEPT_SITE, AppCluster, formed_cluster
+from tests.integration.app.adoption import OPERATION, Adoption
+from tests.integration.app.harness import (
+    INSTALL_S,
+    KEPT_SITE,
+    AppCluster,
+    await_operation,
+    formed_cluster,
+)
 from tests.integration.app.single_servers import (
-    HOST,
-    PASSWORD,
-    PEM,
     PSQL,
     SINGLE_SERVERS,
     SingleNotes,
     SingleServer,
 )
-from tests.integration.app.users import ERRORS, Browser, Session, Staff
+from tests.integration.app.users import Staff
 from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
-VIP, CONTENT = "10.0.0.100", b"a file of plain text\n"
+CONTENT = b"a file of plain text\n"
 WAIT_S = 30
 """How long users may wait in all, besides the application's start."""
 SLOW_S = 3
@@ -38,7 +39,6 @@ SLOW_S = 3
 NEW_SERVER = (
     "v=$(ls /etc/postgresql); pg_dropcluster --stop $v main; pg_createcluster --start $v main"
 )
-SLOW_STOP = "[Service]\nExecStopPost=+/bin/sh -c 'if rm /run/stop-slowly; then sleep 8; fi'\n"
 
 
 @pytest.fixture(scope="module", params=SINGLE_SERVERS)
@@ -59,50 +59,27 @@ def notes(old: SingleServer) -> SingleNotes:
 def cluster(old: SingleServer) -> Iterator[AppCluster]:
     """Yield a cluster without groups, in which n1 runs the application alone."""
     with formed_cluster(old.product) as formed:
-        n1 = formed.site["n1"]
-        if not n1.read(PEM):
-            authority = certificates.authority(certificates.new_key())
-            issued = certificates.issue(authority, HOST, [HOST], timedelta(days=300))
-            for node in formed.site.nodes:
-                node.write("/etc/site-ca.pem", authority.certificate)
-                node.write(PEM, issued.combined, 0o600)
-            old.install(n1)
-            n1.write(f"/etc/systemd/system/{old.unit}.d/slow.conf", SLOW_STOP)
-            n1.run(f"systemctl enable {old.unit}; systemctl restart {old.unit}")
-            n1.flush()
+        Adoption(formed.app, old).start_single_server()
         yield formed
         if not KEPT_SITE:
             print(formed.journals())  # noqa: T201 - pytest shows this only for a failed test
 
 
-def adopt(profile: str, options: str = "") -> str:
-    where = f"--address {VIP}/24 --hostname {HOST} --certificate {PEM}"
-    return f"hamgr app adopt {profile} --yes {where} {options}"
-
-
-def log_in(cluster: AppCluster, address: str) -> Session:
-    authority = cluster.site["n1"].read("/etc/site-ca.pem")
-    browser = Browser(cluster.site.switch, address, HOST, authority)
-    cluster.cleanup.callback(browser.close)
-
-    def attempt() -> Session | None:
-        with suppress(*ERRORS):
-            return cluster.app.product.log_in(browser, PASSWORD)
-        return None
-
-    return wait_for(attempt, "a login")
+@pytest.fixture
+def adoption(cluster: AppCluster, old: SingleServer) -> Adoption:
+    return Adoption(cluster.app, old)
 
 
 def revision(node: Node) -> int:
     return int(json.loads(node.run("hamgr config show --applied --json"))["revision"])
 
 
-def start_s(cluster: AppCluster, node: Node, unit: str, address: str) -> float:
+def start_s(adoption: Adoption, node: Node, unit: str) -> float:
     """Restart a unit, and return the time until a user has logged in."""
     node.run(f"systemctl stop {unit}")
     began = time.monotonic()
     node.run(f"systemctl start {unit}")
-    log_in(cluster, address)
+    adoption.log_in()
     return time.monotonic() - began
 
 
@@ -125,17 +102,17 @@ def waited_s(staff: Staff, since: float) -> float:
 
 
 @only_notes
-def test_refusals_change_nothing(cluster: AppCluster, notes: SingleNotes) -> None:
+def test_refusals_change_nothing(cluster: AppCluster, adoption: Adoption) -> None:
     n1, n2, n3 = cluster.site.nodes
-    before, session = revision(n1), log_in(cluster, n1.address)
-    name, profile = session.upload(b"kept"), notes.product.profile
-    assert n1.attempt(adopt(profile, "--directory uploads=/absent"), INSTALL_S).returncode == 1
+    before, session = revision(n1), adoption.log_in()
+    name = session.upload(b"kept")
+    assert n1.attempt(adoption.command("--directory uploads=/absent"), INSTALL_S).returncode == 1
     n2.run("mv /usr/sbin/haproxy /var/tmp")
     n3.run(f"{PSQL} 'CREATE ROLE other'")
     n1.run("systemd-run --unit front python3 -m http.server 80")
     try:
         wait_for(lambda: n1.run("ss -Hltn sport = :80"), "the other program")
-        result = n1.attempt(adopt(profile), INSTALL_S)
+        result = n1.attempt(adoption.command(), INSTALL_S)
     finally:
         n1.run("systemctl stop front")
         n2.run("mv /var/tmp/haproxy /usr/sbin; sync -f /usr")
@@ -149,7 +126,7 @@ def test_refusals_change_nothing(cluster: AppCluster, notes: SingleNotes) -> Non
 
 @only_notes
 def test_application_cannot_run_code_as_the_superuser(
-    cluster: AppCluster, notes: SingleNotes
+    cluster: AppCluster, notes: SingleNotes, adoption: Adoption
 ) -> None:
     n1, key = cluster.site["n1"], "old_paths"
     sample = 'sample = "SELECT name FROM names"'
@@ -163,22 +140,24 @@ def test_application_cannot_run_code_as_the_superuser(
     )
     n1.run(f'{notes.client} "$(cat attack.sql)"')
     try:
-        assert "running as crm" in n1.attempt(adopt("./sampled.toml"), INSTALL_S).stderr
+        assert (
+            "running as crm"
+            in n1.attempt(adoption.command(profile="./sampled.toml"), INSTALL_S).stderr
+        )
     finally:
         n1.run(f"{notes.client} 'DROP FUNCTION attack CASCADE'")
 
 
 def test_single_server_is_adopted_despite_an_error_and_power_cuts(
-    cluster: AppCluster, old: SingleServer
+    cluster: AppCluster, old: SingleServer, adoption: Adoption
 ) -> None:
     (n1, _, n3), (key, wrong, right) = cluster.site.nodes, old.setting
-    guard = n1.file(f"/etc/systemd/system/{old.unit}.d/hamgr-replaced.conf")
-    limit_s = WAIT_S + start_s(cluster, n1, old.unit, n1.address)
-    sessions = [log_in(cluster, n1.address) for _ in range(2)]
+    limit_s = WAIT_S + start_s(adoption, n1, old.unit)
+    sessions = [adoption.log_in() for _ in range(2)]
     with users.working(sessions) as staff, ThreadPoolExecutor() as pool:
         # Another node fails just as the database restarts, and the new servers cannot start.
         began, (server,) = time.monotonic(), n1.processes(old.database_process)
-        command = adopt(old.product.profile, f"--set 'settings.{key}={wrong}'")
+        command = adoption.command(f"--set 'settings.{key}={wrong}'")
         run = pool.submit(n1.attempt, command, INSTALL_S)
         wait_for(lambda: server not in n1.processes(".") or run.done(), "the restart", INSTALL_S)
         assert not run.done(), run.result()
@@ -191,43 +170,32 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
         assert run.result().returncode == 1 and "crm-app" in run.result().stderr
         restart_s = waited_s(staff, began)
 
-        # The old server's node fails in the middle of the cutover.
-        command = adopt(old.product.profile, f"--set settings.{key}={right}")
-        n1.run("touch /run/stop-slowly")
-        run, slow = pool.submit(n1.attempt, command, INSTALL_S), n1.run_directory / "stop-slowly"
-        wait_for(lambda: not slow.exists() or run.done(), "the old server's stop", INSTALL_S)
-        assert not run.done(), run.result()
-        # The application does not flush its uploads, so any single server would lose the last.
-        n1.run(f"find {old.files} -type f -mmin -1 -exec sync {{}} +")
-        n1.power_off()
-        cluster.site.heal()
-        assert guard.exists()
-
-        run = pool.submit(n1.attempt, command, INSTALL_S)
-        wait_for(lambda: not guard.exists() or run.done(), "the old server", INSTALL_S)
-        assert not run.done(), run.result()
+        # The old server's node fails in the middle of the cutover, and no operator acts.
+        adoption.cut_power_at_cutover(f"--set settings.{key}={right}")
         wait_written(staff)
-        began = time.monotonic()
-        print(run.result().stdout, run.result().stderr)  # noqa: T201
-        assert run.result().returncode == 0 and "cannot be set up" not in run.result().stdout
-        cutover_s = waited_s(staff, began)
+        served_at = time.monotonic()
+        await_operation(n3, OPERATION)
+        # The second cutover can begin before the old installation has served anybody again.
+        cutover_s = waited_s(staff, min(served_at, adoption.stopped_at()))
     staff.assert_nothing_lost()
     print(f"users waited {restart_s + cutover_s:.0f} s; the limit is {limit_s:.0f} s")  # noqa: T201
     assert restart_s + cutover_s <= limit_s
 
 
-def test_old_installation_never_runs_again(cluster: AppCluster, old: SingleServer) -> None:
-    n1, session = cluster.site["n1"], log_in(cluster, VIP)
+def test_old_installation_never_runs_again(
+    cluster: AppCluster, old: SingleServer, adoption: Adoption
+) -> None:
+    n1, session = cluster.site["n1"], cluster.app.log_in()
     name = session.upload(CONTENT)
     listing = f"find {old.files}* -type f"  # A directory that was in the way has a suffix.
     kept = n1.run(listing)
     cluster.wait_healthy()
     n1.power_off()
-    assert log_in(cluster, VIP).download(name) == CONTENT
+    assert cluster.app.log_in().download(name) == CONTENT
     cluster.site.heal()
     n1.run(f"systemctl start {old.unit}")
     assert n1.attempt(f"systemctl is-active {old.unit}").returncode
     cluster.wait_healthy()
-    n1.run(f"hamgr switchover crm-db --to n1 --yes; {adopt(old.product.profile)}", INSTALL_S)
+    n1.run(f"hamgr switchover crm-db --to n1 --yes; {adoption.command()}", INSTALL_S)
     assert n1.attempt(f"{old.client} 'SELECT 1'").returncode
     assert kept and n1.run(listing) == kept and session.download(name) == CONTENT

@@ -16,7 +16,14 @@ import psycopg
 import pytest
 
 from hamgr.adapters import certificates
-from tests.integration.app.harness import INSTALL_S, App, AppCluster, formed_cluster
+from tests.integration.app.harness import (
+    INSTALL_S,
+    App,
+    AppCluster,
+    await_operation,
+    formed_cluster,
+    operations,
+)
 from tests.integration.app.products import Notes
 from tests.integration.app.users import ERRORS, Browser
 from tests.integration.install.cluster import problem_codes, status
@@ -86,7 +93,7 @@ def test_all_that_is_missing_is_named_and_nothing_changes(cluster: AppCluster) -
 
 
 @pytest.mark.affected("Applications")
-def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: AppCluster) -> None:
+def test_installation_finishes_by_itself_after_a_power_cut(cluster: AppCluster) -> None:
     site, app = cluster.site, cluster.app
     site.each(lambda node: node.write("/etc/notes-pause", ""))
     with ThreadPoolExecutor() as pool:
@@ -101,15 +108,24 @@ def test_power_cut_during_the_installation_is_repaired_by_repeating_it(cluster: 
             assert "app_setup" in problem_codes(site["n2"])
             with pytest.raises(ERRORS):
                 app.browser().request("/health")
+            (running,) = operations(site["n1"], "app install")
+            again = pool.submit(site["n1"].attempt, f"{app.install_command()} &>again", INSTALL_S)
+            wait_for(
+                lambda: running["log"][-1] in site["n1"].read("again") or again.done(),
+                "a repeated command to follow the operation",
+            )
+            assert not again.done(), site["n1"].read("again")
         finally:
             site.power_off()
     site.heal()
     site.each(lambda node: node.run("rm /etc/notes-pause; sync -f /etc"))
-    app.install()
+    cluster.wait_healthy()
+    await_operation(site["n2"], "app install")
+    assert app.browser().request("/health") == b"hello"
+    app.install()  # This shows the first login.
     app.log_in().write("first")
 
 
-@pytest.mark.affected
 def test_switchover_fails_no_request(app: App) -> None:
     with app.judged() as staff:
         former = app.holder("db")

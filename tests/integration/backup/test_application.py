@@ -5,7 +5,6 @@ The tests of a product share one cluster, whose backups are on S3. The last repl
 
 import itertools
 import json
-import math
 import os
 import random
 import re
@@ -20,11 +19,20 @@ import pytest
 
 from hamgr.options.times import format_time
 from tests.integration.app import plain_restore
-from tests.integration.app.backups import ACCESS, Ledger, damaged, give_access, s3_repository
+from tests.integration.app.backups import (
+    ACCESS,
+    Ledger,
+    damaged,
+    give_access,
+    last_drill,
+    lose_attachment,
+    moment,
+    restore_command,
+    s3_repository,
+)
 from tests.integration.app.harness import INSTALL_S, KEPT_SITE, TIMING, App, formed_cluster
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import ERRORS, Browser
-from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
 from tests.soak.background import repeating
@@ -75,34 +83,6 @@ def delete_kept_data(app: App) -> None:
     """Delete what restores have replaced, as the manual says. Seven copies fill a node's disk."""
     kept = "/var/lib/postgresql/*/*.kept-* /var/lib/mysql*/.hamgr-kept-*"
     app.cluster.site.each(lambda node: node.run(f"rm -rf {kept}"))
-
-
-def last_drill(app: App) -> dict[str, Any]:
-    [job] = (each for each in status(app.cluster.site.nodes[0])["jobs"] if "drill" in each["name"])
-    assert not job["failure"], job
-    return dict(job["last_success"] or {})
-
-
-def moment() -> int:
-    """Return a whole second, which all databases can restore, between two requests."""
-    time.sleep((at := math.ceil(time.time())) + 1 - time.time())
-    return at
-
-
-def lose_attachment(app: App) -> tuple[Ledger, int]:
-    """Return a ledger, and a time at which a deleted attachment still existed."""
-    ledger, session = Ledger(), app.log_in()
-    ledger.write(session)
-    attachment, _ = ledger.upload(session), ledger.upload(session)
-    at = moment()
-    app.cluster.site.nodes[0].run("hamgr job run crm-backup/files")
-    ledger.delete(session, attachment)
-    ledger.write(session)
-    return ledger, at
-
-
-def restore_command(at: float | None, options: str = "") -> str:
-    return f"hamgr app restore --to {'latest' if at is None else format_time(at)} --yes {options}"
 
 
 def front_page(browser: Browser) -> tuple[int, str | None]:

@@ -50,8 +50,11 @@ class ImpatientNotes(Notes):
 
 
 @contextmanager
-def installation(product: Product, options: str) -> Iterator[App]:
-    """Yield the application. HAMGR_SITE is created if it is missing, and installed only once."""
+def formed(product: Product) -> Iterator[App]:
+    """Yield the application, which has no password until it is installed.
+
+    HAMGR_SITE is created if it is missing, and keeps the password for the next run.
+    """
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     if KEPT_SITE and Site(KEPT_SITE).directory.exists():
@@ -61,11 +64,10 @@ def installation(product: Product, options: str) -> Iterator[App]:
     with formed_cluster(product) as cluster:
         visitors.add_addresses(cluster.site)
         password = cluster.site.directory / f"password-{type(product).__name__}"
-        if not password.exists():
-            cluster.app.install(f"--set settings.workers={WORKERS} {options}")
-            password.write_text(cluster.app.password)
-        cluster.app.password = password.read_text()
+        if password.exists():
+            cluster.app.password = password.read_text()
         yield cluster.app
+        password.write_text(cluster.app.password)
 
 
 def end_faults(app: App) -> None:

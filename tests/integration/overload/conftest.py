@@ -16,7 +16,7 @@ def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    app = getattr(item, "funcargs", {}).get("installed")
+    app = getattr(item, "funcargs", {}).get("formed")
     if report.failed and isinstance(app, App):
         for node in app.cluster.site.nodes:
             with suppress(LabError):  # The node may be off.

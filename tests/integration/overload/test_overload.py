@@ -15,8 +15,10 @@ from itertools import pairwise
 
 import pytest
 
-from tests.integration.app.harness import App
+from tests.integration.app.adoption import OPERATION, Adoption
+from tests.integration.app.harness import KEPT_SITE, App, await_operation
 from tests.integration.app.products import Odoo, Product, Wordpress
+from tests.integration.app.single_servers import SingleNotes
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, wait_for
 from tests.integration.overload import cluster
@@ -42,14 +44,25 @@ from tests.integration.overload.visitors import (
     results,
 )
 
-pytestmark = [pytest.mark.nightly, pytest.mark.timeout(2400), pytest.mark.usefixtures("installed")]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(2400), pytest.mark.usefixtures("formed")]
 probe = Product.probe
+FEW_WORKERS = f"--set settings.workers={cluster.WORKERS}"
 
 
 @pytest.fixture(scope="class")
-def installed(request: pytest.FixtureRequest) -> Iterator[App]:
-    with cluster.installation(request.cls.product, request.cls.options) as app:
+def formed(request: pytest.FixtureRequest) -> Iterator[App]:
+    with cluster.formed(request.cls.product) as app:
         yield app
+
+
+@pytest.fixture(scope="class")
+def installed(formed: App, request: pytest.FixtureRequest) -> App:
+    if not formed.password:
+        formed.install(f"{FEW_WORKERS} {request.cls.options}")
+    elif not KEPT_SITE:
+        # After a failed adoption, fail once, so that the cases do not each wait for health.
+        await_operation(formed.cluster.site.nodes[0], OPERATION)
+    return formed
 
 
 @pytest.fixture
@@ -190,8 +203,24 @@ class CasesWithAllAddresses(Cases):
         assert peaks(answers) == fully_used(app)
 
 
+class AdoptionFirst:
+    """Adopts the application that the other cases use, so that CI needs no further cluster.
+
+    It must be the last base class, because pytest runs the tests of that class first.
+    """
+
+    @pytest.mark.ci("Applications")
+    def test_adoption_finishes_by_itself_after_a_kill_at_its_cutover(self, formed: App) -> None:
+        if KEPT_SITE and formed.password:
+            pytest.skip("the kept site has the application already")
+        adoption = Adoption(formed, SingleNotes())
+        adoption.start_single_server()
+        with adoption.judged():
+            adoption.kill_at_cutover(FEW_WORKERS)
+
+
 @pytest.mark.ci("Overload")
-class TestNotes(CasesWithAllAddresses):
+class TestNotes(CasesWithAllAddresses, AdoptionFirst):
     """Shorter durations, and the cases that do not depend on the application."""
 
     product = ImpatientNotes()

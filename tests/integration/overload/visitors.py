@@ -119,8 +119,7 @@ class Visitors:
         """A visitor gives up after `patience_s` without any data."""
         self._app = app
         self._patience_s = patience_s
-        authority = app.cluster.site.nodes[0].read(f"/etc/hamgr/apps/{app.name}/ca.pem")
-        self._context = ssl.create_default_context(cadata=authority)
+        self._context = ssl.create_default_context(cadata=app.authority())
         self._sources = cycle(SOURCES)
         self._threads = ThreadPoolExecutor(MAX_CONNECTIONS)
         self._loops: list[Future[None]] = []

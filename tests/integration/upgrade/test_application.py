@@ -3,7 +3,6 @@
 import json
 import re
 import time
-import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -12,14 +11,22 @@ import pytest
 from hamgr.options.times import format_time
 from tests.integration.app.harness import App, formed_cluster
 from tests.integration.app.products import PRODUCTS
-from tests.integration.app.users import ERRORS, Browser, Staff
+from tests.integration.app.users import ERRORS, Browser
 from tests.integration.install.nodes import STORAGE, Node, wait_for
+from tests.integration.upgrade.versions import (
+    UPGRADE_S,
+    Versions,
+    assert_only_maintenance,
+    confirmed_downgrade,
+    started,
+    upgrade,
+)
 from tests.soak import health
 from tests.soak.background import repeating
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
-UPGRADE_S, OVERHEAD_S = 1500, 15
+OVERHEAD_S = 15
 
 
 @pytest.fixture(scope="module")
@@ -37,69 +44,11 @@ def app(installed: App) -> App:
     return installed
 
 
-def program(node: Node) -> str:
-    table = tomllib.loads(node.run("hamgr config show --applied"))["app"]["crm"]
-    return str(table.get("settings", {}).get("program", "/usr/local/bin/notes"))
-
-
-class Versions:
-    """The present version, and a next one that all nodes have in /opt/notes."""
-
-    def __init__(self, app: App, *, migrates: bool = True, defect: str = "") -> None:
-        self._site, self.program = app.cluster.site, program(app.cluster.site.nodes[0])
-        self.old = self._site.nodes[0].run(f"{self.program} version").strip()
-        major, minor = map(int, self.old.split("."))
-        self.new = f"{major + 1}.0" if migrates else f"{major}.{minor + 1}"
-        self.new += f"-{defect}" if defect else ""
-        text = self._site.nodes[0].read(self.program)
-        for node in self._site.nodes:
-            for each in (self.old, self.new):
-                line = f'VERSION = "{each}"'
-                node.write(f"/opt/notes/{each}", re.sub('VERSION = ".*"', line, text), 0o755)
-            node.flush()
-
-    @property
-    def by_commands(self) -> str:
-        install, revert = (f"cp /opt/notes/{each} {self.program}" for each in (self.new, self.old))
-        return f"--install '{install}' --revert '{revert}'"
-
-    @property
-    def by_setting(self) -> str:
-        link = f"/usr/local/bin/notes-{self.new}"  # Later tests overwrite it.
-        self._site.each(lambda node: node.run(f"cp /opt/notes/{self.new} {link}; sync -f {link}"))
-        return f"--set settings.program={link}"
-
-    def assert_serving(self, version: str) -> None:
-        """Require this version on the disk of each node, and in its running server."""
-        path = program(self._site.nodes[0])
-        for node in self._site.nodes:
-            assert node.run(f"{path} version").strip() == version
-            assert started(node, "-u", "hamgr-app-crm.web")[-1] == version
-            assert node.processes(f"{path} serve")
-
-
-def started(node: Node, *filters: str) -> list[str]:
-    """Return the versions of the servers and scheduled jobs that a node has started."""
-    return re.findall(r"notes (\S+) runs", node.journal(*filters))
-
-
 def switch_s(node: Node, since: int) -> float:
     """Return for how long the unit that changes a node's software has run."""
     log = node.journal("-o", "short-unix", "-u", "hamgr-software.crm.service", f"--since=@{since}")
     first, *_, last = map(float, re.findall(r"(?m)^\d+\.\d+", log))
     return round(last - first, 1)
-
-
-def upgrade(node: Node, options: str, status: int = 0) -> str:
-    result = node.attempt(f"hamgr app upgrade --yes {options}", UPGRADE_S)
-    print(output := result.stdout + result.stderr)  # noqa: T201 - shown only for a failed test
-    assert result.returncode == status
-    return output
-
-
-def assert_only_maintenance(staff: Staff) -> None:
-    """A server with the wrong schema would answer with status 500."""
-    assert [each for each in staff.requests if each.error and "status 503" not in each.error] == []
 
 
 def front_page(browser: Browser) -> tuple[int, str | None]:
@@ -215,9 +164,7 @@ def test_downgrade_needs_a_confirmation_and_discards_only_later_work(app: App) -
     upgrade(node, versions.by_setting)
     session.write(after := f"after-{versions.new}")
     assert node.attempt("hamgr app downgrade").returncode == 1
-    refusal = node.attempt("hamgr app downgrade --yes")
-    assert refusal.returncode == 1
-    command = f"hamgr app downgrade --yes {re.findall('--revision [0-9]+', refusal.stderr)[0]}"
+    command = confirmed_downgrade(node)
     print(node.run(command, UPGRADE_S))  # noqa: T201
     assert node.attempt(command).returncode == 1
     app.cluster.wait_healthy()
