@@ -36,10 +36,12 @@ def operations(node: Node, name: str) -> list[dict[str, Any]]:
     return [each for each in listed if each["title"].startswith(name)]
 
 
-def await_operation(node: Node, name: str) -> None:
-    """Wait for the last operation of this name. Raises LabError if it fails."""
+def await_operation(node: Node, name: str) -> str:
+    """Wait for the last operation of this name. Return its output. Raises LabError if it fails."""
     found = wait_for(lambda: operations(node, name), f"the operation {name}")
-    print(node.run(f"hamgr operation wait {found[-1]['id']}", INSTALL_S))  # noqa: T201
+    output = node.run(f"hamgr operation wait {found[-1]['id']}", INSTALL_S)
+    print(output)  # noqa: T201 - pytest shows this only for a failed test
+    return output
 
 
 @dataclass

@@ -174,7 +174,7 @@ def test_single_server_is_adopted_despite_an_error_and_power_cuts(
         adoption.cut_power_at_cutover(f"--set settings.{key}={right}")
         wait_written(staff)
         served_at = time.monotonic()
-        await_operation(n3, OPERATION)
+        assert "cannot be set up" not in await_operation(n3, OPERATION)
         # The second cutover can begin before the old installation has served anybody again.
         cutover_s = waited_s(staff, min(served_at, adoption.stopped_at()))
     staff.assert_nothing_lost()

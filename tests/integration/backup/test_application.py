@@ -229,7 +229,9 @@ def test_impossible_time_wrong_key_and_damaged_backups_leave_production_alone(ap
     staff.assert_no_failure()
 
 
-@pytest.mark.parametrize("step", ["beside the present data", "replacing the database"])
+@pytest.mark.parametrize(
+    "step", ["beside the present data", "replacing the files", "replacing the database"]
+)
 def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) -> None:
     (ledger, at), primary = lose_attachment(app), app.holder("db")
     node = app.cluster.others(primary)[0]
