@@ -23,7 +23,7 @@ CAPTURE = subprocess.PIPE
 DISCARD = subprocess.DEVNULL
 TO_STDOUT = subprocess.STDOUT
 INHERIT = None
-_KILL_S = 5
+_KILL_S = 1
 """How long a killed program is awaited. One that waits for a hung disk does not end."""
 _QUOTED_CHARACTERS = 500
 
@@ -44,19 +44,30 @@ Argv = Sequence[str | os.PathLike[str]]
 Stream = int | IO[Any] | None
 
 
+@dataclass(frozen=True)
+class Account:
+    """The IDs with which a program runs."""
+
+    uid: int
+    gid: int
+    groups: Sequence[int] = ()
+
+
 class Options(TypedDict, total=False):
     """How a program starts. By default it has no input, and both outputs are captured as text."""
 
-    user: str | None
-    """Run with this user's ID and primary group, and without root's other groups."""
+    user: str | Account | None
+    """A name stands for the user's ID and primary group, without supplementary groups."""
     environment: Mapping[str, str] | None
     """The whole environment. The default is that of this process."""
     cwd: str | os.PathLike[str] | None
     stdin: Stream
     stdout: Stream
     stderr: Stream
+    encoding: str
+    """The default is that of the locale."""
     errors: Literal["replace", "surrogateescape", "strict"]
-    """The treatment of bytes that are not text in the locale. The default is "replace"."""
+    """The treatment of bytes that are invalid in the encoding. The default is "replace"."""
     new_session: bool
     """Detach the program from the terminal and its signals."""
     pass_fds: Sequence[int]
@@ -70,6 +81,9 @@ class ProgramError(HamgrError):
 
 class NotStarted(ProgramError, OSError):
     """The program, its user or its directory is missing or not accessible. `errno` says which."""
+
+    def __str__(self) -> str:
+        return str(self.finding)  # OSError would show only `errno` and `strerror`.
 
 
 class TimedOut(ProgramError):
@@ -127,6 +141,11 @@ class Child:
         Do not capture the standard error separately: once its pipe is full, the program blocks.
         """
         for line in self._process.stdout or ():
+            yield line.removesuffix("\n")
+
+    def error_lines(self) -> Iterator[str]:
+        """Like `lines`, for the standard error. Do not capture the standard output."""
+        for line in self._process.stderr or ():
             yield line.removesuffix("\n")
 
     def send_signal(self, number: int) -> None:
@@ -188,13 +207,18 @@ def _name(argv: Argv) -> str:
     return os.path.basename(argv[0])
 
 
-def _spawn(argv: Argv, options: Options) -> "subprocess.Popen[str]":
-    user = options.get("user")
+def _account(user: str | Account | None) -> Account | None:
+    if not isinstance(user, str):
+        return user
     try:
-        account = pwd.getpwnam(user) if user else None
+        entry = pwd.getpwnam(user)
     except KeyError:
-        cause = f"cannot run {_name(argv)}: the user {user} does not exist"
-        raise NotStarted(cause, "create the user") from None
+        raise NotStarted(f"the user {user} does not exist", "create the user") from None
+    return Account(entry.pw_uid, entry.pw_gid)
+
+
+def _spawn(argv: Argv, options: Options) -> "subprocess.Popen[str]":
+    account = _account(options.get("user"))
     try:
         return subprocess.Popen(
             argv,
@@ -202,13 +226,14 @@ def _spawn(argv: Argv, options: Options) -> "subprocess.Popen[str]":
             stdin=options.get("stdin", DISCARD),
             stdout=options.get("stdout", CAPTURE),
             stderr=options.get("stderr", CAPTURE),
+            encoding=options.get("encoding"),
             errors=options.get("errors", "replace"),
             env=options.get("environment"),
             cwd=options.get("cwd"),
-            user=account.pw_uid if account else None,
-            group=account.pw_gid if account else None,
+            user=account.uid if account else None,
+            group=account.gid if account else None,
             # Only root may change the supplementary groups.
-            extra_groups=[] if account and os.geteuid() == 0 else None,
+            extra_groups=account.groups if account and os.geteuid() == 0 else None,
             start_new_session=options.get("new_session", False),
             pass_fds=options.get("pass_fds", ()),
         )
@@ -216,6 +241,7 @@ def _spawn(argv: Argv, options: Options) -> "subprocess.Popen[str]":
         cause = f"cannot run {argv[0]}: {error.strerror}"
         failure = NotStarted(cause, f"check that {error.filename or 'it'} exists and is accessible")
         failure.errno = error.errno
+        failure.strerror = error.strerror
         raise failure from error
 
 

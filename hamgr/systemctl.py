@@ -3,6 +3,7 @@
 The agent must not block, and uses D-Bus (`hamgr.drivers.units`) or its command runner instead.
 """
 
+import os
 from collections.abc import Iterable
 
 from hamgr import programs
@@ -24,7 +25,10 @@ def attempt(verb: str, *arguments: str, limit_s: Limit | None = None) -> Result:
         has_job = verb in _WAITING_VERBS or "--now" in arguments
         waits = has_job and "--no-block" not in arguments
         limit_s = Unlimited.LIMITED_ELSEWHERE if waits else REQUEST_S
-    return programs.attempt(["systemctl", verb, *arguments], limit_s=limit_s)
+    # Callers parse the output, which must not depend on the operator's language or colours.
+    environment = {**os.environ, "LC_ALL": "C", "SYSTEMD_COLORS": "0"}
+    command = ("systemctl", verb, *arguments)
+    return programs.attempt(command, limit_s=limit_s, environment=environment)
 
 
 def run(verb: str, *arguments: str, limit_s: Limit | None = None) -> str:

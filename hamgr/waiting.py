@@ -20,21 +20,26 @@ def attempts(within_s: float, interval_s: float = 0.3) -> Iterator[None]:
         yield
 
 
-def wait_while(obstacle: Callable[[], T], within_s: float, interval_s: float = 0.3) -> T:
-    """Call `obstacle` until its result is empty or false, or `within_s` seconds have passed.
+def poll(
+    read: Callable[[], T], is_done: Callable[[T], object], within_s: float, interval_s: float = 0.3
+) -> T:
+    """Call `read` until `is_done` accepts its result, or `within_s` seconds have passed.
 
-    Returns the last result, which after a timeout says what is still missing. There is at least one
-    call. An error of `obstacle` ends the wait.
+    Returns the last result. There is at least one call. An error of `read` ends the wait.
     """
-    for _ in attempts(within_s, interval_s):
-        if not (remaining := obstacle()):
-            break
-    return remaining
+    deadline = time.monotonic() + within_s
+    result = read()
+    while not is_done(result) and time.monotonic() < deadline:
+        time.sleep(interval_s)
+        result = read()
+    return result
+
+
+def wait_while(obstacle: Callable[[], T], within_s: float, interval_s: float = 0.3) -> T:
+    """Poll until the result is empty or false. After a timeout, it says what is still missing."""
+    return poll(obstacle, lambda remaining: not remaining, within_s, interval_s)
 
 
 def wait_until(result: Callable[[], T], within_s: float, interval_s: float = 0.3) -> T:
-    """Like `wait_while`, but wait for a true result. After a timeout, the result is false."""
-    for _ in attempts(within_s, interval_s):
-        if found := result():
-            break
-    return found
+    """Poll until the result is true, and return it. After a timeout, it is false."""
+    return poll(result, bool, within_s, interval_s)

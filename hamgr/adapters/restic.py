@@ -6,7 +6,7 @@ Secrets reach restic through its environment, which only root and the same user 
 import os
 import re
 import shutil
-import subprocess
+import signal
 import threading
 import time
 from collections import deque
@@ -19,6 +19,9 @@ from typing import IO, Any, Protocol, TypeVar
 from urllib.parse import quote, unquote
 
 from msgspec import DecodeError, Struct, json
+
+from hamgr import programs
+from hamgr.programs import Unlimited
 
 T = TypeVar("T")
 PROGRAM = "restic"
@@ -217,33 +220,31 @@ class Restic:
         with open(os.memfd_create("in"), "w+b") as given, open(os.memfd_create("out"), "rb") as out:
             given.write(stdin)
             given.seek(0)
-            process = subprocess.Popen(
+            with programs.started(
                 [*_SUPERVISED, *prefix, *self.command(*arguments)],
+                stop_s=0,
                 stdin=given,
                 stdout=stdout or out,
-                stderr=subprocess.PIPE,
-                env=self.environment,
+                environment=self.environment,
                 cwd=cwd,
-                errors="replace",
-            )
-            timer = threading.Timer(timeout_s or threading.TIMEOUT_MAX, process.kill)
-            with process:
+            ) as child:
+                limit_s = timeout_s or threading.TIMEOUT_MAX
+                timer = threading.Timer(limit_s, child.send_signal, [signal.SIGKILL])
                 try:
                     timer.start()
-                    for line in process.stderr or ():
+                    for line in child.error_lines():
                         errors.append(line)
                         if on_error is not None:
-                            on_error(line)
-                    process.wait()
+                            on_error(f"{line}\n")
+                    result = child.wait(limit_s=Unlimited.GROWS_WITH_DATA)
                 finally:
                     timer.cancel()
-                    process.kill()
-            if process.returncode in ((0, 3) if on_error else (0,)):
+            if result.status in ((0, 3) if on_error else (0,)):
                 out.seek(0)
                 return out.read().decode(errors="replace")
         if timeout_s and time.monotonic() - began >= timeout_s:
             raise ResticError(f"{self.location} did not answer in {timeout_s:g} s; check it")
-        raise self.error("".join(errors))
+        raise self.error("\n".join(errors))
 
     def _cache_option(self) -> str:
         """Each boot begins a new cache, because restic fails on files that a power cut has torn."""

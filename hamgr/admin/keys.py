@@ -5,7 +5,6 @@ show that a reachable node has not completed the preceding step, because the two
 reject each other's heartbeats. Repeating a step has no effect. Keys are identified by fingerprint.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +21,7 @@ from hamgr.model.types import NodeName
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
 from hamgr.status.peers import peer_keys
+from hamgr.waiting import poll
 
 RELOAD_TIMEOUT_S = 5.0
 POLL_S = 0.05
@@ -176,13 +176,14 @@ class KeyRotation:
         """If the agent is running, make it reload the file and wait until its keys have changed."""
         if self.status is None:
             return
-        deadline = time.monotonic() + RELOAD_TIMEOUT_S
         try:
             messages = agent.reload(self._run_dir)
-            self.status = agent.status(self._run_dir)
-            while not is_loaded(self.status.keys[self.status.node]) and time.monotonic() < deadline:
-                time.sleep(POLL_S)
-                self.status = agent.status(self._run_dir)
+            self.status = poll(
+                lambda: agent.status(self._run_dir),
+                lambda status: is_loaded(status.keys[status.node]),
+                RELOAD_TIMEOUT_S,
+                POLL_S,
+            )
             keys = self.status.keys[self.status.node]
             if is_loaded(keys):
                 return

@@ -1,6 +1,5 @@
 """Start and finish the recovery of the last surviving node (protocol rule 28)."""
 
-import time
 from pathlib import Path
 
 from hamgr.client import agent
@@ -15,6 +14,7 @@ from hamgr.client.operator_requests import (
 from hamgr.control import AgentStatus, ErrorCode
 from hamgr.model.records import Request
 from hamgr.model.types import NodeName, RequestKind, RequestState
+from hamgr.waiting import attempts, poll
 
 TIMEOUT_S = 60.0
 """The limit of each step."""
@@ -69,18 +69,18 @@ def finish(down: tuple[NodeName, ...], run_dir: Path, progress: Progress) -> Ope
 def _send(run_dir: Path, progress: Progress, **fields: object) -> str:
     """Send a `recover` command, and repeat it while the agent is not ready."""
     message = {"do": "recover", "by": current_operator(), **fields}
-    deadline = time.monotonic() + TIMEOUT_S
-    is_first = True
-    while True:
+    refusal = None
+    for _ in attempts(TIMEOUT_S, POLL_S):
         try:
             return str(agent.run(run_dir, message, progress, TIMEOUT_S))
         except AgentRefused as error:
-            if error.code != ErrorCode.NOT_READY or time.monotonic() > deadline:
+            if error.code != ErrorCode.NOT_READY:
                 raise
-            if is_first:
+            if refusal is None:
                 progress(str(error))
-        is_first = False
-        time.sleep(POLL_S)
+            refusal = error
+    assert refusal is not None
+    raise refusal
 
 
 def _running_peer(status: AgentStatus) -> str:
@@ -106,17 +106,16 @@ def _running_peer(status: AgentStatus) -> str:
 
 def _wait_for_peers(run_dir: Path, down: tuple[NodeName, ...]) -> AgentStatus:
     """Wait up to TIMEOUT_S until the nodes that are not down have rejoined."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while True:
-        status = agent.status(run_dir)
+
+    def have_rejoined(status: AgentStatus) -> bool:
         snapshot = status.snapshot
-        if time.monotonic() > deadline or (
+        return (
             snapshot is not None
             and snapshot.zookeeper
             and all(peer.node in down or not peer.expired for peer in snapshot.peers)
-        ):
-            return status
-        time.sleep(POLL_S)
+        )
+
+    return poll(lambda: agent.status(run_dir), have_rejoined, TIMEOUT_S, POLL_S)
 
 
 def _failure(error: AgentDown | AgentRefused) -> OperationResult:

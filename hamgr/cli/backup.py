@@ -1,8 +1,6 @@
 """`hamgr database backup`, `ignore-timeline` and `restore`, and the restore drill."""
 
 import shlex
-import subprocess
-import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -11,6 +9,7 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
+from hamgr import programs, systemctl
 from hamgr.admin import backups
 from hamgr.admin.backups import new_task
 from hamgr.admin.operations.execution import OperationError
@@ -30,6 +29,7 @@ from hamgr.model.database.backups import (
     REPEATED,
     Task,
     TaskKind,
+    TaskResult,
 )
 from hamgr.model.database.state import Ballot
 from hamgr.model.jobs import RunState
@@ -38,6 +38,7 @@ from hamgr.model.types import NodeName
 from hamgr.options.times import format_period, format_time
 from hamgr.status.formatting import format_size
 from hamgr.status.inputs import StatusInputs
+from hamgr.waiting import attempts
 
 EXIT_DRILL_FAILED = 2
 COPY_START_S = 60.0
@@ -288,24 +289,14 @@ def replica_warnings(target: DatabaseClient, node: NodeName, check: Task) -> Ite
 
 def _start_copy(target: DatabaseClient, task: Task, as_json: bool) -> None:
     unit = f"hamgr-copy-{task.port}"
-    is_active = ("systemctl", "is-active", unit)
-    if not _error_of(is_active):
+    if systemctl.is_active(unit):
         raise DatabaseError("a copy uses this port", f"run `systemctl stop {unit}`, or set --port")
     latest = new_task(TaskKind.LIST, target=task.target)  # The primary archives its last commits.
     backups.complete(target, backups.acting_member(target), latest)
     with screen.progress("restoring a copy", quiet=as_json) as show:
         copy, _ = backups.complete(target, agent.status(target.run_dir).node, task, show)
-    start = ("systemd-run", "--collect", f"--unit={unit}", f"--uid={copy.user}")
-    stop = ("--property=KillMode=mixed", "--property=KillSignal=SIGINT")
     client = ("runuser", "-u", copy.user, "--", *copy.client_command)
-    error = _error_of((*start, *stop, "--", *copy.start_command))
-    deadline = time.monotonic() + COPY_START_S
-    # Another server may answer on that port, so only the copy's own PID file is evidence.
-    while not error and _error_of(("runuser", "-u", copy.user, "--", *copy.ready_command)):
-        if _error_of(is_active) or time.monotonic() > deadline:
-            error = f"see `journalctl -u {unit}`"
-        time.sleep(0.1)
-    if error:
+    if error := _start_error(unit, copy):
         raise DatabaseError(f"the copy is in {task.directory}, but does not start: {error}")
     if as_json:
         screen.echo_json(directory=task.directory, unit=unit, client_command=client)
@@ -314,6 +305,22 @@ def _start_copy(target: DatabaseClient, task: Task, as_json: bool) -> None:
     screen.echo(f"To remove it: systemctl stop {unit}; rm -r {shlex.quote(task.directory)}")
 
 
-def _error_of(argv: Sequence[str]) -> str:
-    result = subprocess.run(argv, capture_output=True, text=True, check=False, cwd="/")
-    return (result.stderr.strip() or f"{argv[0]} has failed") if result.returncode else ""
+def _start_error(unit: str, copy: TaskResult) -> str:
+    """Start the server of a copy, and return why it is not ready, or ""."""
+    start = systemctl.in_unit(
+        copy.start_command,
+        f"--unit={unit}",
+        f"--uid={copy.user}",
+        properties=("KillMode=mixed", "KillSignal=SIGINT"),
+    )
+    result = programs.attempt(start, limit_s=systemctl.REQUEST_S, cwd="/")
+    if not result.ok:
+        return result.reason
+    # Another server may answer on that port, so only the copy's own PID file is evidence.
+    is_ready = ("runuser", "-u", copy.user, "--", *copy.ready_command)
+    for _ in attempts(COPY_START_S, 0.1):
+        if programs.attempt(is_ready, limit_s=COPY_START_S, cwd="/").ok:
+            return ""
+        if not systemctl.is_active(unit):
+            break
+    return f"see `journalctl -u {unit}`"

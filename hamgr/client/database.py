@@ -10,6 +10,7 @@ from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
 from hamgr.model.errors import HamgrError
 from hamgr.model.types import GroupName, NodeName
+from hamgr.waiting import attempts
 
 Progress = Callable[[str], None]
 _POLL_S = 0.2
@@ -70,7 +71,7 @@ class DatabaseClient:
         """
         began = time.monotonic()
         shown = ""
-        while True:
+        for _ in attempts(max(within_s, 2 * SETTLE_S), _POLL_S):
             summary = self.summary()
             member = next((each for each in summary.members if each.node == node), None)
             states = (State.PRIMARY, State.STREAMING) if summary.self_electing else (state,)
@@ -82,9 +83,7 @@ class DatabaseClient:
             is_done = member and member.state in states and not member.parsed.operation
             if is_done and elapsed > SETTLE_S:
                 return
-            if elapsed > max(within_s, 2 * SETTLE_S):
-                raise DatabaseTimeoutError(f"{node} is not {state} after {within_s:g} s: {text}")
-            time.sleep(_POLL_S)
+        raise DatabaseTimeoutError(f"{node} is not {state} after {within_s:g} s: {shown}")
 
 
 def all_databases(run_dir: Path) -> list[DatabaseClient]:

@@ -19,6 +19,7 @@ from hamgr.control import AgentStatus, ProcessStatus, text_hash
 from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus, RequirementState
+from hamgr.waiting import poll
 
 POLL_S = 1.0
 PENDING_S = 1.5
@@ -30,14 +31,17 @@ def evaluated_status(run_dir: Path) -> tuple[AgentStatus, ClusterStatus]:
 
     If only evidence is missing, as it is just after a move, the call waits PENDING_S for it.
     """
-    deadline = time.monotonic() + PENDING_S
-    while True:
+
+    def read() -> tuple[AgentStatus, ClusterStatus]:
         status = agent.status(run_dir, peers=True)
-        result = _with_agent(status)
+        return status, _with_agent(status)
+
+    def is_final(found: tuple[AgentStatus, ClusterStatus]) -> bool:
+        status, result = found
         is_pending = {each.state for each in result.problems} == {RequirementState.UNKNOWN}
-        if not is_pending or status.snapshot is None or time.monotonic() >= deadline:
-            return status, result
-        time.sleep(RETRY_S)
+        return not is_pending or status.snapshot is None
+
+    return poll(read, is_final, PENDING_S, RETRY_S)
 
 
 def read_status(run_dir: Path, config_file: Path) -> ClusterStatus:

@@ -8,17 +8,18 @@ move a running group.
 import asyncio
 import os
 import re
-import subprocess
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.adapters.attributes.store import INFINITY
 from hamgr.drivers.settings import ServiceKey
 
 POLL_INTERVAL_S = 2.0
 SHEBANG_BYTES_MAX = 256
 """Length of a script's first line that the kernel reads (execve(2))."""
+_SYNTAX_CHECK_S = 120
 _SCRIPT_BYTES_MAX = 1 << 20
 _SHELL = re.compile(rb"#! ?(?:/usr)?/bin/(?:env +)?(sh|bash)\s")
 _OTHER_LANGUAGE = re.compile(rb"\0|\bexec\b.*\$0")
@@ -109,6 +110,6 @@ def _syntax_error(program: str) -> str:
         return ""
     # Without the option, bash rejects the patterns that a script enables with `shopt`.
     check = ("/bin/bash", "-O", "extglob", "-n") if match[1] == b"bash" else ("/bin/sh", "-n")
-    if subprocess.run((*check, program), capture_output=True, check=False).returncode != 2:
+    if programs.attempt((*check, program), limit_s=_SYNTAX_CHECK_S).status != 2:
         return ""
     return f"{program} has a syntax error; `{match[1].decode()} -n {program}` shows the line"

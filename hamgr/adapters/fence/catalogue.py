@@ -3,10 +3,10 @@
 These calls block, so they must not run in the agent's event loop.
 """
 
-import subprocess
 from difflib import get_close_matches
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.adapters.agent_metadata import AgentMetadata, MetadataError, parse
 from hamgr.adapters.fence.device import AGENTS
 from hamgr.adapters.fence.output import NOT_INSTALLED
@@ -42,23 +42,22 @@ class Catalogue:
             raise FenceAgentUnknownError(
                 f"{name} is not installed on this node: {error.strerror}", f"{remedy}"
             ) from error
-        except (MetadataError, subprocess.TimeoutExpired) as error:
+        except (MetadataError, programs.TimedOut) as error:
             reason = (
                 f"no answer in {self._within_s:g} s"
-                if isinstance(error, subprocess.TimeoutExpired)
+                if isinstance(error, programs.TimedOut)
                 else error
             )
             raise FenceAgentUnknownError(f"cannot read the metadata of {name}: {reason}") from error
 
     def _run(self, path: Path) -> str:
         """Run a fence agent and return its output. Some agents print it but exit with an error."""
-        result = subprocess.run(
+        result = programs.run(
             [path],
-            check=False,
-            input=b"action=metadata\n",
-            capture_output=True,
-            timeout=self._within_s,
+            input="action=metadata\n",
+            encoding="utf-8",
+            limit_s=self._within_s,
             cwd="/",
-            env={"PATH": _PATH, "LC_ALL": "C"},
+            environment={"PATH": _PATH, "LC_ALL": "C"},
         )
-        return result.stdout.decode(errors="replace")
+        return result.stdout

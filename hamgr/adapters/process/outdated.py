@@ -9,7 +9,6 @@ import glob
 import os
 import platform
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from msgspec import Struct, json
 
+from hamgr import programs
 from hamgr.adapters.process.cgroup import WAITING_CLIENT
 from hamgr.deadman import MARKS
 from hamgr.model.restarts import Change, Escaped, Outdated
@@ -205,19 +205,17 @@ def _is_temporary(file: str) -> bool:
 
 def _major_version(program: Path, name: str) -> str:
     """Return a server's version without its last number, or "" if it is not known."""
-    with suppress(OSError, subprocess.SubprocessError), program.open("rb") as file:
-        output = subprocess.check_output(
+    with suppress(OSError, programs.ProgramError), program.open("rb") as file:
+        result = programs.run(
             [name, "--version"],
             executable=f"/proc/self/fd/{file.fileno()}",
             pass_fds=[file.fileno()],
             # The server's user has chosen the program.
-            user=_NOBODY,
-            group=_NOBODY,
-            extra_groups=(),
-            timeout=20,
-        )
-        if version := re.search(rb"\sv?(\d+(?:\.\d+)*)\.\d+", output):
-            return version[1].decode()
+            user=programs.Account(_NOBODY, _NOBODY),
+            limit_s=20,
+        ).check()
+        if version := re.search(r"\sv?(\d+(?:\.\d+)*)\.\d+", result.stdout):
+            return version[1]
     return ""
 
 

@@ -34,11 +34,13 @@ from hamgr.config.diff import (
 from hamgr.config.load import ParseResult, digest, parse
 from hamgr.config.revisions import next_record, split_header
 from hamgr.config.schema import Config
-from hamgr.control import text_hash
+from hamgr.control import ChangeStatus, text_hash
 from hamgr.model.records import ConfigRecord, Request, Trial
 from hamgr.model.types import NodeName, RequestKind, RequestState
 from hamgr.options.issues import ConfigIssue
 from hamgr.status.build import build_status
+from hamgr.status.inputs import StatusInputs
+from hamgr.waiting import poll
 
 POLL_S = 0.1
 FILE_TIMEOUT_S = 15.0
@@ -407,20 +409,21 @@ class _Rollout:
 
     def _final_remarks(self, record: ConfigRecord) -> Iterator[str]:
         """Wait until the nodes have updated their files, and yield what needs attention."""
-        deadline = time.monotonic() + min(self._timeout_s, FILE_TIMEOUT_S)
-        while True:
-            inputs = self._client.inputs()
-            changes = {
+
+        def changes(inputs: StatusInputs) -> dict[NodeName, ChangeStatus]:
+            return {
                 name: agent.process.config_change
                 for name, agent in inputs.agents.items()
                 if agent.process.config_change is not None and not absence(agent)
             }
-            late = [name for name, each in changes.items() if each.file_revision < record.revision]
-            if not late or time.monotonic() > deadline:
-                break
-            time.sleep(POLL_S)
-        for name, change in sorted(changes.items()):
-            if name in late:
+
+        def are_updated(inputs: StatusInputs) -> bool:
+            return all(each.file_revision >= record.revision for each in changes(inputs).values())
+
+        within_s = min(self._timeout_s, FILE_TIMEOUT_S)
+        inputs = poll(self._client.inputs, are_updated, within_s, POLL_S)
+        for name, change in sorted(changes(inputs).items()):
+            if change.file_revision < record.revision:
                 yield f"{name} has not updated its file yet"
             elif change.file_error:
                 yield f"{name} keeps its file: {change.file_error}"

@@ -1,6 +1,5 @@
 """Read and replace the applied configuration, through the local agent or ZooKeeper."""
 
-import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -33,6 +32,7 @@ from hamgr.options.issues import ConfigError
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
 from hamgr.status.rejected_records import describe_rejection
+from hamgr.waiting import attempts
 
 WRITE_TIMEOUT_S = 30.0
 
@@ -210,13 +210,11 @@ class ConfigClient:
             raise StateUnknown(str(error)) from None
 
     def _wait_until_read(self, written: ConfigRecord) -> None:
-        deadline = time.monotonic() + WRITE_TIMEOUT_S
-        while time.monotonic() < deadline:
+        for _ in attempts(WRITE_TIMEOUT_S, 0.05):
             with suppress(AgentError):
                 read = agent.configuration(self._run_dir).applied
                 if read and (read.revision, read.serial) >= (written.revision, written.serial):
                     return
-            time.sleep(0.05)
         raise StateUnknown("the agent has not read the stored change", "see `hamgr config history`")
 
     def _read_from_agent(self) -> AppliedConfig:

@@ -36,6 +36,7 @@ from hamgr.model.records import Request
 from hamgr.model.types import SECOND, InstanceState, Instant, NodeName, RequestKind, RequestState
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ClusterStatus, NodeState
+from hamgr.waiting import wait_until
 
 POLL_S = 0.5
 BASELINE_S = 1.0
@@ -182,13 +183,10 @@ class DrillRunner:
             self._errors += (f"{node}: {r.error}" for node, r in replies.items() if r and r.error)
 
     def _await_first_reply(self, probe: DrillTraffic) -> None:
-        deadline = time.monotonic() + _FIRST_REPLY_S
-        while not probe.last_reply:
-            if time.monotonic() > deadline:
-                raise DrillRefused(
-                    f"{self._plan.endpoint} gets no answer on this node", "check --port and --path"
-                )
-            time.sleep(POLL_S / 10)
+        if not wait_until(lambda: probe.last_reply, _FIRST_REPLY_S, POLL_S / 10):
+            raise DrillRefused(
+                f"{self._plan.endpoint} gets no answer on this node", "check --port and --path"
+            )
 
     def _check_unchanged(self) -> None:
         """The operator may have taken a long time to confirm."""

@@ -35,6 +35,7 @@ from hamgr.model.heartbeat import VOTERS_MAX
 from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
 from hamgr.status.what_if import stopping_risks
+from hamgr.waiting import attempts
 
 _POLL_S = 0.5
 _ROOT = Path("/")
@@ -141,17 +142,15 @@ class NodeChanges:
     def wait_for_nodes(self) -> None:
         """Wait until the agents of all nodes run, and the local one can use ZooKeeper."""
         self.progress("waiting for the cluster to form")
-        deadline = time.monotonic() + self.timeout_s
-        while True:
+        absent: list[NodeName] = []
+        for _attempt in attempts(self.timeout_s, _POLL_S):
             applied, config, _ = self._read(self.timeout_s)
             if not (absent := [name for name in config.node if name not in applied.digests]):
                 return
-            if time.monotonic() >= deadline:
-                raise StateUnknown(
-                    f"no heartbeats arrive from {', '.join(absent)}",
-                    "check the firewalls (docs/reference/ports.md), and run `hamgr doctor` there",
-                )
-            time.sleep(_POLL_S)
+        raise StateUnknown(
+            f"no heartbeats arrive from {', '.join(absent)}",
+            "check the firewalls (docs/reference/ports.md), and run `hamgr doctor` there",
+        )
 
     def check_leave(self) -> NodeName:
         """Verify that the cluster can do without the local node, and return its name."""
@@ -213,17 +212,17 @@ class NodeChanges:
         return applied, config, NodeEditor(applied.parsed.text, config, applied.record.revision)
 
     def _applied(self, retry_s: float) -> AppliedConfig:
-        deadline = time.monotonic() + retry_s
-        while True:
+        failure = None
+        for _ in attempts(retry_s, _POLL_S):
             try:
                 snapshot = agent.status(self.run_dir).snapshot
                 if snapshot is None or not snapshot.zookeeper:
                     raise StateUnknown("this node cannot use ZooKeeper", "see `hamgr status`")
                 return self._client().read()
-            except (AgentError, StateUnknown):
-                if time.monotonic() >= deadline:
-                    raise
-                time.sleep(_POLL_S)
+            except (AgentError, StateUnknown) as error:
+                failure = error
+        assert failure is not None
+        raise failure
 
     def _read_without(self, name: NodeName) -> tuple[AppliedConfig, Config, NodeEditor]:
         """Like `_read`, but require that a node is down. It may have stopped a moment ago."""

@@ -4,7 +4,6 @@ A change is one transaction of ZooKeeper's dynamic reconfiguration. It restarts 
 ZooKeeper commits it only with a majority of both the old and the new members.
 """
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ from hamgr.config.schema import Config
 from hamgr.model.types import SECOND
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import ZooKeeperAddress
+from hamgr.waiting import attempts
 
 _RETRY_S = 1.0
 
@@ -89,8 +89,8 @@ def set_member(config: Config, number: int, *, is_member: bool, timeout_s: float
     from hamgr.client.zookeeper import ZooKeeperUnavailable, reconfigure
 
     server = config.cluster.servers[number]
-    deadline = time.monotonic() + timeout_s
-    while True:
+    cause = ""
+    for _ in attempts(timeout_s, _RETRY_S):
         ensemble = read(config)
         # A server that has not joined may still show the members of its initial file.
         others = Ensemble({n: each for n, each in ensemble.answers.items() if n != number})
@@ -110,10 +110,8 @@ def set_member(config: Config, number: int, *, is_member: bool, timeout_s: float
                 return
             except ZooKeeperUnavailable as error:
                 cause = str(error)
-        if time.monotonic() > deadline:
-            action = "joined" if is_member else "left"
-            raise StateUnknown(f"the ZooKeeper server {server} has not {action}: {cause}")
-        time.sleep(_RETRY_S)
+    action = "joined" if is_member else "left"
+    raise StateUnknown(f"the ZooKeeper server {server} has not {action}: {cause}")
 
 
 def _require_reconfigurable(config: Config, ensemble: Ensemble) -> None:

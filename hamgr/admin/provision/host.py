@@ -6,14 +6,12 @@ The functions raise ProvisionError.
 import errno
 import os
 import pwd
-import shutil
 import socket
-import subprocess
-import time
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
+from hamgr import programs, systemctl
 from hamgr.adapters.zookeeper_commands import query
 from hamgr.admin.provision import zookeeper
 from hamgr.admin.provision.files import CONFIG, ProvisionError
@@ -24,6 +22,7 @@ from hamgr.files import sync_tree
 from hamgr.model.types import SECOND, NodeName
 from hamgr.options.secrets import SecretFileError, client_context
 from hamgr.options.values import ZooKeeperAddress
+from hamgr.waiting import wait_until
 
 AGENT_UNITS = ("hamgr-deadman.socket", "hamgr.service")
 _WEB_UNIT = "hamgr-web.service"
@@ -48,8 +47,8 @@ def local_node(config: Config, wanted: str | None) -> NodeName:
 
 def is_virtual_machine() -> bool:
     """Return whether systemd detects a hypervisor."""
-    program = shutil.which("systemd-detect-virt")
-    return program is not None and subprocess.call([program, "--quiet", "--vm"]) == 0
+    command = ("systemd-detect-virt", "--quiet", "--vm")
+    return programs.attempt(command, limit_s=systemctl.REQUEST_S).ok
 
 
 def monitoring_units(config: Config, node: NodeName) -> tuple[str, ...]:
@@ -220,12 +219,8 @@ def restart_server(config: Config, number: int) -> bool:
     had_quorum = any(_serves(config, server) for server in servers)
     _systemctl("restart", zookeeper.UNIT)
     timeout_s = max(_RESTART_TIMEOUT_MIN_S, 10 * config.zookeeper.session_timeout / SECOND)
-    deadline = time.monotonic() + timeout_s
-    while not _serves(config, config.cluster.servers[number]):
-        if not had_quorum or time.monotonic() > deadline:
-            return False
-        time.sleep(0.5)
-    return True
+    own = config.cluster.servers[number]
+    return wait_until(lambda: _serves(config, own), timeout_s if had_quorum else 0, 0.5)
 
 
 def _serves(config: Config, server: ZooKeeperAddress) -> bool:
@@ -239,14 +234,9 @@ def _serves(config: Config, server: ZooKeeperAddress) -> bool:
 
 
 def _systemctl(*arguments: str) -> str:
-    command = ["systemctl", *arguments]
     try:
-        process = subprocess.run(command, capture_output=True, text=True, check=False)
-    except OSError as error:
-        raise ProvisionError(f"cannot run systemctl: {error.strerror}") from None
-    if process.returncode:
+        return systemctl.run(*arguments).strip()
+    except programs.ProgramError as error:
         raise ProvisionError(
-            f"`{' '.join(command)}` failed: {process.stderr.strip()}\n"
-            "correct the cause, then repeat this command"
-        )
-    return process.stdout.strip()
+            f"{error.cause}\ncorrect the cause, then repeat this command"
+        ) from None

@@ -6,11 +6,13 @@ can route the answer. Source: ip-rule(8).
 """
 
 import json
-import subprocess
 from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
+
+from hamgr import programs
+from hamgr.programs import Unlimited
 
 # The priorities. An admitted address skips to `_END`, so that all other rules still apply.
 _ADMIT = 90
@@ -23,7 +25,7 @@ _SETTINGS = Path("/proc/sys/net")
 def restrict(ports: Collection[int], admitted: Collection[IPv4Address | IPv6Address]) -> None:
     """Let these TCP ports answer only the admitted addresses, and this machine's own.
 
-    Replaces the rules of an earlier call. Raises OSError, ValueError or CalledProcessError.
+    Replaces the rules of an earlier call. Raises OSError, ValueError or ProgramError.
     """
     _reserve(ports)
     for version in (4, 6) if (_SETTINGS / "ipv6").exists() else (4,):
@@ -40,7 +42,9 @@ def restrict(ports: Collection[int], admitted: Collection[IPv4Address | IPv6Addr
         commands += (f"rule delete {rule}\n" for rule in present if rule not in wanted)
         if commands:
             batch = ["ip", f"-{version}", "-batch", "-"]
-            subprocess.run(batch, input="".join(commands), text=True, check=True)
+            programs.run(
+                batch, limit_s=Unlimited.LIMITED_ELSEWHERE, input="".join(commands)
+            ).check()
 
 
 def _rule(priority: int, value: object = None) -> str:
@@ -56,7 +60,7 @@ def _rule(priority: int, value: object = None) -> str:
 def _present(version: int) -> list[str]:
     """Return hamgr's rules in the order in which they can be deleted."""
     command = ["ip", f"-{version}", "-json", "-details", "rule", "show"]
-    rules = json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "[]")
+    rules = json.loads(programs.run(command, limit_s=Unlimited.LIMITED_ELSEWHERE).stdout or "[]")
     return [
         _rule(priority, rule.get("dst") or rule.get("sport"))
         for priority in (_PROHIBIT, _ADMIT, _END)

@@ -6,7 +6,6 @@ the result is kept in memory while its inputs are unchanged. Every run loads it 
 
 import json
 import os
-import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -14,7 +13,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr import programs
 from hamgr.admin.provision import port_routing
+from hamgr.programs import Unlimited
 
 CACHE = Path("/run/hamgr-zookeeper-filter/rules.json")
 MAX_AGE_S = 3600
@@ -64,8 +65,8 @@ def _inputs(state_dir: Path) -> str:
             status = os.stat(path)
             values.append((path, status.st_ino, status.st_size, status.st_ctime_ns))
     for command in INPUT_COMMANDS:
-        with suppress(FileNotFoundError):
-            values.append(subprocess.run(command, capture_output=True, check=False).stdout)
+        result = programs.attempt(command, limit_s=Unlimited.LIMITED_ELSEWHERE)
+        values.append(result.stdout)
     return repr(values)
 
 
@@ -74,11 +75,14 @@ def main(state_dir: Path) -> None:
     try:
         rules = current_rules(state_dir)
         if rules.script:
-            subprocess.run(["nft", "--file", "-"], input=rules.script, text=True, check=True)
+            programs.run(
+                ["nft", "--file", "-"], limit_s=Unlimited.LIMITED_ELSEWHERE, input=rules.script
+            ).check()
             port_routing.restrict(set(rules.ports), set(map(ip_address, rules.admitted)))
-    except (OSError, ValueError, subprocess.CalledProcessError) as error:
+    except (OSError, ValueError, programs.ProgramError) as error:
+        cause = error.cause if isinstance(error, programs.ProgramError) else error
         sys.exit(
-            f"cannot restrict the quorum ports and private ports to the nodes: {error}; check "
+            f"cannot restrict the quorum ports and private ports to the nodes: {cause}; check "
             f"that nftables is installed and that {_ZOO_CFG} names the servers by IP address"
         )
 

@@ -7,15 +7,14 @@ import os
 import pwd
 import shlex
 import socket
-import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
-from hamgr import __version__
+from hamgr import __version__, programs
 from hamgr.admin.provision.files import ProvisionError
+from hamgr.programs import Unlimited
 
 _SSH_FAILED = 255
 _NOT_FOUND = 127
@@ -40,17 +39,17 @@ class Remote:
         """Verify that this version of hamgr can run as root. `ask_password` may return None."""
         if self.run("id", "-u").split()[-1:] != ["0"]:
             self._sudo = ("sudo", "-n")
-            if self._attempt("true").returncode and (password := ask_password(self.name)):
+            if self._attempt("true").status and (password := ask_password(self.name)):
                 # With -k, sudo always reads the first line, so that the command never gets it.
                 self._sudo = ("sudo", "-k", "-S", "-p", "")
                 self._password = f"{password}\n"
-            if (result := self._attempt("true")).returncode:
+            if (result := self._attempt("true")).status:
                 raise self._error(
                     f"cannot become root: {result.stderr.strip()}; give --ssh-user root, or a "
                     "user who may use sudo"
                 )
         result = self._attempt("env", "hamgr", "--version")
-        if result.returncode == _NOT_FOUND:
+        if result.status == _NOT_FOUND:
             raise self._error("hamgr is not installed; run `apt-get install ./hamgr_*.deb` there")
         if (found := self._output(result).split()[-1:]) != [__version__]:
             raise self._error(f"has hamgr {''.join(found)}; install version {__version__} there")
@@ -68,38 +67,33 @@ class Remote:
         with suppress(ProvisionError):
             self._call("-O", "exit", "--", self._host)
 
-    def _attempt(self, *argv: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+    def _attempt(self, *argv: str, stdin: str = "") -> programs.Result:
         command = shlex.join((*self._sudo, *argv))
         result = self._call("--", self._host, command, stdin=self._password + stdin)
-        if result.returncode == _SSH_FAILED:
+        if result.status == _SSH_FAILED:
             raise self._error(
                 f"{result.stderr.strip()}\nmake `ssh {self._host}` work, or name another user "
                 "with --ssh-user"
             )
         return result
 
-    def _call(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        identity: dict[str, Any] = {}
+    def _call(self, *arguments: str, stdin: str = "") -> programs.Result:
+        user = None
         if account := self._account:
             groups = os.getgrouplist(account.pw_name, account.pw_gid)
-            identity = {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": groups}
+            user = programs.Account(account.pw_uid, account.pw_gid, groups)
         try:
-            return subprocess.run(
-                [*self._ssh, *arguments],
-                input=stdin,
-                capture_output=True,
-                errors="replace",
-                check=False,
-                **identity,
+            return programs.run(
+                [*self._ssh, *arguments], limit_s=Unlimited.INTERACTIVE, input=stdin, user=user
             )
         except OSError as error:
             raise ProvisionError(
                 f"cannot run ssh: {error.strerror}", "install the package openssh-client"
             ) from None
 
-    def _output(self, result: subprocess.CompletedProcess[str]) -> str:
-        if result.returncode:
-            raise self._error(result.stderr.strip() or f"exit status {result.returncode}")
+    def _output(self, result: programs.Result) -> str:
+        if result.status:
+            raise self._error(result.stderr.strip() or f"exit status {result.status}")
         return result.stdout
 
     def _error(self, text: str) -> ProvisionError:

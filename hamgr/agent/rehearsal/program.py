@@ -22,6 +22,7 @@ from pathlib import Path
 
 from msgspec import Struct, json, to_builtins
 
+from hamgr import programs
 from hamgr.adapters.process.masking import masked
 from hamgr.agent.reconfigure import config_test
 from hamgr.agent.reconfigure.config_test import Findings, Service
@@ -167,6 +168,8 @@ def _in_time(test: Callable[[], Findings]) -> Findings:
         return test()
     except (TimeoutError, subprocess.TimeoutExpired) as error:
         return Findings([f"{error}; check the load and the disks"], is_late=True)
+    except programs.TimedOut as error:
+        return Findings([str(error)], is_late=True)
 
 
 def _outcome(

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from hamgr import programs, systemctl
 from hamgr.config.apps.application import SHIPPED_SUFFIX, Application
 from hamgr.config.apps.table import INITIALIZING, POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
@@ -24,7 +25,6 @@ SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_a
 ) AS each WHERE oid >= 16384
 """
 """The objects by which the PostgreSQL driver tells that a database has been used."""
-_IN_OWN_UNIT = ("systemd-run", "--quiet", "--wait", "--collect", "--pipe")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PRIVILEGED = re.compile(r"""^\s*(PermissionsStartOnly|Exec\w+\s*=[\s\\"'@:|-]*[+!])""", re.M)
 """The settings by which a unit's command ignores User= (systemd.service(5), "Command lines")."""
@@ -53,9 +53,16 @@ def output(*argv: str, user: str | None = None) -> subprocess.CompletedProcess[s
         return subprocess.CompletedProcess(argv, 127, "", str(error))
 
 
+def _query(*argv: str, user: str | None = None) -> programs.Result:
+    """Run a short command. If it is missing or hangs, the status is `programs.NO_RESULT`."""
+    return programs.attempt(
+        argv, limit_s=TIMEOUT_S, user=user, environment=programs.CLEAN_ENVIRONMENT, cwd="/"
+    )
+
+
 def package_version(name: str) -> str:
     """Return the version of an installed Debian package, or ""."""
-    shown = output("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", name)
+    shown = _query("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", name)
     state, _, version = shown.stdout.partition(" ")
     return version if state == "installed" else ""
 
@@ -77,7 +84,7 @@ class DebianCluster(NamedTuple):
 
 def postgresql_clusters() -> list[DebianCluster]:
     """Return the clusters in Debian's layout."""
-    lines = output("pg_lsclusters", "--no-header", user="postgres").stdout.splitlines()
+    lines = _query("pg_lsclusters", "--no-header", user="postgres").stdout.splitlines()
     return [DebianCluster(*line.split()[:4]) for line in lines]
 
 
@@ -87,14 +94,14 @@ def used_database(app: Application) -> Iterator[str]:
     Its data would keep the driver from promoting any server.
     """
     if app.product != POSTGRESQL:
-        listed = output("find", "/var/lib/mysql", "-name", "db.opt", user="mysql").stdout.split()
+        listed = _query("find", "/var/lib/mysql", "-name", "db.opt", user="mysql").stdout.split()
         names = {path.split("/")[-2] for path in listed} - {"mysql", "sys", "performance_schema"}
         yield from (f"MariaDB has the database {name}; move or drop it" for name in sorted(names))
         return
     version = app.state.database_version
     name = app.adoption.cluster
     client = ("psql", "--cluster", f"{version}/{name}", "-XAtc", _USER_OBJECTS)
-    if output(*client, user="postgres").stdout.strip() != "0":
+    if _query(*client, user="postgres").stdout.strip() != "0":
         yield (
             f"PostgreSQL's cluster {name} does not run or has been used; unless you need its data, "
             f"run `pg_dropcluster --stop {version} {name}; "
@@ -117,10 +124,11 @@ def missing_software(app: Application) -> Iterator[str]:
             yield f"{app.render(path)} is missing; run `{app.render(command)}`"
     for image in app.images:
         # With only the agent's capabilities, Podman would not see root's images.
-        if output(*_IN_OWN_UNIT, "podman", "image", "exists", image).returncode == 1:
+        exists = systemctl.in_unit(("podman", "image", "exists", image), "--wait", "--pipe")
+        if _query(*exists).status == 1:
             yield f"the image {image} is missing; run `podman pull {image}`"
     for unit in (each.unit for each in app.processes.values() if each.unit):
-        if output("systemctl", "cat", unit).returncode == 1:
+        if systemctl.attempt("cat", unit, limit_s=TIMEOUT_S).status == 1:
             yield f"{unit} is missing or masked; install the package that has it"
     try:
         if pwd.getpwnam(app.profile.user or "root").pw_gid in _SHARED_GROUPS:
@@ -171,8 +179,8 @@ def _is_installed(pattern: str) -> bool:
 def unprivileged_units(app: Application) -> Iterator[str]:
     """Yield the profile's existing units that run all their commands as the application's user."""
     for unit in (each.unit for each in app.processes.values() if each.unit):
-        user = output("systemctl", "show", "-PUser", unit).stdout.strip() or "root"
-        text = output("systemctl", "cat", unit).stdout
+        user = systemctl.attempt("show", "-PUser", unit, limit_s=TIMEOUT_S).stdout.strip() or "root"
+        text = systemctl.attempt("cat", unit, limit_s=TIMEOUT_S).stdout
         if text and user == app.user and not _PRIVILEGED.search(text):
             yield unit
 
@@ -216,7 +224,7 @@ def occupied_ports(app: Application, own: Collection[int], node: str = "") -> It
     """Yield the application's ports on which another program listens, except the `own` ones."""
     wanted = {*app.internal_ports, *app.public_ports} - {*own}
     found = {}
-    for line in output("ss", "-Hltn", "--cgroup").stdout.splitlines():
+    for line in _query("ss", "-Hltn", "--cgroup").stdout.splitlines():
         fields = line.split()
         host, _, port = fields[3].rpartition(":")
         unit = fields[5].rpartition("/")[2] if fields[5:] else ""

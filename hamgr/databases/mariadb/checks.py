@@ -6,10 +6,10 @@ Source: "MariaDB Galera Cluster - Known Limitations" in the MariaDB documentatio
 import os
 import pwd
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from hamgr import programs
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.runtime.inspection import Obstacle
 
@@ -126,24 +126,18 @@ def findings(settings: MariadbSettings, query: Query, *checks: Check) -> Iterato
 
 def query_as_user(settings: MariadbSettings, statement: str) -> list[list[str]]:
     """Run a query as the server's user, because root may have no account. Raises OSError."""
-    user = pwd.getpwnam(settings.user)
     login = f"--socket={settings.socket}", f"--user={settings.user}"
     try:
-        result = subprocess.run(
+        result = programs.run(
             ["mariadb", "--no-defaults", *login, "--batch", "--skip-column-names"],
             input=f"SET wsrep_on = OFF; {statement}",
-            capture_output=True,
-            errors="replace",
-            env={"PATH": os.environ.get("PATH", os.defpath)},
-            user=user.pw_uid,
-            group=user.pw_gid,
-            extra_groups=None if os.getuid() else [],
-            start_new_session=True,
-            timeout=_CLIENT_TIMEOUT_S,
-            check=False,
+            environment={"PATH": os.environ.get("PATH", os.defpath)},
+            user=settings.user,
+            new_session=True,
+            limit_s=_CLIENT_TIMEOUT_S,
         )
-    except subprocess.TimeoutExpired:
+    except programs.TimedOut:
         raise OSError(f"the server did not answer in {_CLIENT_TIMEOUT_S} s") from None
-    if result.returncode:
+    if result.status:
         raise OSError(result.stderr.strip().rpartition("\n")[2])
     return [line.split("\t") for line in result.stdout.splitlines()]

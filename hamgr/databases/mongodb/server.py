@@ -43,6 +43,7 @@ from hamgr.databases.self_electing.settings import DATABASE_USER
 from hamgr.files import make_directory, write_file
 from hamgr.model.database.summary import CONNECTIONS_EXHAUSTED, ERROR, TRANSACTIONS, WARNING
 from hamgr.model.types import MILLISECOND, NodeName
+from hamgr.waiting import wait_until
 
 Document = dict[str, Any]
 Client = pymongo.MongoClient[Document]
@@ -623,14 +624,11 @@ class MongodbServer(OnlineJoinServer):
             port = self.settings.port
             if not any(is_local(member["host"], addresses, port) for member in members):
                 _change_members(client, add=own)
-        deadline = time.monotonic() + SWITCHOVER_S
-        while "setName" not in command(self._local(), "hello"):
-            if time.monotonic() > deadline:
-                raise ServerError(
-                    "the replica set does not reach this member",
-                    "check the firewall, and that all nodes have the same secrets",
-                )
-            time.sleep(0.2)
+        if not wait_until(lambda: "setName" in command(self._local(), "hello"), SWITCHOVER_S, 0.2):
+            raise ServerError(
+                "the replica set does not reach this member",
+                "check the firewall, and that all nodes have the same secrets",
+            )
 
     def switch_over(self) -> None:
         """Have the primary step down while the other members are kept from being elected."""

@@ -51,6 +51,7 @@ from hamgr.model.database.summary import (
     WRITE_ERROR,
 )
 from hamgr.model.types import NodeName
+from hamgr.waiting import wait_while
 
 JOIN_S = 180.0
 """The timeout of statements that wait for the group. The server gives up a join after a minute."""
@@ -547,9 +548,7 @@ class MysqlServer(OnlineJoinServer):
                     session.query("SET GLOBAL super_read_only = ON")
                     raise
         self._exit_error = ""
-        deadline = time.monotonic() + STOP_S
-        while self.pid() and time.monotonic() < deadline:
-            time.sleep(0.05)
+        wait_while(self.pid, STOP_S, 0.05)
 
     async def leave(self) -> None:
         """Stop group replication, or the server if that fails or it lacks hamgr's options."""

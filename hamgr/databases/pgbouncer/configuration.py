@@ -6,7 +6,6 @@ import re
 import secrets
 import shutil
 import ssl
-import subprocess
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from hashlib import sha256
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from msgspec import convert
 
+from hamgr import programs
 from hamgr.adapters.process import progress
 from hamgr.databases.pgbouncer.messages import PoolerSetup
 from hamgr.databases.pgbouncer.settings import ADMIN, PgbouncerSettings
@@ -51,10 +51,10 @@ def parse_version(text: str) -> tuple[int, ...]:
 
 
 def installed_version() -> tuple[int, ...]:
-    """Return the version of the program. Raises OSError and SubprocessError."""
+    """Return the version of the program. Raises OSError and ProgramError."""
     if not (program := find_program()):
         raise OSError("pgbouncer is not installed; install its package")
-    return parse_version(subprocess.check_output([program, "--version"], text=True, timeout=20))
+    return parse_version(programs.run([program, "--version"], limit_s=20).check().stdout)
 
 
 def rejected_parameter(settings: PgbouncerSettings, file: Path) -> str:

@@ -7,12 +7,12 @@ the primary uses.
 import os
 import shutil
 import stat
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
 
+from hamgr import programs
 from hamgr.databases.postgresql.checks import Service
 from hamgr.databases.postgresql.layout import Layout, file_parameters, find_layout
 from hamgr.databases.postgresql.session import SUPERUSER_OPTIONS
@@ -51,7 +51,7 @@ _COMPARISONS = (
 
 
 def rehearse(service: Service) -> Rehearsed:
-    """Return what would fail. Raises OSError, and TimeoutError or TimeoutExpired."""
+    """Return what would fail. Raises OSError, and TimeoutError, TimeoutExpired or TimedOut."""
     name = ".".join(service.key)
     layout = find_layout(service.settings, name)
     config = layout.config / "postgresql.conf"
@@ -111,15 +111,13 @@ def _start_errors(service: Service, layout: Layout, config: Path) -> Iterator[Di
                 (data / entry.name).symlink_to(entry)
         argv = [str(layout.bin / "postgres"), "-C", "shared_memory_size", "-D", str(data)]
         argv += [f"--config-file={config}", f"--data_directory={data}", "--log_line_prefix="]
-        result = subprocess.run(
-            argv, capture_output=True, errors="replace", timeout=_TIMEOUT_S, check=False
-        )
+        result = programs.run(argv, limit_s=_TIMEOUT_S)
     finally:
         shutil.rmtree(data, ignore_errors=True)
-    if result.returncode:
+    if result.status:
         cause = last_lines(result.stderr)
         remedy = f"provide what is missing, or correct the settings in {layout.config}"
-        yield Diagnosis(service.key, "server", cause or f"status {result.returncode}", remedy)
+        yield Diagnosis(service.key, "server", cause or f"status {result.status}", remedy)
 
 
 def _session_errors(service: Service, layout: Layout) -> Iterator[Diagnosis]:

@@ -7,13 +7,13 @@ parameters. The server has only a private Unix socket, and neither archives nor 
 import os
 import re
 import signal
-import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.adapters.process import progress
 from hamgr.databases.postgresql import tls
 from hamgr.databases.postgresql.checks import Service
@@ -29,6 +29,7 @@ from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS, PostgresqlSe
 from hamgr.databases.runtime.identity import Identity
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.drivers.settings import Diagnosis
+from hamgr.programs import Unlimited
 
 TIMEOUT_S = 40.0
 _ISOLATION = {
@@ -171,11 +172,14 @@ class _Server:
         }
         argv = [str(self._layout.bin / "postgres"), "-D", str(self._data)]
         argv += [f"--{name}={value}" for name, value in options.items()]
-        with log.open("wb") as out, subprocess.Popen(argv, stdout=out, stderr=out) as process:
+        with (
+            log.open("wb") as out,
+            programs.started(argv, stop_s=0, stdout=out, stderr=out) as process,
+        ):
             limit = progress.CommandLimit(process.pid, TIMEOUT_S)
             try:
                 while not self._is_ready():
-                    if process.poll() is not None:
+                    if process.status is not None:
                         raise ServerError(self._cause(log.read_text(errors="replace")))
                     if limit.is_exceeded():
                         raise TimeoutError(f"the server made no progress for {TIMEOUT_S:g} s")
@@ -183,6 +187,8 @@ class _Server:
                 self._run("psql", "-Xw", "-h", directory, "-p", 5432, "-d", "postgres", "-c", "")
             finally:
                 process.send_signal(signal.SIGQUIT)
+                # The server kills the children that have not ended after five seconds.
+                process.wait(limit_s=Unlimited.LIMITED_ELSEWHERE)
 
     def _is_ready(self) -> bool:
         with suppress(FileNotFoundError):

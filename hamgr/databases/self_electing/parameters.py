@@ -4,10 +4,10 @@ No server is started, because an option can name the files of the running one.
 """
 
 import os
-import subprocess
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.adapters.process import progress
 from hamgr.options.values import Scalar
 
@@ -44,5 +44,5 @@ def rejection(argv: Sequence[str]) -> str:
 
     Raises OSError or TimeoutExpired.
     """
-    result = progress.run(argv, TIMEOUT_S, stderr=subprocess.STDOUT)
+    result = progress.run(argv, TIMEOUT_S, stderr=programs.TO_STDOUT)
     return (result.stdout.strip() or f"status {result.returncode}") if result.returncode else ""

@@ -1,9 +1,9 @@
 """Reads and caches the metadata of installed resource agents. Its calls block."""
 
-import subprocess
 from difflib import get_close_matches
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.adapters.agent_metadata import AgentMetadata, MetadataError, parse
 from hamgr.drivers.ocf.agent import OCF_ROOT, ResourceAgent, name_error
 from hamgr.model.errors import HamgrError
@@ -51,7 +51,7 @@ class AgentCatalogue:
             raise ResourceAgentUnknownError(
                 f"{name} is not installed here: {path}: {error.strerror}", f"{self._remedy(name)}"
             ) from error
-        except subprocess.TimeoutExpired as error:
+        except programs.TimedOut as error:
             raise ResourceAgentUnknownError(
                 f"cannot read the metadata of {name}: no answer in {self._timeout_s:g} s"
             ) from error
@@ -72,14 +72,12 @@ class AgentCatalogue:
         The exit status is ignored, because some agents fail after printing valid metadata. The
         environment is fixed, because agents derive parameter defaults from it.
         """
-        process = subprocess.run(
+        result = programs.run(
             [path, "meta-data"],
-            check=False,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=self._timeout_s,
+            encoding="utf-8",
+            limit_s=self._timeout_s,
             cwd="/",
-            env={
+            environment={
                 "PATH": _PATH,
                 "OCF_ROOT": str(self._root),
                 "OCF_RA_VERSION_MAJOR": "1",
@@ -89,4 +87,4 @@ class AgentCatalogue:
                 "OCF_RESOURCE_PROVIDER": agent.provider,
             },
         )
-        return process.stdout.decode(errors="replace")
+        return result.stdout

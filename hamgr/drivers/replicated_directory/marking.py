@@ -8,14 +8,15 @@ import errno
 import os
 import stat
 import struct
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from hamgr import programs
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
+from hamgr.programs import Unlimited
 
 _MARKING_CLIENT = -12
 """GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
@@ -111,7 +112,7 @@ def _mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
 
 def run(*argv: str) -> str:
     """Run a command and return its output. Raises OSError."""
-    result = subprocess.run(argv, capture_output=True, text=True, check=False)
-    if result.returncode:
+    result = programs.run(argv, limit_s=Unlimited.LIMITED_ELSEWHERE)
+    if result.status:
         raise OSError(f"`{' '.join(argv)}` failed: {result.stderr.strip()}")
     return result.stdout

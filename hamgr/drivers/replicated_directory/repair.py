@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr import files
+from hamgr import files, systemctl
 from hamgr.drivers.replicated_directory import copies
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports, Rounds
@@ -24,6 +24,7 @@ from hamgr.drivers.replicated_directory.marking import mark_changes, mark_empty,
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.drivers.systemd import dropin
 from hamgr.model.types import NodeName
+from hamgr.programs import ProgramError
 
 _STATE = ".glusterfs/hamgr.json"
 """The location of the `Copy` in its brick. GlusterFS hides this directory from the mounts."""
@@ -58,7 +59,7 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
 
 
 def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
-    """Take all steps that are possible now. Raises OSError, or KeyError for an unknown user."""
+    """Take all possible steps. Raises OSError, ProgramError, or KeyError for an unknown user."""
     account = pwd.getpwnam(volume.user)
     refusal = _lock_mount_point(volume.path)
     warning = ""
@@ -68,7 +69,7 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
     try:
         if is_host:
             own = _prepare_copy(volume, reports, own, rounds, account.pw_uid)
-    except OSError as error:
+    except (OSError, ProgramError) as error:
         # Only warn if the local copy fails: the node can still mount the other copies.
         warning = f"the copy on {volume.node} does not work: {error}"
         is_host = False
@@ -92,7 +93,7 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
                 own = _save(volume, replace(own, has_joined=True))
                 _start_brick(volume)
     elif volume.node not in volume.hosts:
-        run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+        systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
     exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
     return RepairOutcome(
         copy=own,
@@ -108,10 +109,10 @@ def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     for unit in map(volume.unit, ("mount", "heal", "brick")):
         if (dropin.DIRECTORY / unit).exists():
-            run("systemctl", "stop", unit)
+            systemctl.run("stop", unit)
             (dropin.DIRECTORY / unit).unlink()
     dropin.DropIns(dropin.DIRECTORY).remove(_mount_unit(volume))
-    run("systemctl", "daemon-reload")
+    systemctl.run("daemon-reload")
     if not _mounted_source(volume.path) and not mount_point_error(volume.path):
         with suppress(OSError):
             run("chattr", "-i", volume.path)
@@ -177,7 +178,7 @@ def _prepare_copy(
         own = copies.with_dropped(own, rounds, volume, reports)
     if own is None or own.id in own.dropped:
         if (dropin.DIRECTORY / volume.unit("brick")).exists():
-            run("systemctl", "stop", volume.unit("heal"), volume.unit("brick"))
+            systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
         if own is not None:
             brick.rename(volume.directory / time.strftime("outdated-%Y%m%d-%H%M%S"))
         elif brick.exists() and {*os.listdir(brick)} - {".glusterfs"}:
@@ -209,12 +210,12 @@ def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
 
 
 def _is_stopped(volume: Volume) -> bool:
-    state = run("systemctl", "show", "--value", "--property=ActiveState", volume.unit("brick"))
+    state = systemctl.run("show", "--value", "--property=ActiveState", volume.unit("brick"))
     return state.strip() in ("inactive", "deactivating", "failed")
 
 
 def _start_brick(volume: Volume) -> None:
-    run("systemctl", "start", volume.unit("brick"), volume.unit("heal"))
+    systemctl.run("start", volume.unit("brick"), volume.unit("heal"))
 
 
 def _install(volume: Volume) -> None:
@@ -226,9 +227,9 @@ def _install(volume: Volume) -> None:
     texts = volumes.units(volume)
     changed = [role for role in texts if _write(dropin.DIRECTORY / volume.unit(role), texts[role])]
     if changed:
-        run("systemctl", "daemon-reload")
+        systemctl.run("daemon-reload")
     for role in {*changed} - {"mount"}:
-        run("systemctl", "try-restart", volume.unit(role))
+        systemctl.run("try-restart", volume.unit(role))
 
 
 def _write(file: Path, text: str) -> bool:
@@ -255,7 +256,7 @@ def main(file: Path) -> None:
         else:
             outcome = repair(request.volume, request.reports, request.awaits_marks)
         files.write_file(file, msgspec.json.encode(outcome), durable=False)
-    except (OSError, KeyError, msgspec.DecodeError) as error:
+    except (OSError, ProgramError, KeyError, msgspec.DecodeError) as error:
         sys.exit(str(error))
 
 

@@ -6,11 +6,11 @@ A unit that systemd also starts by itself would run on several nodes after a reb
 import os
 import pwd
 import re
-import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from hamgr import systemctl
 from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.drivers import escapes
 from hamgr.drivers.installation import command_error, is_missing
@@ -179,14 +179,4 @@ def _load_remedy(unit: UnitFacts) -> str:
 
 def _systemctl(*arguments: str) -> str:
     """Return the output of systemctl, or "" if it is missing or times out."""
-    try:
-        return subprocess.run(
-            ("systemctl", *arguments),
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=TIMEOUT_S,
-            env={**os.environ, "LC_ALL": "C"},
-        ).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
+    return systemctl.attempt(*arguments, limit_s=TIMEOUT_S).stdout

@@ -19,6 +19,7 @@ from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import missing_software
 from hamgr.config.load import parse
+from hamgr.programs import Result
 from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -107,11 +108,11 @@ def test_existing_unit_gets_only_a_drop_in() -> None:
 def test_existing_unit_gets_the_environment_only_as_the_applications_user(
     user: str, line: str, is_given: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def systemctl(*argv: str) -> subprocess.CompletedProcess[str]:
+    def systemctl(*argv: str, limit_s: float) -> Result:
         text = f"[Service]\nExecStart=/bin/notes\n{line}\n" if "cat" in argv else f"{user}\n"
-        return subprocess.CompletedProcess(argv, 0, text)
+        return Result("systemctl", 0, text)
 
-    monkeypatch.setattr(prerequisites, "output", systemctl)
+    monkeypatch.setattr("hamgr.systemctl.attempt", systemctl)
     app = application('health = "/"\nserver.web = { unit = "notes.service", port = 8080 }\n')
     files = generated_files(app, SECRETS, {*prerequisites.unprivileged_units(app)})
     assert ("EnvironmentFile" in files[f"{UNITS}/notes.service.d/hamgr-app.conf"].text) == is_given

@@ -62,6 +62,7 @@ class Nodes:
         for name in ("fsync", "chown"):
             monkeypatch.setattr(repair.os, name, lambda *_: None)
         monkeypatch.setattr(repair, "run", lambda *_: "S")
+        monkeypatch.setattr("hamgr.systemctl.run", lambda *_: "")
         monkeypatch.setattr(repair, "_is_stopped", lambda own: own.node not in self.started)
         monkeypatch.setattr(repair, "_lock_mount_point", lambda path: "")
         monkeypatch.setattr(repair, "_install", lambda own: None)

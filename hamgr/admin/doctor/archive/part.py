@@ -6,7 +6,6 @@ because the datagrams that carry it are only authenticated.
 
 import os
 import re
-import subprocess
 import sys
 import zlib
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from msgspec import MsgspecError, json
 
+from hamgr import programs
 from hamgr.adapters import encryption
 from hamgr.adapters.store import StoredConfiguration
 from hamgr.admin.doctor.archive.redaction import Redaction
@@ -119,20 +119,15 @@ def _output(argv: list[str], paths: NodePaths) -> str:
         "HAMGR_STATE_DIR": paths.state_dir,
     }
     try:
-        process = subprocess.Popen(
+        return programs.run(
             argv,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            env=os.environ | variables,
-        )
-    except OSError as error:
-        return f"cannot run {argv[0]}: {error.strerror}\n"
-    try:
-        return process.communicate(timeout=COMMAND_TIMEOUT_S)[0].decode(errors="replace")
-    except subprocess.TimeoutExpired:
-        process.kill()  # It may wait for a disk, so its exit is not awaited.
-        return f"the command did not finish within {COMMAND_TIMEOUT_S} s\n"
+            limit_s=COMMAND_TIMEOUT_S,
+            stderr=programs.TO_STDOUT,
+            environment=os.environ | variables,
+            encoding="utf-8",
+        ).stdout
+    except programs.ProgramError as error:
+        return f"{error.cause}\n"
 
 
 def main() -> None:

@@ -3,9 +3,9 @@
 import ctypes
 import os
 import re
-import subprocess
 from pathlib import Path
 
+from hamgr import programs, systemctl
 from hamgr.adapters.hardware import has_own_uuid
 from hamgr.admin.doctor.facts import AgentUnit, Clock, Disk, Managers, Platform, Units
 
@@ -86,7 +86,8 @@ def units() -> Units:
     """Return whether hamgr's units are enabled. Raises OSError without systemd."""
     if not SYSTEMD.is_dir():
         raise OSError("systemd is not the service manager here")
-    return Units(enabled={unit: _output("systemctl", "is-enabled", unit).strip() for unit in UNITS})
+    shown = {unit: systemctl.attempt("is-enabled", unit, limit_s=WITHIN_S) for unit in UNITS}
+    return Units(enabled={unit: result.stdout.strip() for unit, result in shown.items()})
 
 
 def home(pid: int) -> AgentUnit:
@@ -161,15 +162,5 @@ def _networkmanager() -> tuple[str, ...]:
 
 def _output(*argv: str) -> str:
     """Return a command's output, or "" if it is not installed or times out."""
-    try:
-        done = subprocess.run(
-            argv,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=WITHIN_S,
-            env={**os.environ, "LC_ALL": "C"},
-        )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return done.stdout
+    environment = {**os.environ, "LC_ALL": "C"}
+    return programs.attempt(argv, limit_s=WITHIN_S, environment=environment).stdout

@@ -57,7 +57,7 @@ def test_port_is_closed_before_its_service_starts_and_until_it_has_stopped(
     monkeypatch.setattr(filter_rules.files, "read_text", lambda _: "")
     monkeypatch.setattr(quorum_filter, "INPUT_COMMANDS", ())
     monkeypatch.setattr(quorum_filter, "CACHE", tmp_path / "missing/rules")
-    monkeypatch.setattr(quorum_filter.subprocess, "run", nft)
+    monkeypatch.setattr(quorum_filter.programs, "run", nft)
     monkeypatch.setattr(quorum_filter.port_routing, "restrict", routing := MagicMock())
     asyncio.run(apps.AppSetup("n1", ()).prepare(coming))
     assert "{ 8001, 8002, 8003 } counter drop" in nft.call_args.kwargs["input"]
@@ -72,7 +72,7 @@ def test_rules_are_loaded_at_each_run_but_derived_only_after_a_change(tmp_path, 
     monkeypatch.setattr(quorum_filter, "MAX_AGE_S", float("inf"))
     monkeypatch.setattr(quorum_filter, "INPUT_FILES", ())
     monkeypatch.setattr(quorum_filter, "INPUT_COMMANDS", ())
-    monkeypatch.setattr(quorum_filter.subprocess, "run", nft)
+    monkeypatch.setattr(quorum_filter.programs, "run", nft)
     monkeypatch.setattr(quorum_filter.port_routing, "restrict", MagicMock())
     quorum_filter.main(tmp_path)
     derive.return_value = ("second", [], [])
