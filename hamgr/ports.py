@@ -19,7 +19,7 @@ from hamgr.model.database.requests import DatabaseRequest
 from hamgr.model.database.summary import Summary
 from hamgr.model.drill import DrillReply, DrillResult, DrillStep
 from hamgr.model.effects import NotifyReplicas, RunDevice, RunService, Write
-from hamgr.model.errors import HamgrError
+from hamgr.model.errors import Finding, HamgrError
 from hamgr.model.events import Event
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.jobs import JobReply, JobRequest, JobStatus
@@ -727,8 +727,7 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ID of the application's user, if the nodes share files."""
     shipped: str = ""
     """During the installation: a hash of the files with which the shared directories start."""
-    problems: tuple[str, ...] = ()
-    """Each has the form "CAUSE; REMEDY"."""
+    problems: tuple[Finding, ...] = ()
     is_unfinished: bool = False
     """`hamgr app install` has begun, but has not started the servers."""
     needs_restart: bool = False

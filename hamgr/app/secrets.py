@@ -17,14 +17,20 @@ from hamgr.adapters.encryption import decrypt, encrypt
 from hamgr.config.apps.application import KEY_FILE
 from hamgr.config.keys import read_keys
 from hamgr.config.schema import Config
-from hamgr.model.errors import HamgrError
+from hamgr.model.errors import Finding, HamgrError
 from hamgr.options.secrets import SecretFileError
 
 _KEY_PURPOSE = b"hamgr app key"
 
 
 class AppError(HamgrError):
-    """An application cannot be set up. The message gives the cause and the remedy."""
+    """Work on an application has failed or has been refused."""
+
+
+def explained(consequence: str, error: Exception) -> Finding:
+    """Return the finding "CONSEQUENCE: CAUSE", with the error's remedy if it has one."""
+    finding = error.finding if isinstance(error, HamgrError) else Finding(str(error))
+    return Finding(f"{consequence}: {finding.cause}", finding.remedy)
 
 
 class AppSecrets(Struct, frozen=True, kw_only=True):
@@ -63,7 +69,7 @@ def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:
         return bytes.fromhex(key_file.read_text())
     except (OSError, ValueError):
         raise AppError(
-            f"the secrets cannot be decrypted; copy {key_file} from another node"
+            "the secrets cannot be decrypted", f"copy {key_file} from another node"
         ) from None
 
 
@@ -87,7 +93,7 @@ def unseal(text: str, key: bytes, app: str) -> AppSecrets:
         return json.decode(decrypt(b64decode(text), [key], _purpose(app)), type=AppSecrets)
     except ValueError:
         raise AppError(
-            f"the secrets cannot be decrypted; copy {KEY_FILE} from another node"
+            "the secrets cannot be decrypted", f"copy {KEY_FILE} from another node"
         ) from None
 
 
@@ -99,4 +105,4 @@ def _cluster_keys(config: Config) -> tuple[bytes, ...]:
     try:
         return read_keys(config.cluster.key_file)
     except SecretFileError as error:
-        raise AppError(str(error)) from None
+        raise AppError(error.cause, error.remedy) from None

@@ -8,8 +8,8 @@ from click.core import ParameterSource
 
 from hamgr.admin import backups
 from hamgr.app.node import copy as copies
+from hamgr.app.node.applied import read_application
 from hamgr.app.node.copy import AppCopy
-from hamgr.app.node.database import read_application
 from hamgr.app.node.repository import AppRepository
 from hamgr.app.node.staged_files import caveat
 from hamgr.app.restore import RestoreApp
@@ -124,7 +124,7 @@ def _start_copy(
     if node not in app.nodes:
         raise AppError(f"this node does not run {app.name}; use one of {', '.join(app.nodes)}")
     if refusal := copies.obstacle(app):
-        raise AppError(refusal)
+        raise AppError(refusal.cause, refusal.remedy)
     with screen.progress("starting a copy", quiet=as_json) as show:
         copy = AppCopy(
             config=config,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.config.apps.application import FILES_JOB, RESTORE_JOB, SETUP, UPGRADE_JOB, Application
+from hamgr.config.apps.application import FILES_JOB, TASK_JOB, Application
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
@@ -91,7 +91,7 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
     for service in config.group[group].service:
         for job in service.driver_class.jobs(service_config(config, group, service)):
             is_drill = job.name == DRILL_JOB.format(service.name)
-            yield from _backup_jobs(apps[0], job) if apps and is_drill else [job]
+            yield _app_drill(apps[0], job) if apps and is_drill else job
     for app in config.applications.values():
         if group == app.group("backup") and (backup := app.backup):
             yield JobConfig(
@@ -106,24 +106,23 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 retry_after=60 * SECOND,
                 is_from_driver=True,
             )
-        if app in apps and not (app.is_installed or app.is_adopting):
-            yield _app_job(app, SETUP, "hamgr.app.node.database")
+        if app in apps:
+            yield _app_job(app, TASK_JOB, "hamgr.app.node.task_runner")
 
 
-def _backup_jobs(app: Application, drill: JobConfig) -> Iterator[JobConfig]:
-    """Yield an application's restore, upgrade and drill. The last replaces the database's."""
-    yield _app_job(app, RESTORE_JOB, "hamgr.app.node.staged_files")
-    if app.backup:
-        yield _app_job(app, UPGRADE_JOB, "hamgr.app.node.migration")
-        own = _app_job(app, drill.name, "hamgr.app.node.drill")
-        schedule = drill.schedule if app.is_installed else ""
-        drill = replace(
-            drill, command=own.command, user=own.user, secrets=own.secrets, schedule=schedule
-        )
-    yield drill
+def _app_drill(app: Application, drill: JobConfig) -> JobConfig:
+    """Return the drill of the whole application, which replaces that of its database."""
+    if not app.backup:
+        return drill
+    own = _app_job(app, drill.name, "hamgr.app.node.drill")
+    schedule = drill.schedule if app.is_installed else ""
+    return replace(
+        drill, command=own.command, user=own.user, secrets=own.secrets, schedule=schedule
+    )
 
 
 def _app_job(app: Application, name: str, module: str) -> JobConfig:
+    """Return a job without a timeout, because its duration grows with the data."""
     return JobConfig(
         group=app.group("db"),
         name=name,

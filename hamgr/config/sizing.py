@@ -12,6 +12,7 @@ from hamgr.config.apps.application import Application
 from hamgr.config.apps.profile import WORKERS
 from hamgr.config.apps.table import MARIADB, POSTGRESQL, REMOVED, StoredSize
 from hamgr.config.schema import Config
+from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 from hamgr.options.values import Scalar
 from hamgr.ports import Machine
@@ -110,15 +111,16 @@ def needed_mib(config: Config, node: NodeName) -> int:
     return total + _SYSTEM_MIB_MIN if total else 0
 
 
-def missing_memory(config: Config, node: NodeName, machine: Machine) -> Iterator[str]:
-    """Yield "CAUSE; REMEDY" if the machine is too small to be this node."""
+def missing_memory(config: Config, node: NodeName, machine: Machine) -> Iterator[Finding]:
+    """Yield a finding if the machine is too small to be this node."""
     needed = needed_mib(config, node)
     if needed > machine.memory_mib:
         caches = sorted({CACHE_PARAMETER[app.product] for app in _applications(config, node)})
-        yield (
+        yield Finding(
             f"the workers and the database need {needed} MiB of memory, but this machine has "
-            f"{machine.memory_mib} MiB; add memory, or lower settings.workers and "
-            f"{' and '.join(caches)} as docs/how-to/application.md#size says"
+            f"{machine.memory_mib} MiB",
+            f"add memory, or lower settings.workers and {' and '.join(caches)} as "
+            "docs/how-to/application.md#size says",
         )
 
 

@@ -17,10 +17,10 @@ def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
     for name, reports in apps.items():
         for node, report in reports.items():
             if report.problems:
-                cause, _, remedy = report.problems[0].partition("; ")
+                first = report.problems[0]
                 more = f" (and {count} more)" if (count := len(report.problems) - 1) else ""
-                text = f"{name} on {node}: {cause}{more}"
-                yield degraded(ProblemCode.APP_SETUP, f"{name}/{node}", text, remedy)
+                text = f"{name} on {node}: {first.cause}{more}"
+                yield degraded(ProblemCode.APP_SETUP, f"{name}/{node}", text, first.remedy)
             else:
                 yield met(ProblemCode.APP_SETUP, f"{name}/{node}")
         if found := next(_common_problems(inputs, name, reports), None):

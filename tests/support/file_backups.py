@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from hamgr.app.node.backup import AppBackupRun
+from hamgr.app.node.backup import AppBackupRun, BackupOptions
 from hamgr.app.node.repository import AppRepository, SavedConfiguration
 from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.application import Application
@@ -76,4 +76,4 @@ class SavedApplication:
             packages={},
         )
         with patch("hamgr.app.node.repository.require_mounted"):
-            return list(self.job().run(saved, arguments))
+            return list(self.job().run(saved, BackupOptions.parse(arguments)))

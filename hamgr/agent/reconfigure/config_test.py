@@ -123,7 +123,7 @@ def _despite_unit(adopt: Callable[[], Iterable[Diagnosis]]) -> Iterable[Diagnosi
 def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[str]:
     # A node that is too small already must not block other changes.
     if sizing.needed_mib(new, node) > sizing.needed_mib(old, node):
-        yield from sizing.missing_memory(new, node, read_machine())
+        yield from map(str, sizing.missing_memory(new, node, read_machine()))
     for name, app in new.applications.items():
         former = old.applications.get(name)
         former = former if former and node in former.nodes else None
@@ -133,7 +133,9 @@ def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[st
         # A node that has missed an upgrade runs its command only after it has adopted the revision.
         missed = app.state.releases.keys() - (former or app).state.releases.keys()
         if not any(app.state.releases[number].install for number in missed):
-            yield from (each for each in prerequisites.missing_software(app) if each not in known)
+            yield from (
+                str(each) for each in prerequisites.missing_software(app) if each not in known
+            )
         own = [*former.internal_ports] if former else []
         own += former.public_ports if former and not former.is_adopting else ()
         yield from prerequisites.occupied_ports(app, own, node)

@@ -11,15 +11,24 @@ from msgspec.structs import replace
 
 from hamgr.adapters.process.modules import run_program
 from hamgr.agent.startup.port_filter import FILTER_UNIT
-from hamgr.config.apps.application import NEXT_REVISION, REPORT, RUN_ROOT, UNIT, Application
+from hamgr.config.apps.application import (
+    NEXT_REVISION,
+    REPORT,
+    RUN_ROOT,
+    UNIT,
+    Application,
+    task_report_file,
+)
 from hamgr.files import write_file
+from hamgr.model.errors import Finding
+from hamgr.model.operation import TaskReport
 from hamgr.model.types import NodeName
 from hamgr.ports import AppReport
 
 log = logging.getLogger(__name__)
 
 SET_UP_S = 60.0
-_NO_REPORT = AppReport(problems=(f"it has not been set up; see `journalctl -u {UNIT}`",))
+_NO_REPORT = AppReport(problems=(Finding("it has not been set up", f"see `journalctl -u {UNIT}`"),))
 
 
 class AppSetup:
@@ -62,9 +71,16 @@ class AppSetup:
                 is_unfinished=not is_installed,
                 needs_restart=any(map(os.path.lexists, markers)),
                 copy_url=_text(url_file),
+                task=_task_report(name),
             )
             for name, (is_installed, markers, url_file) in self._apps.items()
         }
+
+
+def _task_report(app: str) -> TaskReport | None:
+    with suppress(OSError, DecodeError):
+        return json.decode(task_report_file(app).read_bytes(), type=TaskReport)
+    return None
 
 
 def _text(file: Path) -> str:

@@ -44,8 +44,8 @@ class _LocalApp:
 
     def amended(self, report: AppReport) -> AppReport:
         has_failed = self.is_outdated and self.failed_for == self.app.releases
-        if has_failed and self.software and self.software.error:
-            problems = (self.software.error, *report.problems)
+        if has_failed and self.software and self.software.failure:
+            problems = (self.software.failure, *report.problems)
             report = replace(report, has_failed=True, problems=problems)
         return replace(report, is_outdated=self.is_outdated)
 

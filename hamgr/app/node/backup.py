@@ -1,6 +1,6 @@
 """The job that saves an application's directories and configuration, and expires old backups.
 
-Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [urgent]
+Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [--order ID]
 
 A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
 of the previous one. Any file that exists for that long in the period is thus in a snapshot.
@@ -12,10 +12,11 @@ import os
 import re
 import sys
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import IO
 from urllib.parse import quote
 
 from msgspec import DecodeError, Struct, json
@@ -33,32 +34,38 @@ from hamgr.adapters.restic import (
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import bundle, files
 from hamgr.app.node import repository as stored
+from hamgr.app.node.applied import await_mount
+from hamgr.app.node.orders import TaskContext, run_order, running_operation
+from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.app.node.repository import (
     CONFIGURATION,
     CONFIGURATION_FILE,
     COUNTS,
     FILES,
+    OPERATION_PREFIX,
     RESTORE_PREFIX,
+    RETURNED,
     AppRepository,
     SavedConfiguration,
 )
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.app.tasks import ORDER_OPTION, BackUpFiles
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import KEY_FILE, REPORT, URGENT, Application
+from hamgr.config.apps.application import ALLOW_EMPTY, FILES_JOB, KEY_FILE, REPORT, Application
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
 from hamgr.files import write_file
 from hamgr.model import retention
 from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.errors import HamgrError
 from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
 from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 from hamgr.ports import AppReport
 
-# The job's arguments, which only an operator's command gives.
 CREATE = "create"
-ALLOW_EMPTY = "allow-empty"
+"""With this argument, which only an operator's command gives, the job creates the repository."""
 
 HOUR_S = 3600
 REDUNDANT_MAX = 500
@@ -67,11 +74,42 @@ _RECOUNT_SHARE = 0.05
 """A count lists a whole directory, so it waits until this share of its files may have changed."""
 _REPACK = "--max-repack-size=1G"
 """Limits how long a removal delays the next backup."""
+_STATUS_EACH_SECOND = ("env", "RESTIC_PROGRESS_FPS=1")
+_TAIL_BYTES = 1 << 16
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
-"""A private copy of another group's mount would keep its device from moving to another node."""
+"""Gives restic a mount namespace that still follows the node's unmounts. Otherwise it would keep
+another group's file system mounted, whose device could then not move to another node."""
 _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
-"""Otherwise the application could have root read any file, by replacing a directory with a link
-during the scan. The command fails unless the file system is mounted."""
+"""Remounts the shared files so that no link is followed. Otherwise the application could have root
+read any file, by replacing a directory with a link during the scan. The command fails unless the
+file system is mounted."""
+
+
+class BackupOptions(Struct, frozen=True, kw_only=True):
+    """The job's arguments. A scheduled run has none."""
+
+    creates_repository: bool = False
+    allows_empty: bool = False
+    accepts_deletion: bool = False
+    order_id: str = ""
+
+    @classmethod
+    def parse(cls, arguments: Sequence[str]) -> "BackupOptions":
+        """Return the options for the words after the application's name. Raises AppError."""
+        if len(arguments) == 2 and arguments[0] == ORDER_OPTION:
+            return cls(order_id=arguments[1])
+        if unknown := {*arguments} - {CREATE, ALLOW_EMPTY, ACCEPT_DELETION}:
+            raise AppError(f"this job has no argument {min(unknown)}", "use `hamgr app backup`")
+        return cls(
+            creates_repository=CREATE in arguments,
+            allows_empty=ALLOW_EMPTY in arguments or ACCEPT_DELETION in arguments,
+            accepts_deletion=ACCEPT_DELETION in arguments,
+        )
+
+
+class _Status(Struct):
+    bytes_done: int = 0
+    total_bytes: int = 0
 
 
 class _Summary(Struct):
@@ -87,14 +125,15 @@ class _Error(Struct):
 
 
 class _Growth(Struct):
-    """What this node knows about its recent snapshots. Without it, fewer are thinned."""
+    """What this node knows about its recent snapshots. If it is lost, more of them are kept."""
 
     last: str = ""
     files: int = 0
     has_only_added: bool = False
     """`last` has all files of its predecessor, unchanged."""
     redundant: list[str] = []
-    """The snapshots of which that is true, and also of their successors. No restore needs them."""
+    """The snapshots that only added files, and whose successors did too. No restore needs them,
+    because the successor has all their files."""
     uncounted: dict[str, int] = {}
     """By directory, if known: the files added, changed or deleted anywhere since its last count."""
 
@@ -102,8 +141,11 @@ class _Growth(Struct):
 class AppBackupRun:
     """One run. The methods raise AppError or OSError."""
 
-    def __init__(self, app: Application, secrets: AppSecrets) -> None:
+    def __init__(
+        self, app: Application, secrets: AppSecrets, progress: ProgressSink | None = None
+    ) -> None:
         assert app.backup is not None
+        self._progress = progress
         self._app = app
         self._secrets = secrets
         self._settings = app.backup
@@ -115,39 +157,63 @@ class AppBackupRun:
         with suppress(OSError, DecodeError):
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
 
-    def run(self, saved: SavedConfiguration, arguments: Container[str]) -> Iterator[str]:
+    def save_directories(self) -> str:
+        """Take one snapshot of the directories, and nothing else. Return its ID, or ""."""
+        self._require_repository()
+        lines = [*self._save_files(allows_empty=False, is_urgent=True)]
+        # The status takes its values from the job's last run, so this run must print them too.
+        for line in self._with_shrinkage(lines):
+            show(line)
+        return self._growth.last if self._app.saved_directories else ""
+
+    def run(self, saved: SavedConfiguration, options: BackupOptions) -> Iterator[str]:
         """Save and expire, and yield the lines of the job's output."""
-        if CREATE in arguments:
+        if options.creates_repository:
             self._repository.create()
-        try:
-            self._repository.require_owner(self._app, self._secrets)
-        except MissingRepository as error:
-            # Do not create the repository unasked: the path may be an empty mount point, and the
-            # backups would then go to this node's own disk.
-            raise AppError(f"{error}; mount it, or run `hamgr app backup` to begin anew") from None
-        if URGENT in arguments:
-            lines = [*self._save_files(arguments)]
-            yield f"hamgr-value snapshot={self._growth.last}"
-            yield from self._with_shrinkage(lines)
+        self._require_repository()
+        if options == BackupOptions() and self._may_be_returned():
+            yield from self._with_shrinkage(["the files are saved when the restore has ended"])
             return
         try:
             self._save_configuration(saved)
             restores = self._restores()
-            lines = [*self._save_files(arguments)]
+            lines = [*self._save_files(allows_empty=options.allows_empty)]
             # Save the file count only if no restore has replaced the files during the scan. Such a
             # scan describes neither the former files nor the restored ones.
             if self._app.saved_directories and restores == self._restores():
-                self._save_count(restores, is_accepted=ACCEPT_DELETION in arguments)
+                self._save_count(restores, is_accepted=options.accepts_deletion)
         except ResticError:
             # The repository may be full, so try to make room for the next run.
             with suppress(ResticError):
                 self.remove_obsolete(
-                    time.time(), is_urgent=True, is_accepted=ACCEPT_DELETION in arguments
+                    time.time(), is_urgent=True, is_accepted=options.accepts_deletion
                 )
             raise
         yield from self._with_shrinkage(lines)
         with suppress(LockedRepository):
             self.remove_obsolete(time.time())
+
+    def _require_repository(self) -> None:
+        try:
+            self._repository.require_owner(self._app, self._secrets)
+        except MissingRepository as error:
+            # Do not create the repository unasked: the path may be an empty mount point, and the
+            # backups would then go to this node's own disk.
+            raise AppError(
+                str(error), "mount it, or run `hamgr app backup` to begin anew"
+            ) from None
+
+    def _may_be_returned(self) -> bool:
+        """Return whether the operation that has replaced the files still runs.
+
+        It can yet undo that. A snapshot would then have files that never matched the database.
+        """
+        replaced = [*Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")]
+        request = running_operation(self._app.name) if replaced else None
+        if request is None:
+            return False
+        name = f"{OPERATION_PREFIX}{request.id}"
+        return any(os.path.lexists(each.parent / name) for each in replaced)
 
     def _restores(self) -> tuple[str, ...]:
         """Return the directories of the restores that have put all their files into place."""
@@ -211,18 +277,18 @@ class AppBackupRun:
             *command, "--stdin", f"--stdin-filename={CONFIGURATION_FILE}", stdin=content
         )
 
-    def _save_files(self, arguments: Container[str]) -> Iterator[str]:
+    def _save_files(self, *, allows_empty: bool, is_urgent: bool = False) -> Iterator[str]:
         app = self._app
         if not app.saved_directories:
             yield "the configuration is saved"
             return
         last = self._last()
         used = self._used_directories()
-        if last and ALLOW_EMPTY not in arguments and ACCEPT_DELETION not in arguments:
+        if last and not allows_empty:
             for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
                 raise AppError(
-                    f"{app.files}/{name} has become empty; run `hamgr app restore`, or `hamgr app "
-                    "backup --accept-deletion`"
+                    f"{app.files}/{name} has become empty",
+                    "run `hamgr app restore`, or `hamgr app backup --accept-deletion`",
                 )
         lines = self._continue_period(used)
         if not lines:
@@ -230,7 +296,7 @@ class AppBackupRun:
             lines = [self._scan(used, since="", timeout_s=None)]
             # This snapshot continues no recoverable period. If time allows, take a second one at
             # once, which begins the next period.
-            if URGENT not in arguments and time.time() - began < self._interval_s / 2:
+            if not is_urgent and time.time() - began < self._interval_s / 2:
                 del self._repository.snapshots
                 # Report the first snapshot's result: the second's would say that no file is new.
                 lines = [*self._continue_period(used)[:-1], *lines]
@@ -246,8 +312,13 @@ class AppBackupRun:
         if last is None or not 0 <= began - last.began < self._interval_s:
             return []
         # End the period if a restore has replaced the files since the last snapshot: the files that
-        # were uploaded just before that restore are in no backup.
-        replaced = Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")
+        # were uploaded just before that restore are in no backup. Do so after an undone restore
+        # too, because the last snapshot may have read some of its files.
+        root = Path(self._app.files)
+        replaced = [
+            *root.glob(f"{RESTORE_PREFIX}*/old"),
+            *root.glob(f"{RESTORE_PREFIX}*/{RETURNED}"),
+        ]
         if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
             return []
         since = last.value("since") or str(int(began))
@@ -269,15 +340,32 @@ class AppBackupRun:
         """Take a snapshot, and describe it. `since` identifies its period, and is "" for none."""
         app = self._app
         last = self._last()
-        output = self._restic.run(
-            *self._backup(part=FILES, since=since, used=" ".join(sorted(used))),
-            *([f"--parent={last.id}"] if last else []),
-            *("--", *(n for n in app.saved_directories if os.path.lexists(f"{app.files}/{n}"))),
-            prefix=(*_OWN_MOUNTS, "sh", "-c", _WITHOUT_LINKS, app.files),
-            timeout_s=timeout_s,
-            on_error=partial(_refuse_incomplete, app.files),
-        )
-        summary = decoded(output.strip().rpartition("\n")[2], _Summary)
+        command = self._backup(part=FILES, since=since, used=" ".join(sorted(used)))
+        if last:
+            command.append(f"--parent={last.id}")
+        if self._progress:
+            command.remove("--quiet")
+        names = [name for name in app.saved_directories if os.path.lexists(f"{app.files}/{name}")]
+        meter = TaskMeter(self._progress, "bytes")
+        with open(os.memfd_create("output"), "w+b") as output:
+            with meter.polling(lambda: _saved_bytes(output)):
+                self._restic.run(
+                    *command,
+                    "--",
+                    *names,
+                    prefix=(
+                        *_STATUS_EACH_SECOND,
+                        *_OWN_MOUNTS,
+                        "sh",
+                        "-c",
+                        _WITHOUT_LINKS,
+                        app.files,
+                    ),
+                    stdout=output,
+                    timeout_s=timeout_s,
+                    on_error=partial(_refuse_incomplete, app.files),
+                )
+            summary = decoded(_last_message(output, "summary"), _Summary)
         self._note_growth(last, summary)
         return (
             f"saved {summary.total_files_processed} files, of which "
@@ -289,13 +377,13 @@ class AppBackupRun:
         mount = self._app.files
         used = set[str]()
         if not os.path.ismount(mount):
-            raise AppError(f"{mount} is not mounted; see `hamgr status`")
+            raise AppError(f"{mount} is not mounted", "see `hamgr status`")
         if not os.access(mount, os.W_OK):
-            raise AppError(f"root could not restore {mount}; export it with no_root_squash")
+            raise AppError(f"root could not restore {mount}", "export it with no_root_squash")
         for name in self._app.saved_directories:
             path = f"{mount}/{name}"
             if os.path.islink(path):
-                raise AppError(f"{path} is a symbolic link; replace it with a directory")
+                raise AppError(f"{path} is a symbolic link", "replace it with a directory")
             with suppress(FileNotFoundError), os.scandir(path) as entries:
                 used.update([name] if next(entries, None) else [])
         return used
@@ -364,10 +452,22 @@ class AppBackupRun:
             self._restic.remove(sorted({each.id for each in (*expired, *redundant)}), _REPACK)
 
 
+def _last_message(output: IO[bytes], kind: str) -> str:
+    """Return restic's latest JSON line of a type, or "". The position of its writes is kept."""
+    start = max(0, os.fstat(output.fileno()).st_size - _TAIL_BYTES)
+    lines = os.pread(output.fileno(), _TAIL_BYTES, start).decode(errors="replace").split("\n")
+    return next((line for line in reversed(lines) if f'"message_type":"{kind}"' in line), "")
+
+
+def _saved_bytes(output: IO[bytes]) -> tuple[int, int]:
+    status = decoded(_last_message(output, "status"), _Status)
+    return status.bytes_done, status.total_bytes
+
+
 def _refuse_incomplete(mount: str, line: str) -> None:
     """Raise before restic completes a snapshot that lacks a file which still exists."""
     if "does not exist, skipping" in line:
-        raise AppError("a directory has disappeared during the backup; check the file system")
+        raise AppError("a directory has disappeared during the backup", "check the file system")
     try:
         item = json.decode(line, type=_Error).item
     except DecodeError:
@@ -383,7 +483,7 @@ def _refuse_incomplete(mount: str, line: str) -> None:
     # Name the file only in the log: the error appears in the status, and a file name can be a
     # user's data.
     sys.stderr.write(line)
-    raise AppError("a file cannot be read; `hamgr app logs` names it")
+    raise AppError("a file cannot be read", "`hamgr app logs` names it")
 
 
 def saved_configuration(
@@ -411,20 +511,29 @@ def saved_configuration(
     )
 
 
+def _execute(_: BackUpFiles, context: TaskContext) -> str:
+    await_mount(context.app)
+    return AppBackupRun(context.app, context.secrets, context.progress).save_directories()
+
+
 def main(name: str, *arguments: str) -> None:
     """Run the job. The last line of the output is the result. Exit with status 1 on failure."""
-    os.nice(0 if URGENT in arguments else 10)
     try:
+        options = BackupOptions.parse(arguments)
+        if options.order_id:
+            run_order(name, FILES_JOB, options.order_id, _execute)
+            return
+        os.nice(10)
         text = split_header(load_configuration(Path(files.APPLIED).parent).document).document
         config = parse(text, placeholders=True).config
         app = config.applications.get(name) if config else None
         if config is None or app is None or app.backup is None:
-            raise AppError(f"this node has not stored the `backup` table of {name}; try again")
+            raise AppError(f"this node has not stored the `backup` table of {name}", "try again")
         secrets = unseal(app.state.secrets, secrets_key(config), name)
         saved = saved_configuration(text, config, app, secrets)
-        for line in AppBackupRun(app, secrets).run(saved, arguments):
-            os.write(1, f"{line}\n".encode())
-    except (AppError, OSError) as error:
+        for line in AppBackupRun(app, secrets).run(saved, options):
+            show(line)
+    except (HamgrError, OSError) as error:
         sys.exit(str(error))
 
 

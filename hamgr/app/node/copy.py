@@ -11,8 +11,6 @@ import pwd
 import re
 import shutil
 import socket
-import subprocess
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -20,13 +18,18 @@ from pathlib import Path
 
 from msgspec import structs
 
+from hamgr import programs, systemctl
 from hamgr.adapters.process.syscalls import setns
 from hamgr.admin import backups
+from hamgr.app import databases
 from hamgr.app.health import check_health
 from hamgr.app.node import generated
 from hamgr.app.node import staged_files as restore
-from hamgr.app.node.database import LocalServer, await_pooler, run_step
+from hamgr.app.node.applied import RUN_DIR
+from hamgr.app.node.database_client import await_pooler
 from hamgr.app.node.mirror import as_user
+from hamgr.app.node.profile_commands import run_step
+from hamgr.app.node.progress import ProgressSink
 from hamgr.app.node.setup import NodeFiles
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.client import agent
@@ -40,16 +43,18 @@ from hamgr.config.apps.application import (
     Application,
     bracketed,
 )
-from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.files import make_directory, write_file
 from hamgr.model.database.backups import TaskKind
+from hamgr.model.errors import Finding
 from hamgr.model.types import SECOND
 from hamgr.options.permissions import unsafe_path
+from hamgr.waiting import wait_while
 
 DATABASE_START_S = 180.0
+_PROBE_S = 30.0
 _GUARD = """
 while [ $(($(stat --file-system --format='%a * %S' "$1"))) -gt "$2" ]; do sleep 2; done
 echo "removing the copy, because the disk of $1 is almost full"
@@ -66,27 +71,28 @@ _NO_UNIX_SOCKETS = (
     "SystemCallArchitectures=native",
 )
 _OWN_PROCESSES = ("/usr/bin/unshare", "--pid", "--fork", "--mount-proc", "--")
-"""Production has the same user, who could signal its processes, and reach its files in /proc."""
+"""Hides all other processes. The copy runs as production's user, so it could otherwise signal
+production's processes, and reach their files through /proc."""
 
 
-def obstacle(app: Application) -> str:
-    """Return why the application cannot run as a copy, or ""."""
+def obstacle(app: Application) -> Finding | None:
+    """Return why the application cannot run as a copy, or None."""
     for name, process in (app.profile.server | app.profile.service).items():
         if process.unit:
-            return f"a copy cannot run {process.unit}; give {name} a `command` in the profile"
-    return ""
+            return Finding(
+                f"a copy cannot run {process.unit}", f"give {name} a `command` in the profile"
+            )
+    return None
 
 
 def remove(app: Application, kind: str = "copy") -> bool:
     """Remove a copy from this node. Return whether there was one."""
-    return not subprocess.run(
-        ["systemctl", "stop", app.copy_unit(kind)], capture_output=True, check=False
-    ).returncode
+    return systemctl.attempt("stop", app.copy_unit(kind)).ok
 
 
 @dataclass(kw_only=True)
 class AppCopy:
-    """One copy. The methods need root, and raise AppError, OSError and those of `admin.backups`.
+    """One copy. The methods need root, and raise HamgrError or OSError.
 
         with copy.created():
             copy.restore_files(target); copy.restore_database(target); copy.start()
@@ -102,11 +108,12 @@ class AppCopy:
     kind: str = "copy"
     """A node can have one copy of each kind."""
     listener: tuple[str, int] | None = None
-    """This node's address and port for a person."""
+    """The address and port of this node at which people can use the copy."""
     hostname: str = ""
     """The name of that address."""
     properties: Sequence[str] = ()
     """Further settings for the application's units, such as a BindPaths= with other software."""
+    file_progress: ProgressSink | None = None
     _namespace: str = field(init=False, default="")
     _mounts: list[str] = field(init=False, default_factory=list)
 
@@ -116,13 +123,13 @@ class AppCopy:
             host = self.hostname or bracketed(self.listener[0])
             if host == self.app.hostname:
                 raise AppError(
-                    f"a browser would mix the cookies of {host}; give another --hostname"
+                    f"a browser would mix the cookies of {host}", "give another --hostname"
                 )
             table = structs.replace(self.app.table, hostname=host, https_port=self.listener[1])
             self.app = replace(self.app, table=table)
         self._values = {name: self.secrets.value(name) for name in self.app.secret_names}
         self._unit = self.app.copy_unit(self.kind)
-        self._settings = self.config.group[self.app.group("db")].service[0].settings
+        self._server = databases.managed_server(self.config, self.app)
         parent = self.app.backup and self.app.backup.drill_directory
         self.directory = Path(parent or COPIES, self._unit.removesuffix(".service"))
         self.files = self.directory / "files"
@@ -130,16 +137,16 @@ class AppCopy:
     @contextmanager
     def created(self, bound_to: str = "") -> Iterator[None]:
         """Create the empty copy. It is also removed when the unit `bound_to` stops."""
-        if not output("systemctl", "is-active", self._unit).returncode:
+        if systemctl.is_active(self._unit):
             raise AppError(
-                "this node already has a copy; run `hamgr app restore --remove-copy` first"
+                "this node already has a copy", "run `hamgr app restore --remove-copy` first"
             )
         if self.listener:
             family = socket.AF_INET6 if ":" in self.listener[0] else socket.AF_INET
             try:
                 socket.create_server(self.listener, family=family).close()
             except OSError as error:
-                raise AppError(f"{error.strerror}; give another --port") from None
+                raise AppError(f"{error.strerror}", "give another --port") from None
         make_directory(self.directory.parent, 0o711)
         if problem := unsafe_path(str(self.directory.parent)):
             raise AppError(f"another user controls the place of the copy: {problem}")
@@ -153,8 +160,8 @@ class AppCopy:
         )
         is_kept = False
         try:
-            pid = output("systemctl", "show", "--value", "--property=MainPID", self._unit).stdout
-            self._namespace = f"/proc/{pid.strip()}/ns/net"
+            pid = systemctl.show(self._unit, "MainPID")["MainPID"]
+            self._namespace = f"/proc/{pid}/ns/net"
             if os.path.samefile(self._namespace, "/proc/self/ns/net"):
                 raise AppError("this node cannot create a network namespace, which a copy needs")
             write_file(RUN_ROOT / self._unit / "url", self.app.url.encode(), durable=False)
@@ -177,32 +184,38 @@ class AppCopy:
         repository, point = restore.choose_point(
             self.config, app, target, accepts_version=accepts_version
         )
-        restore.restore_files(repository, point, self.files)
+        restore.restore_files(repository, point, self.files, self.file_progress)
         return restore.caveat(point)
 
     def restore_database(self, target: float | None, backup: str = "") -> None:
         """Restore the database, and start it on the port at which the application expects it."""
         self.progress("restoring the database")
         app = self.app
-        directory = self._make_directory("db", self._settings.user)
-        database = DatabaseClient.find(restore.RUN_DIR, app.group("db"))
+        directory = self._make_directory("db", self._server.settings.user)
+        database = DatabaseClient.find(RUN_DIR, app.group("db"))
         port = app.port(POOLER_OFFSET)
         # Listing the backups makes the primary archive its last commits, which the copy may need.
         latest = backups.new_task(TaskKind.LIST, target=target)
         backups.complete(database, backups.acting_member(database), latest)
         place = {"directory": str(directory), "port": port, "serves_app": True}
         task = backups.new_task(TaskKind.COPY, target=target, backup=backup, **place)
-        copy, _ = backups.complete(database, agent.status(restore.RUN_DIR).node, task)
+        copy, _ = backups.complete(database, agent.status(RUN_DIR).node, task)
         own = (f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes")
         self._start_part("database", copy.start_command, *_READ_ONLY, *own)
 
         def database_obstacle() -> str:
-            probe = output(*copy.ready_command, user=copy.user)
-            return "it is starting" if probe.returncode else ""
+            probe = programs.attempt(
+                copy.ready_command,
+                limit_s=_PROBE_S,
+                user=copy.user,
+                environment=programs.CLEAN_ENVIRONMENT,
+                cwd="/",
+            )
+            return "" if probe.ok else "it is starting"
 
         self._await(database_obstacle, ["database"], DATABASE_START_S)
         password = self._values[DATABASE_PASSWORD]
-        LocalServer(app, self._settings).of_copy(directory, port).set_owner(password)
+        self._server.of_copy(directory, port).set_owner(password)
         with self.network():
             await_pooler(app, password)
 
@@ -211,7 +224,7 @@ class AppCopy:
         app = self.app
         profile = self.app.profile
         if refusal := obstacle(app):
-            raise AppError(refusal)
+            raise AppError(refusal.cause, refusal.remedy)
         self.progress("starting the application")
         self._start_proxy()
         for name in profile.service:
@@ -305,7 +318,7 @@ class AppCopy:
         argv = ("/usr/sbin/haproxy", "-db", "-f", str(file))
         unit = self._part("proxy")
         _run(_systemd_run((f"--unit={unit}", *options), (*self._membership, *_READ_ONLY), argv))
-        _run(("systemctl", "start", unit))
+        systemctl.run("start", unit)
 
     def _proxy_lines(self) -> Iterator[str]:
         app = self.app
@@ -350,22 +363,20 @@ class AppCopy:
 
     def _await(self, error: Callable[[], str], parts: Sequence[str], within_s: float) -> None:
         """Wait until `error` returns "" in the copy's network, while the parts' units run."""
-        deadline = time.monotonic() + within_s
-        pause_s = 0.1
-        while True:
+        ended = list[str]()
+
+        def remaining() -> str:
             with self.network():
-                if not (cause := error()):
-                    return
-            states = output("systemctl", "is-active", *map(self._part, parts)).stdout.split()
-            ended = [part for part, state in zip(parts, states, strict=False) if state != "active"]
-            if ended or time.monotonic() > deadline:
-                part = (*ended, parts[-1])[0]
-                raise AppError(
-                    f"the copy's {part} {'has exited' if ended else f'does not work: {cause}'}; "
-                    f"see `journalctl -u {self._part(part)}`"
-                )
-            pause_s = min(1.0, pause_s * 1.3)
-            time.sleep(pause_s)
+                cause = error()
+            if cause:
+                ended.extend(part for part in parts if not systemctl.is_active(self._part(part)))
+            return "" if ended else cause
+
+        cause = wait_while(remaining, within_s, interval_s=0.5)
+        if ended or cause:
+            part = ended[0] if ended else parts[-1]
+            state = "has exited" if ended else f"does not work: {cause}"
+            raise AppError(f"the copy's {part} {state}", f"see `journalctl -u {self._part(part)}`")
 
     def _part(self, name: str) -> str:
         return self._unit.replace(".service", f".{name}.service")
@@ -387,12 +398,12 @@ class AppCopy:
 def _systemd_run(
     options: Sequence[str], properties: Sequence[str], argv: Sequence[str]
 ) -> list[str]:
-    settings = (f"--property={each}" for each in properties if not each.endswith("="))
-    command = (each.replace("$", "$$") for each in argv)  # systemd would expand a single $.
-    common = ("--quiet", "--collect", "--description=Copy of an application")
-    return ["systemd-run", *common, *options, *settings, "--", *command]
+    settings = (each for each in properties if not each.endswith("="))
+    description = "--description=Copy of an application"
+    return systemctl.in_unit(argv, description, *options, properties=settings)
 
 
 def _run(argv: Sequence[str]) -> None:
-    if (result := output(*argv)).returncode:
-        raise AppError(f"the copy cannot start: {' '.join(result.stderr.split())}")
+    result = programs.attempt(argv, limit_s=systemctl.REQUEST_S)
+    if not result.ok:
+        raise AppError(f"the copy cannot start: {result.reason}")

@@ -17,18 +17,20 @@ from pathlib import Path
 
 from hamgr.adapters.restic import MissingRepository
 from hamgr.app.node import copy as copies
+from hamgr.app.node.applied import read_application
 from hamgr.app.node.copy import AppCopy
-from hamgr.app.node.database import query_as_owner, read_application, show
+from hamgr.app.node.database_client import query_as_owner
 from hamgr.app.node.mirror import as_user
+from hamgr.app.node.progress import show
 from hamgr.app.node.repository import FILES, AppRepository
 from hamgr.app.secrets import AppError
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import DatabaseError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.schema import Config
+from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import job_unit_name
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_duration
+from hamgr.waiting import wait_while
 
 SAMPLE = 50
 FIRST_BACKUP_S = 600
@@ -76,20 +78,23 @@ def _find_named_file(copy: AppCopy, directory: str) -> None:
         if not name or (copy.files / path).exists():
             return
         if os.path.exists(f"{app.files}/{path}"):
-            raise AppError(f"the backups lack the file {path} of a row; run `hamgr app backup`")
+            raise AppError(f"the backups lack the file {path} of a row", "run `hamgr app backup`")
         raise AppError(
-            f"production and the latest backup lack the file {path} of a row; take it from "
-            "`hamgr app restore --copy`, or delete the row"
+            f"production and the latest backup lack the file {path} of a row",
+            "take it from `hamgr app restore --copy`, or delete the row",
         )
 
 
 def _compare(restored: Path, present: Path, target: float) -> bool:
-    """Return whether a file is equal to production's. Raise AppError unless that has changed."""
+    """Return whether a restored file equals production's.
+
+    Raises AppError if they differ although production's has not changed since `target`.
+    """
     with suppress(FileNotFoundError):
         if filecmp.cmp(restored, present, shallow=False):
             return True
         if present.stat().st_ctime < target:
-            raise AppError(f"the backup of {present} has another content; run `hamgr app backup`")
+            raise AppError(f"the backup of {present} has another content", "run `hamgr app backup`")
     return False
 
 
@@ -103,15 +108,17 @@ def _writing_s(copy: AppCopy, sample: list[Path]) -> float:
 
 
 def _await_first_backup(config: Config, app: Application) -> None:
-    """The first drill follows the installation at once."""
+    """Wait for a backup of the files, because the first drill starts with the first backup."""
     if not app.is_installed:
-        raise AppError(f"{app.name} is not installed; run `hamgr app install`")
-    deadline = time.monotonic() + FIRST_BACKUP_S
-    while app.saved_directories and time.monotonic() < deadline:
+        raise AppError(f"{app.name} is not installed", "run `hamgr app install`")
+
+    def is_missing() -> bool:
         with suppress(MissingRepository):
-            if AppRepository.open(config, app).part(FILES):
-                return
-        time.sleep(10)
+            return not AppRepository.open(config, app).part(FILES)
+        return True
+
+    if app.saved_directories:
+        wait_while(is_missing, FIRST_BACKUP_S, interval_s=10)
 
 
 def _duration(action: Callable[[], object]) -> float:
@@ -131,7 +138,7 @@ def main(name: str) -> None:
         with copy.created(job_unit_name(os.environ["HAMGR_GROUP"], os.environ["HAMGR_JOB"])):
             result = drill(copy)
         show(result)
-    except (AppError, OSError, DatabaseError, AgentDown, AgentRefused) as error:
+    except (HamgrError, OSError) as error:
         sys.exit(str(error))
 
 

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from hamgr.app import databases
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import (
     ADMIN_PASSWORD,
@@ -16,8 +17,7 @@ from hamgr.config.apps.application import (
     SHIPPED_SUFFIX,
     Application,
 )
-from hamgr.config.apps.profile import SESSIONS, SHIPPED
-from hamgr.config.apps.table import POSTGRESQL
+from hamgr.config.apps.profile import SESSIONS
 from hamgr.config.expansion import STOP_WITHIN
 from hamgr.model.types import SECOND
 
@@ -121,20 +121,12 @@ def command(app: Application, name: str) -> str:
     return app.processes[name].command
 
 
-def client_environment(app: Application, password: str) -> dict[str, str]:
-    """Return the variables with which the database's client library reaches it."""
-    port = str(app.variables()["database.port"])
-    if app.product != POSTGRESQL:
-        return {"MYSQL_HOST": "127.0.0.1", "MYSQL_TCP_PORT": port, "MYSQL_PWD": password}
-    login = {"PGUSER": app.database_user, "PGPASSWORD": password, "PGDATABASE": app.database_name}
-    return {"PGHOST": "127.0.0.1", "PGPORT": port, **login}
-
-
 def environment(app: Application, secrets: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of all commands."""
     own = {name: app.render(text, "", secrets) for name, text in app.profile.environment.items()}
     basic = {"HOME": app.home, "USER": app.user, "LANG": "C.UTF-8"}
-    return basic | client_environment(app, secrets[DATABASE_PASSWORD]) | own
+    client = databases.product(app).client_environment(app, secrets[DATABASE_PASSWORD])
+    return basic | client | own
 
 
 def _host_path(app: Application, path: str) -> str:
@@ -154,7 +146,7 @@ def _container_lines(variables: Mapping[str, str]) -> Iterator[str]:
     for name, value in variables.items():
         if re.search(r"[\r\n]", value):
             raise AppError(
-                f"a container's variable {name} cannot have several lines; use a template"
+                f"a container's variable {name} cannot have several lines", "use a template"
             )
         yield f"{name}={value}"
 
@@ -179,7 +171,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     # Leave the caller's directory: Podman's monitor creates files as root where it is started.
     yield "cd /"
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
-    # Podman follows links as root, so the application must be unable to replace a source with one.
+    # Podman resolves a volume's source as root, so a link there could expose any directory. Mount
+    # single directories only if the application is confined to them, and thus cannot replace them.
     if app.image():
         for source in (f"{app.files}/{name}" for name in app.profile.directory):
             error = f"{source} is a symbolic link; replace it with a directory"
@@ -264,7 +257,7 @@ def _apache_settings(app: Application, name: str) -> str:
         "proxies": " ".join(("127.0.0.1", *proxies)),
     }
     further = _joined((*_shared_directory_rules(app), *server.directives))
-    return app.render((SHIPPED.parent / "apache.conf").read_text() + further, name, own)
+    return app.render(Path(__file__).with_name("apache.conf").read_text() + further, name, own)
 
 
 def _shared_directory_rules(app: Application) -> Iterator[str]:

@@ -1,48 +1,47 @@
-"""The job of `hamgr app upgrade` on the primary's node: the rehearsal, and the migration.
-
-Usage: python -m hamgr.app.node.migration NAME rehearse|migrate
-
-The job takes its commands only from the running operation, whose record is authenticated.
-"""
+"""The tasks of an upgrade on the primary's node: the rehearsal, and the migration."""
 
 import fcntl
 import math
 import os
-import subprocess
-import sys
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 
-from msgspec import convert, structs
+from msgspec import structs
 
+from hamgr import programs
+from hamgr.app import tasks
 from hamgr.app.health import check_health
 from hamgr.app.node import copy as copies
+from hamgr.app.node.applied import RUN_DIR, await_mount
 from hamgr.app.node.copy import AppCopy
-from hamgr.app.node.database import await_pooler, query_as_owner, read_application, run_step, show
+from hamgr.app.node.database_client import await_pooler, query_as_owner
 from hamgr.app.node.drill import drill
+from hamgr.app.node.orders import TaskContext
+from hamgr.app.node.profile_commands import run_step
+from hamgr.app.node.progress import show
 from hamgr.app.node.software import SoftwareSwitch, require_trusted
-from hamgr.app.node.staged_files import RUN_DIR
 from hamgr.app.secrets import AppError
-from hamgr.app.upgrade import UpgradeApp
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.client.database import DatabaseError
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.profile import MAIN_SERVER
 from hamgr.config.apps.software import lock_file
+from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import job_unit_name
-from hamgr.model.types import SECOND, RequestState
+from hamgr.model.types import SECOND
+from hamgr.programs import Unlimited
+from hamgr.waiting import wait_while
 
 _COLUMNS = """SELECT table_schema, table_name, column_name, data_type, is_nullable,
     character_maximum_length FROM information_schema.columns
     WHERE table_schema NOT LIKE 'pg_temp%' ORDER BY 1, 2, 3"""
 
 
-def rehearse(old: AppCopy, request: UpgradeApp) -> None:
+def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
     """Try the upgrade on a copy, and then the way back. `old` has not been created.
 
+    Returns the seconds of the installation, migration and start.
     If this fails, the agent has the node's software reverted.
     """
     app = old.app
@@ -69,11 +68,11 @@ def rehearse(old: AppCopy, request: UpgradeApp) -> None:
                 began = time.monotonic()
                 switch.switch_to(app.stored_releases | {"rehearsal": release})
             for problem in prerequisites.missing_software(new.app):
-                raise AppError(problem)
+                raise AppError(problem.cause, problem.remedy)
             new.start(app.profile.commands.migrate)
-            show(f"hamgr-value seconds={math.ceil(time.monotonic() - began)}")
+            seconds = math.ceil(time.monotonic() - began)
             if not request.migrates and _columns(new) != columns:
-                raise AppError("the new version changes the schema; omit --no-migration")
+                raise AppError("the new version changes the schema", "omit --no-migration")
         try:
             show("trying the way back")
             if release.install:
@@ -82,8 +81,9 @@ def rehearse(old: AppCopy, request: UpgradeApp) -> None:
             if request.migrates:
                 with old.created(unit):
                     drill(old)
-        except AppError as error:
-            raise AppError(f"there is no way back: {error}") from None
+        except HamgrError as error:
+            raise AppError(f"there is no way back: {error.cause}", error.remedy) from None
+    return seconds
 
 
 def _columns(copy: AppCopy) -> str:
@@ -100,7 +100,7 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
     for step in app.profile.commands.migrate:
-        run_step(app, step.run, step.stdin, secrets, progress=_show_output)
+        run_step(app, step.run, step.stdin, secrets)
     if not app.profile.commands.migrate and app.profile.server[MAIN_SERVER].command:
         _serve_once(app)
 
@@ -110,54 +110,49 @@ def _serve_once(app: Application) -> None:
     server = app.profile.server[MAIN_SERVER]
     origin = f"http://127.0.0.1:{app.ports[MAIN_SERVER]}"
     if server.before:
-        subprocess.call(app.argv(server.before, MAIN_SERVER))
-    deadline = time.monotonic() + server.start_timeout / SECOND
-    environment = {"PATH": prerequisites.PATH, "HAMGR_CONTAINER": app.container(MAIN_SERVER)}
-    process = subprocess.Popen(app.argv(server.command, MAIN_SERVER), env=environment)
-    try:
-        while error := check_health(app, origin):
-            if process.poll() is not None or time.monotonic() > deadline:
-                raise AppError(f"the new version does not work: {error}")
-            time.sleep(0.3)
-    finally:
-        process.terminate()
-        # Do not wait longer: the end of the job kills a process that remains.
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(10)
-
-
-def _show_output(line: str) -> None:
-    # Prefix the line, so that the application's output is never read as a value of the job.
-    show(f"> {line}")
-
-
-def main(name: str, action: str) -> None:
-    """Run the job. Exit with status 1 on failure."""
-    try:
-        config, app, secrets = read_application(name)
-        snapshot = agent.status(RUN_DIR).snapshot
-        requests = (
-            each
-            for each in (snapshot.requests if snapshot else ())
-            if each.state is RequestState.OPEN
+        programs.run(
+            app.argv(server.before, MAIN_SERVER),
+            limit_s=Unlimited.GROWS_WITH_DATA,
+            stdout=programs.INHERIT,
+            stderr=programs.INHERIT,
         )
-        found = [r.operation for r in requests if r.operation and r.operation.checkpoint.log]
-        if [each.title for each in found] != [f"{UpgradeApp.name} {name}"]:
-            raise AppError("only `hamgr app upgrade` can run this job")
-        request = convert(found[0].arguments, UpgradeApp)
-        if action == "migrate":
-            os.umask(0o022)
-            migrate(app, {each: secrets.value(each) for each in app.secret_names})
-        elif not (refusal := copies.obstacle(app)):
-            copy = AppCopy(
-                config=config, app=app, secrets=secrets, progress=_show_output, kind="upgrade"
-            )
-            rehearse(copy, request)
-        elif request.migrates:
-            raise AppError(refusal)
-    except (AppError, OSError, DatabaseError, AgentDown, AgentRefused) as error:
-        sys.exit(str(error))
+    with programs.started(
+        app.argv(server.command, MAIN_SERVER),
+        stop_s=10,
+        environment={"PATH": programs.PATH, "HAMGR_CONTAINER": app.container(MAIN_SERVER)},
+        stdout=programs.INHERIT,
+        stderr=programs.INHERIT,
+    ) as child:
+
+        def health_error() -> str:
+            error = check_health(app, origin)
+            if error and child.status is not None:
+                raise AppError(f"the new version has exited with status {child.status}: {error}")
+            return error
+
+        if error := wait_while(health_error, server.start_timeout / SECOND):
+            raise AppError(f"the new version does not work: {error}")
 
 
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def execute(request: tasks.RehearseUpgrade | tasks.MigrateData, context: TaskContext) -> int | None:
+    """Do the work of a request, and return its result. Raises HamgrError or OSError."""
+    app = context.app
+    await_mount(app)
+    if isinstance(request, tasks.MigrateData):
+        # Create files as the application's own units do, not with a job's umask of 077.
+        os.umask(0o022)
+        migrate(app, context.secret_values)
+        return None
+    if refusal := copies.obstacle(app):
+        if request.migrates:
+            raise AppError(refusal.cause, refusal.remedy)
+        return None
+    copy = AppCopy(
+        config=context.config,
+        app=app,
+        secrets=context.secrets,
+        progress=show,
+        file_progress=context.progress,
+        kind="upgrade",
+    )
+    return rehearse(copy, request)

@@ -14,11 +14,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError
 from hamgr.files import directory_of
 
 _RECENT_NS = 2 * 10**9
-"""A file that has changed so recently can change again without getting another time."""
+"""A file that has changed so recently can change again without getting another modification time,
+so the next pass copies it again."""
 
 
 class _Entry(NamedTuple):
@@ -42,7 +44,7 @@ class Mirror:
         self._owner = owner
         self._copied: dict[str, _Entry] = {}
 
-    def update(self, *, is_final: bool = False) -> None:
+    def update(self, *, is_final: bool = False, progress: ProgressSink | None = None) -> None:
         """Copy what has changed. Raises AppError or OSError.
 
         Unless `is_final` is set, a file that disappears meanwhile is left to the next pass.
@@ -50,18 +52,20 @@ class Mirror:
         paths = (self._source.resolve(), self._target.resolve())
         # Refuse directories that contain each other: updating the copy would delete originals.
         if Path(os.path.commonpath(paths)) in paths:
-            raise AppError(f"{self._source} overlaps its copy {self._target}; move it elsewhere")
+            raise AppError(f"{self._source} overlaps its copy {self._target}", "move it elsewhere")
         if not self._copied:
             with as_user(self._owner):
                 self._target.mkdir(exist_ok=True)
                 if not self._claim.exists() and os.listdir(self._target):
-                    raise AppError(f"{self._target} has files that no copy has made; move them")
+                    raise AppError(f"{self._target} has files that no copy has made", "move them")
                 self._claim.touch()
                 self._copied = {name: _entry(each) for name, each in scan(self._target)}
         began = time.time_ns()
         found = dict(scan(self._source))
         if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
-            raise AppError(f"{self._source} is empty now; mount it, or else empty {self._target}")
+            raise AppError(
+                f"{self._source} is empty now", f"mount it, or else empty {self._target}"
+            )
         with as_user(self._owner):
             # Go in reverse order, so that a directory is emptied before it is removed.
             for name in sorted(self._copied, reverse=True):
@@ -69,12 +73,16 @@ class Mirror:
                     is_directory = self._copied.pop(name).kind == stat.S_IFDIR
                     with suppress(FileNotFoundError):
                         (shutil.rmtree if is_directory else os.unlink)(self._target / name)
-        for name in [each for each in found if each not in self._copied]:
+        missing = [each for each in found if each not in self._copied]
+        meter = TaskMeter(progress, "files")
+        for done, name in enumerate(missing):
+            meter.update(done, len(missing))
             with suppress(*() if is_final else [FileNotFoundError]):
                 self._copy(name, found[name])
                 entry = _entry(found[name])
                 is_recent = abs(began - entry.modified_ns) < _RECENT_NS
                 self._copied[name] = entry._replace(size=-1) if is_recent else entry
+        meter.finish()
 
     def _copy(self, name: str, status: os.stat_result) -> None:
         source = self._source / name
@@ -110,7 +118,7 @@ class Mirror:
         # Keep a link to a system file as it is: each node has that file from its packages.
         if path.startswith(("/usr/", "/etc/")):
             return path
-        raise AppError(f"{link} leads to {path}, which only this node has; move the files here")
+        raise AppError(f"{link} leads to {path}, which only this node has", "move the files here")
 
 
 @contextmanager

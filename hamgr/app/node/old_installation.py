@@ -1,59 +1,31 @@
 """Examines, stops and resumes the installation that `hamgr app adopt` takes over.
 
-It runs on this node. The functions raise AppError or OSError.
+It runs on this node. The functions raise HamgrError or OSError.
 """
 
 import glob
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.app.node.database import LocalServer
+from hamgr import systemctl
+from hamgr.app import databases
+from hamgr.app.databases import LocalServer
+from hamgr.app.databases.server import repeat_until_accepted
 from hamgr.app.node.generated import replaced_unit_file
 from hamgr.app.secrets import AppError
-from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
-from hamgr.config.apps.table import POSTGRESQL, StoredApp
-from hamgr.databases.mariadb.settings import MariadbSettings
-from hamgr.databases.postgresql.settings import PostgresqlSettings
+from hamgr.config.apps.table import StoredApp
 from hamgr.files import directory_of, make_directory, sync_directory, write_file
 from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
 """How long the old units may finish their requests."""
 _REPLACED = "# hamgr has taken over this application.\n[Unit]\nConditionPathExists=!/\n"
-_DATABASES = {
-    True: "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';",
-    False: "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN "
-    "('mysql', 'sys', 'information_schema', 'performance_schema', 'hamgr');",
-}
-_LOGINS = {
-    True: "SELECT rolname FROM pg_roles WHERE rolcanlogin AND oid >= 16384 AND (rolname = "
-    "'{given}' OR '{given}' = '' AND oid = (SELECT datdba FROM pg_database "
-    "WHERE datname = '{database}'));",
-    False: "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
-    "('', 'root', 'mysql', '{new}') "
-    "AND IF('{given}' = '', '{database}' LIKE db, user = '{given}');",
-}
-"""The queries, by whether they are for PostgreSQL. hamgr needs the superusers' logins itself."""
-_COPY_SETTINGS = """
-DO $$ DECLARE setting record; BEGIN
-    FOR setting IN SELECT option_name, option_value FROM pg_roles, pg_options_to_table(rolconfig)
-        WHERE rolname = '{old}'
-    LOOP
-        PERFORM pg_catalog.set_config(setting.option_name, setting.option_value, true);
-        EXECUTE pg_catalog.format('ALTER ROLE "{new}" SET %I FROM CURRENT', setting.option_name);
-    END LOOP;
-END $$;
-"""
-"""The old role chooses its settings, including search_path and client_encoding. All functions are
-therefore qualified, and no value passes through the client."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,31 +42,12 @@ class OldFacts:
 
 def database_server(app: Application) -> LocalServer:
     """Return the access to the old installation's server, whether or not hamgr runs it yet."""
-    settings: Any = MariadbSettings()
-    if app.product == POSTGRESQL:
-        settings = PostgresqlSettings(port=app.database_port)
-    return LocalServer(app, settings)
+    return databases.product(app).packaged(app)
 
 
 def with_server(app: Application) -> StoredApp:
     """Return the application's state with the running server of Debian's package."""
-    adoption = replace(app.adoption, product=app.product, port=MariadbSettings().port)
-    if app.product != POSTGRESQL:
-        return replace(app.state, adoption=adoption)
-    running = [each for each in prerequisites.postgresql_clusters() if each.status == "online"]
-    matches = [each for each in running if app.table.database.port in (None, int(each.port))]
-    if len(matches) != 1:
-        raise AppError(
-            f"{len(matches)} PostgreSQL servers run here; use the node with the old installation, "
-            "and give --database or --set database.port=PORT if necessary"
-        )
-    adoption = replace(adoption, port=int(matches[0].port), cluster=matches[0].name)
-    return replace(app.state, database_version=int(matches[0].version), adoption=adoption)
-
-
-def database_names(app: Application, server: LocalServer) -> list[str]:
-    """Return the databases that the server's users have created."""
-    return server.sql(_DATABASES[app.product == POSTGRESQL]).splitlines()
+    return databases.product(app).with_packaged_server(app)
 
 
 def with_facts(app: Application, given: OldFacts) -> StoredApp:
@@ -103,15 +56,14 @@ def with_facts(app: Application, given: OldFacts) -> StoredApp:
     server = database_server(app)
     if not adoption.database or given.database_name not in ("", adoption.database):
         wanted = given.database_name or app.table.database.name
-        names = [name for name in database_names(app, server) if wanted in ("", name)]
+        names = [name for name in server.database_names() if wanted in ("", name)]
         database = _single(names, "database", "--database-name")
         adoption = replace(adoption, database=database, login="")
     if not adoption.login or given.login not in ("", adoption.login):
         new = f"app_{app.name.replace('-', '_')}"
         named = given.login and _single([given.login], "login", "--login")
-        query = _LOGINS[app.product == POSTGRESQL]
-        found = server.sql(query.format(given=named, database=adoption.database, new=new))
-        login = _single(found.splitlines(), "login to the database", "--login")
+        found = server.logins(adoption.database, named, new)
+        login = _single(found, "login to the database", "--login")
         adoption = replace(adoption, login=login, user=new)
     units = _units(app, given.units)
     directories = dict(_directories(app, {**adoption.directories, **given.directories}))
@@ -121,31 +73,33 @@ def with_facts(app: Application, given: OldFacts) -> StoredApp:
 def _single(names: Sequence[str], what: str, option: str) -> str:
     if len(names) != 1 or not re.fullmatch(r"\w[\w.-]*", names[0], re.ASCII):
         found = ", ".join(names) or "none"
-        raise AppError(f"cannot tell the old installation's {what} (found: {found}); give {option}")
+        raise AppError(
+            f"cannot tell the old installation's {what} (found: {found})", f"give {option}"
+        )
     return names[0]
 
 
 def _units(app: Application, named: Sequence[str]) -> tuple[str, ...]:
-    units = [*app.adoption.units, *(_systemctl("show", "-PId", "--", u).strip() for u in named)]
+    units = [*app.adoption.units, *(systemctl.run("show", "-PId", "--", u).strip() for u in named)]
     if named:
         # Verify the names: `systemctl cat` fails for a unit that does not exist.
-        _systemctl("cat", *units)
+        systemctl.run("cat", *units)
     if patterns := [*app.profile.adopt.units, *app.replaced_units]:
-        listed = _systemctl("list-units", "--state=active", "--plain", "--no-legend", *patterns)
+        listed = systemctl.run("list-units", "--state=active", "--plain", "--no-legend", *patterns)
         units += (line.split()[0] for line in listed.splitlines())
     if not units:
-        raise AppError("no unit of this profile runs here; correct the profile, or give --unit")
+        raise AppError("no unit of this profile runs here", "correct the profile, or give --unit")
     return tuple(sorted({*units}))
 
 
 def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[str, str]]:
     for name in known.keys() - app.declared_directories.keys():
-        raise AppError(f"the profile has no directory {name}; correct --directory")
+        raise AppError(f"the profile has no directory {name}", "correct --directory")
     for name, each in app.declared_directories.items():
         paths = [known[name]] if name in known else [*each.old_paths, each.path]
         path = next(filter(os.path.isdir, map(app.render, paths)), "")
         if each.path and os.path.ismount(each.path):
-            raise AppError(f"{each.path} must become a link; mount it elsewhere, and link it")
+            raise AppError(f"{each.path} must become a link", "mount it elsewhere, and link it")
         # Resolve the path only through trusted links. With a link of its own, the application could
         # have root copy /etc/hamgr into its files.
         if path:
@@ -155,7 +109,9 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         if path := path or app.adoption.directories.get(name, ""):
             yield name, path
         elif name in known or not each.optional:
-            raise AppError(f"the old directory {name} was not found; give --directory {name}=PATH")
+            raise AppError(
+                f"the old directory {name} was not found", f"give --directory {name}=PATH"
+            )
 
 
 def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
@@ -164,11 +120,11 @@ def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
-        raise AppError(f"the profile has no {name}; correct --secret")
+        raise AppError(f"the profile has no {name}", "correct --secret")
     try:
         values = {name: read_secret(file) for name, file in files.items()}
     except SecretFileError as error:
-        raise AppError(str(error)) from None
+        raise AppError(error.cause, error.remedy) from None
     query = "" if app.is_adopting else app.render(app.profile.adopt.query)
     rows = query and database_server(app).query(query, values.get(DATABASE_PASSWORD, ""))
     for name, pattern in app.profile.adopt.secrets.items():
@@ -189,34 +145,29 @@ def verify_directories(app: Application, server: LocalServer, password: str) -> 
         path = app.adoption.directories.get(name)
         if file and not (path and os.path.exists(f"{path}/{file}")):
             raise AppError(
-                f"the database names the file {file}, which is not in {path or 'a known place'}; "
-                f"give its directory with --directory {name}=PATH"
+                f"the database names the file {file}, which is not in {path or 'a known place'}",
+                f"give its directory with --directory {name}=PATH",
             )
 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:
     """Give the new servers a login of their own, so that the old one can be locked."""
-    new = app.database_user
-    old = app.adoption.login
-    if new != old:
+    if app.database_user != app.adoption.login:
         server.set_owner(password)
-    if new != old and app.product == POSTGRESQL:
-        # The new role acts as the old one, which thus keeps owning all objects.
-        grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
-        server.sql(grant + _COPY_SETTINGS.format(old=old, new=new))
+        server.inherit_login(app.adoption.login)
 
 
 def stop(app: Application, server: LocalServer) -> None:
-    """Stop the old installation durably, including its commands in cron."""
+    """Stop the old installation durably. Locking its login also stops its commands in cron."""
     units = app.adoption.units
     for file in map(replaced_unit_file, units):
         make_directory(file.parent, 0o755)
         write_file(file, _REPLACED.encode(), 0o644)
-    _systemctl("daemon-reload")
-    if prerequisites.output("timeout", str(STOP_S), "systemctl", "stop", *units).returncode:
-        prerequisites.output("systemctl", "kill", "--signal=KILL", *units)
-        _systemctl("stop", *units)
-    _set_lock(app, server, is_locked=True)
+    systemctl.run("daemon-reload")
+    if not systemctl.attempt("stop", *units, limit_s=STOP_S).ok:
+        systemctl.attempt("kill", "--signal=KILL", *units)
+        systemctl.run("stop", *units, limit_s=3 * STOP_S)
+    server.set_lock(app.adoption.login, is_locked=True)
 
 
 def stop_files(app: Application) -> list[Path]:
@@ -227,34 +178,14 @@ def stop_files(app: Application) -> list[Path]:
 def resume(app: Application, server: LocalServer) -> None:
     """Undo `stop`, and start the units that a restart of the database has ended."""
     if files := stop_files(app):
-        _set_lock(app, server, is_locked=False)
+        # Retry, because right after a reboot the server may not accept writes yet.
+        repeat_until_accepted(lambda: server.set_lock(app.adoption.login, is_locked=False))
         for file in files:
             file.unlink()
             sync_directory(file.parent)
-        _systemctl("daemon-reload")
+    # Reload even if no file was left: an interrupted call may have removed them without a reload,
+    # and systemd would then silently skip the start.
+    systemctl.run("daemon-reload")
     # Ignore an error: `reset-failed` fails for a stopped unit that systemd has unloaded.
-    with suppress(AppError):
-        _systemctl("reset-failed", *app.adoption.units)
-    _systemctl("start", "--no-block", *app.adoption.units)
-
-
-def _set_lock(app: Application, server: LocalServer, *, is_locked: bool) -> None:
-    login = app.adoption.login
-    if app.product == POSTGRESQL:
-        change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'
-        end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{login}';"
-    else:
-        verb = "LOCK" if is_locked else "UNLOCK"
-        change = server.sql(
-            f"SELECT CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host), ' ACCOUNT {verb};') "
-            f"FROM mysql.user WHERE user = '{login}';"
-        )
-        end = f"KILL USER '{login}';"
-    server.sql(f"{change}\n{end if is_locked else ''}")
-
-
-def _systemctl(*arguments: str) -> str:
-    result = prerequisites.output("systemctl", *arguments)
-    if result.returncode:
-        raise AppError(f"`systemctl {' '.join(arguments)}` failed: {result.stderr.strip()}")
-    return result.stdout
+    systemctl.attempt("reset-failed", *app.adoption.units)
+    systemctl.run("start", "--no-block", *app.adoption.units)

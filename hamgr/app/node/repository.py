@@ -2,7 +2,7 @@
 
 A snapshot's host is the application's identity, and its tags say what it contains. The tag `serial`
 numbers the snapshots of each part, so that no clock decides which is the latest. The methods
-block, and raise AppError or OSError.
+block, and raise HamgrError or OSError.
 """
 
 import hmac
@@ -12,8 +12,8 @@ import pwd
 import re
 import shutil
 import stat
-import subprocess
 import tempfile
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -25,11 +25,14 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from hamgr import programs
 from hamgr.adapters.restic import MissingRepository, Restic, ResticSnapshot, decoded
+from hamgr.app import databases
 from hamgr.app.node.mirror import scan
+from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import Application
-from hamgr.config.apps.table import POSTGRESQL, AppBackup
+from hamgr.config.apps.table import AppBackup
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory
 from hamgr.model.database.backups import Period
@@ -37,6 +40,7 @@ from hamgr.model.retention import ContentCount
 from hamgr.model.types import SECOND
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.times import format_period, format_time
+from hamgr.programs import Unlimited
 
 SUBDIRECTORY = "application"
 CACHE = Path("/var/cache/hamgr")
@@ -47,6 +51,10 @@ COUNTS = "counts"
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
 """Each restore has such a directory among the shared ones, with the replaced files in `old`."""
+RETURNED = "returned"
+"""In that directory, the emptied `old` gets this name when the replacement has been undone."""
+OPERATION_PREFIX = "operation-"
+"""In that directory, an empty file names the operation that has replaced the files."""
 _INCLUDES_MAX = 200
 """restic compares each file with each pattern, so with more it is faster to restore everything."""
 
@@ -128,11 +136,11 @@ def database_key(passphrase: str) -> str:
 def require_mounted(path: str) -> None:
     """Raise AppError unless a repository is a directory outside the root file system."""
     if not os.path.isdir(path):
-        raise AppError(f"the repository {path} does not exist; mount it on all nodes")
+        raise AppError(f"the repository {path} does not exist", "mount it on all nodes")
     if os.stat(path).st_dev == os.stat("/").st_dev:
         raise AppError(
-            f"the repository {path} is on this node's own disk, and would be lost with it; mount "
-            "the same storage there on all nodes"
+            f"the repository {path} is on this node's own disk, and would be lost with it",
+            "mount the same storage there on all nodes",
         )
 
 
@@ -146,25 +154,26 @@ def prepare_directory(app: Application) -> None:
     if problem := unsafe_path(path):
         raise AppError(f"another user controls the repository: {problem}")
     if app.database_backup:
-        user = pwd.getpwnam("postgres" if app.product == POSTGRESQL else "mysql")
+        user = pwd.getpwnam(databases.product(app).system_user)
         directory = Path(str(app.database_backup["repository"]))
         make_directory(directory, 0o750)
         # Correct the owner: the database's user can have had another ID at a lost site.
         change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
-        if directory.stat().st_uid != user.pw_uid and subprocess.call(change):
-            raise AppError(f"root cannot change {directory}; export it with no_root_squash")
+        if directory.stat().st_uid != user.pw_uid:
+            result = programs.run(change, limit_s=Unlimited.GROWS_WITH_DATA)
+            result.check(f"export {path} with no_root_squash")
         sync_directory(directory)
 
 
 class AppRepository:
-    """Reads the list of snapshots once."""
+    """An application's backups. The list of snapshots is read once, and then kept."""
 
     def __init__(
         self, backup: AppBackup, texts: Mapping[str, str], app: Application | None = None
     ) -> None:
         """`texts` has the table's files by path. Creating and restoring need `app`."""
         if missing := [path for path in backup.secret_files.values() if path not in texts]:
-            raise AppError(f"the nodes have no copy of {missing[0]}; run `hamgr app configure`")
+            raise AppError(f"the nodes have no copy of {missing[0]}", "run `hamgr app configure`")
         secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
         cache = CACHE / app.name / "restic" if app else None
         self.restic = Restic(backup, secrets, SUBDIRECTORY, cache)
@@ -174,7 +183,7 @@ class AppRepository:
     def open(cls, config: Config, app: Application) -> "AppRepository":
         """Return the repository of an application that has been installed on this node."""
         if app.backup is None:
-            raise AppError(f"{app.name} has no backups; run `hamgr app configure --backup`")
+            raise AppError(f"{app.name} has no backups", "run `hamgr app configure --backup`")
         secrets = unseal(app.state.secrets, secrets_key(config), app.name)
         return cls(app.backup, secrets.copies, app)
 
@@ -225,13 +234,13 @@ class AppRepository:
         where = self.restic.storage.repository
         if any(each.hostname != secrets.identity for each in self.snapshots if each.value("part")):
             raise AppError(
-                f"{where} has the backups of another installation; choose another path, or "
-                "recover that one with `hamgr init --from-backup`"
+                f"{where} has the backups of another installation",
+                "choose another path, or recover that one with `hamgr init --from-backup`",
             )
         if self.site > app.state.site:
             raise AppError(
-                f"another site took over {where} at {format_time(self.site)}; send all users "
-                "there, or give this site another repository"
+                f"another site took over {where} at {format_time(self.site)}",
+                "send all users there, or give this site another repository",
             )
 
     def create(self) -> None:
@@ -246,7 +255,7 @@ class AppRepository:
     def configuration(self) -> SavedConfiguration:
         """Return the latest configuration of the site that owns the repository."""
         if not (saved := self.part(CONFIGURATION)):
-            raise AppError(f"{self.restic.location} has no configuration; check the address")
+            raise AppError(f"{self.restic.location} has no configuration", "check the address")
         last = max(reversed(saved), key=lambda each: int(each.value("site") or 0))
         text = self.restic.run("dump", "--no-lock", last.id, f"/{CONFIGURATION_FILE}")
         return decoded(text, SavedConfiguration)
@@ -277,7 +286,9 @@ class AppRepository:
             count = _written_until(files, target, self.app.backup.files_interval / SECOND)
         if not count:
             known = ", ".join(format_period(each.start, each.end) for each in self.periods())
-            raise AppError(f"no backup has the files of that time; recoverable: {known or 'none'}")
+            raise AppError(
+                "no backup has the files of that time", f"recoverable: {known or 'none'}"
+            )
         older, base, newer = [None, *files, None][count - 1 : count + 2]
         assert base is not None
         warning = ""
@@ -307,11 +318,14 @@ class AppRepository:
                     return False
         return not saved
 
-    def restore(self, point: RestorePoint, target: Path) -> None:
+    def restore(
+        self, point: RestorePoint, target: Path, progress: ProgressSink | None = None, size: int = 0
+    ) -> None:
         """Create `target`, with each saved directory in it. All belongs to the application's user.
 
         That user may own the parent. The result also has the files that were deleted shortly before
         the point, or created shortly after it. After a failure, the caller removes `target`.
+        `progress` gets the written share of `size` bytes.
         """
         assert self.app is not None
         owner = pwd.getpwnam(self.app.user)
@@ -320,7 +334,10 @@ class AppRepository:
             if point.base is not None:
                 others = [*filter(None, (point.older, point.newer))]
                 differences = pool.map(partial(self._differences, point.base), others)
-                self._add(point, point.base, own, [])
+                thread = threading.get_native_id()
+                meter = TaskMeter(progress, "bytes")
+                with meter.polling(lambda: (_written_by_child(thread), size)):
+                    self._add(point, point.base, own, [])
                 for snapshot, patterns in zip(others, differences, strict=True):
                     if patterns:
                         self._add(point, snapshot, own, patterns)
@@ -365,6 +382,17 @@ class AppRepository:
         # Replace unusual characters with the wildcard "?": a name can contain other wildcards, and
         # bytes that JSON cannot represent.
         return [re.sub(r"(?a)[^\w/.-]", "?", path) for path in paths if not path.endswith("/")]
+
+
+def _written_by_child(thread: int) -> int:
+    """Return the bytes that a thread's child process has written (proc(5)). Raises OSError.
+
+    Before version 0.16, restic itself reports no progress of a restore.
+    """
+    for child in Path(f"/proc/self/task/{thread}/children").read_text().split():
+        if written := re.search(r"wchar: (\d+)", Path(f"/proc/{child}/io").read_text()):
+            return int(written[1])
+    raise ProcessLookupError
 
 
 def _serial(snapshot: ResticSnapshot) -> int:
@@ -425,7 +453,7 @@ def _private_directory(path: Path) -> Iterator[Path]:
     try:
         status = os.fstat(descriptor)
         if status.st_uid != os.geteuid() or status.st_mode & 0o077 or os.listdir(descriptor):
-            raise AppError(f"{path} does not belong to root; export it with no_root_squash")
+            raise AppError(f"{path} does not belong to root", "export it with no_root_squash")
         yield Path(f"/proc/{os.getpid()}/fd/{descriptor}")
     finally:
         os.close(descriptor)

@@ -17,34 +17,36 @@ from pathlib import Path
 
 from msgspec import DecodeError, Struct, json
 
+from hamgr import programs, systemctl
 from hamgr.adapters.machine import read_machine
-from hamgr.adapters.store import StoredConfiguration, load_configuration, refuse_old_state
-from hamgr.admin.provision import files, host
+from hamgr.adapters.store import load_configuration, refuse_old_state
+from hamgr.admin.provision import host
+from hamgr.app import databases
 from hamgr.app.node import generated, shipped
+from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
-from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import (
     ADOPTED_SUFFIX,
     COPIES,
     KEY_FILE,
-    NEXT_REVISION,
     REPORT,
     ROOT,
     SHIPPED_SUFFIX,
     Application,
 )
-from hamgr.config.apps.prerequisites import output
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import INITIALIZING, MARIADB
-from hamgr.config.load import parse
+from hamgr.config.apps.table import INITIALIZING
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
+from hamgr.model.errors import Finding, HamgrError
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import WEB_DIRECTORY
 from hamgr.ports import AppReport
 
+_COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
 
@@ -76,7 +78,7 @@ class NodeFiles:
         self.changed: list[str] = []
         """The files that `write` has created or replaced."""
 
-    def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[str]:
+    def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[Finding]:
         """Create or update the files. Yield a problem for each that has been edited."""
         for name, file in wanted.items():
             path = self._root / name[1:]
@@ -98,7 +100,7 @@ class NodeFiles:
                 self.manifest.copies.append(name)
             self.manifest.hashes[name] = _hash(content)
 
-    def link(self, wanted: dict[str, str]) -> Iterator[str]:
+    def link(self, wanted: dict[str, str]) -> Iterator[Finding]:
         """Create symbolic links in place of nothing or of an empty directory. Yield the others."""
         for name, target in wanted.items():
             path = self._root / name[1:]
@@ -114,7 +116,9 @@ class NodeFiles:
             if path.is_symlink() and os.readlink(path) == target:
                 self.manifest.links[name] = target
             else:
-                yield f"{name} must be a link to {target}; move its files there, and remove it"
+                yield Finding(
+                    f"{name} must be a link to {target}", "move its files there, and remove it"
+                )
 
     def keep_old(self, names: Iterable[str]) -> None:
         """Rename what an adopted installation has in the place of generated files and links."""
@@ -187,13 +191,14 @@ def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
     os.rmdir(name, dir_fd=parent)
 
 
-def _edited(name: str, file: GeneratedFile) -> str:
+def _edited(name: str, file: GeneratedFile) -> Finding:
     if file.is_copy:
         remedy = "delete it to get that again, or run `hamgr app configure` here to store this one"
-        return f"{name} differs from the copy in the revision; {remedy}"
-    return (
-        f"{name} has been edited; put the change into the profile or the [app] table, delete the "
-        "file, and run `systemctl start hamgr-apps`"
+        return Finding(f"{name} differs from the copy in the revision", remedy)
+    return Finding(
+        f"{name} has been edited",
+        "put the change into the profile or the [app] table, delete the file, and run `systemctl "
+        "start hamgr-apps`",
     )
 
 
@@ -243,15 +248,15 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
                 reports[name] = _set_up_member(config, app, node, secrets, may_delete)
             else:
                 _set_up_witness(name, secrets)
-        except (OSError, AppError) as error:
-            reports[name] = AppReport(problems=(f"cannot be set up: {error}",))
+        except (HamgrError, OSError) as error:
+            reports[name] = AppReport(problems=(explained("cannot be set up", error),))
     for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
         # Remove the copies that a reboot has left behind. The command uses the name of the copy's
         # unit, so systemd refuses it for a copy that still runs.
-        output("systemd-run", "--collect", f"--unit={copy.name}.service", "rm", "-rf", str(copy))
+        _attempt(*systemctl.in_unit(("rm", "-rf", str(copy)), f"--unit={copy.name}.service"))
     return reports
 
 
@@ -279,8 +284,7 @@ def _set_up_member(
     # releases as present.
     if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
-    if app.product == MARIADB:
-        _create_mariadb_directories(config, app)
+    _create_database_directories(config, app)
     own = NodeFiles(app.name)
     units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
@@ -293,7 +297,8 @@ def _set_up_member(
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
     elif not (app.is_installed and prerequisites.is_set_up(app)):
-        # On a node that has served users, the files could be theirs, so `link` reports them.
+        # Set the software's directories aside only on a node that has not served users. Otherwise
+        # they could contain uploads, so they stay, and `link` reports them.
         own.keep_shipped(links)
     problems += (*own.link(links), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
@@ -306,33 +311,34 @@ def _set_up_member(
         version = _version(app) if is_complete else ""
     except AppError as error:
         version = ""
-        problems = [*problems, f"its version is unknown: {error}"]
+        problems.append(explained("its version is unknown", error))
     user_id = user.pw_uid if app.profile.directory else None
     content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
     return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))
 
 
-def _create_mariadb_directories(config: Config, app: Application) -> None:
-    settings = config.group[app.group("db")].service[0].settings
-    if owner := _user(settings.user):
-        _create_directory(settings.data_directory, owner)
-        # Create this directory too, because a backup is written there before it is uploaded.
-        if place := app.database_backup.get("drill_directory"):
-            _create_directory(str(place), owner)
+def _create_database_directories(config: Config, app: Application) -> None:
+    server = databases.managed_server(config, app)
+    if owner := _user(server.settings.user):
+        for directory in server.required_directories():
+            _create_directory(directory, owner)
 
 
 def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None:
-    """Disable each unit once. Unless the node `is_free`, an old installation needs its own."""
-    database = prerequisites.MARIADB_UNIT
-    if app.old_server and app.product == MARIADB and database not in disabled:
+    """Disable the units that hamgr replaces, and add them to `disabled`.
+
+    Unless the node `is_free`, an old installation still serves here, and keeps its units.
+    """
+    database = databases.product(app).conflicting_unit
+    if app.old_server and database and database not in disabled:
         # Ignore the result: `disable` fails if an earlier run has masked the unit.
-        output("systemctl", "disable", database)
+        systemctl.attempt("disable", database)
         # Masking prevents the next start, and leaves the old server running.
-        _run("systemctl", "mask", database)
+        systemctl.run("mask", database)
         disabled.append(database)
     for unit in app.replaced_units if is_free else ():
-        if unit not in disabled and output("systemctl", "cat", unit).returncode == 0:
-            _run("systemctl", "disable", "--now", unit)
+        if unit not in disabled and systemctl.attempt("cat", unit).ok:
+            systemctl.run("disable", "--now", unit)
             disabled.append(unit)
         # hamgr runs this unit itself. It has the new settings now, so allow it to start again.
         if unit in app.units.values():
@@ -344,9 +350,9 @@ def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:
         own.retain(wanted)
     if not own.is_saved:
         # The manifest is saved last, so that an interrupted run repeats these steps.
-        _run("systemctl", "daemon-reload")
+        systemctl.run("daemon-reload")
         if any(Path(path).parent == WEB_DIRECTORY for path in own.changed):
-            _run("systemctl", "try-restart", "--no-block", "hamgr-web.service")
+            systemctl.run("try-restart", "--no-block", "hamgr-web.service")
         sync_tree(Path(generated.UNITS))
         own.save()
 
@@ -378,7 +384,7 @@ def image_files(app: Application) -> dict[str, GeneratedFile]:
     for name in ("", *(name for name, each in app.processes.items() if each.image)):
         if image := app.image(name):
             path = Path(app.image_file(name))
-            text = output("podman", "image", "inspect", "--format={{.Id}}", image).stdout
+            text = _attempt("podman", "image", "inspect", "--format={{.Id}}", image).stdout
             # Keep the last image ID if Podman fails, or the failure would look like a new version.
             if not text and path.exists():
                 text = path.read_text()
@@ -395,26 +401,17 @@ def _version(app: Application) -> str:
     return " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
 
 
+def _attempt(*argv: str, user: str | None = None) -> programs.Result:
+    environment = programs.CLEAN_ENVIRONMENT
+    return programs.attempt(argv, limit_s=_COMMAND_S, user=user, environment=environment, cwd="/")
+
+
 def _run(*argv: str, user: str | None = None) -> str:
-    result = output(*argv, user=user)
-    if result.returncode:
+    result = _attempt(*argv, user=user)
+    if not result.ok:
         cause = result.stderr.strip().rpartition("\n")[2]
-        raise AppError(f"`{shlex.join(argv)}` failed: {cause}; correct that")
+        raise AppError(f"`{shlex.join(argv)}` failed: {cause}", "correct that")
     return result.stdout
-
-
-def current_configuration(state_dir: Path) -> tuple[Config, bool]:
-    """Return the configuration to follow, and whether no other one is in use. Raises AppError."""
-    try:
-        saved = load_configuration(state_dir)
-        with suppress(FileNotFoundError):
-            saved = StoredConfiguration(0, NEXT_REVISION.read_text(), (saved.document,))
-        text = saved.document or Path(files.CONFIG).read_text()
-    except OSError as error:
-        raise AppError(f"cannot read the configuration: {error}") from None
-    if (config := parse(text, placeholders=True).config) is None:
-        raise AppError("the configuration is invalid; run `hamgr config check`")
-    return config, bool(saved.revision) and not saved.former
 
 
 def main(state_dir: Path) -> None:
@@ -429,7 +426,7 @@ def main(state_dir: Path) -> None:
             config, is_only = current_configuration(state_dir)
             reports = set_up(config, host.local_node(config, None), may_delete=is_only)
             write_file(REPORT, json.encode(reports), durable=False)
-    except (OSError, AppError, files.ProvisionError) as error:
+    except (HamgrError, OSError) as error:
         sys.exit(f"cannot set up the applications: {error}")
 
 

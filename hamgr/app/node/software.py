@@ -3,27 +3,25 @@
 Usage: python -m hamgr.app.node.software NAME
 
 The agent runs it under `lock_file`. The record is saved before each command, so the next run
-finishes or reverts whatever has been interrupted. The functions raise AppError, OSError, AgentDown
-and AgentRefused.
+finishes or reverts whatever has been interrupted. The functions raise HamgrError or OSError.
 """
 
 import os
-import subprocess
 import sys
-import time
 from collections.abc import Mapping
 
-from hamgr.app.node.database import read_application
-from hamgr.app.node.staged_files import RUN_DIR
-from hamgr.app.secrets import AppError
+from hamgr import programs, systemctl
+from hamgr.app.node.applied import RUN_DIR, read_application
+from hamgr.app.secrets import AppError, explained
 from hamgr.client import agent
-from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.config.apps.application import UNIT, Application
-from hamgr.config.apps.prerequisites import PATH
 from hamgr.config.apps.software import NodeSoftware, named_paths, read_software, software_file
 from hamgr.config.apps.table import StoredRelease
+from hamgr.model.errors import Finding, HamgrError
 from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_path
+from hamgr.programs import PATH, Unlimited
 from hamgr.status.inputs import StatusInputs
+from hamgr.waiting import wait_while
 
 DRAIN_S = 300
 COMMAND_S = 3600
@@ -49,12 +47,14 @@ def run_as_root(command: str) -> None:
     # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
     # reading it would never end.
     with open(os.memfd_create("output"), "w+", errors="replace") as output:
-        status = subprocess.call(
-            ["timeout", "--verbose", "--kill-after=60", str(COMMAND_S), "/bin/sh", "-ec", command],
-            stdin=subprocess.DEVNULL,
+        # timeout(1) also ends the command's children. The umask lets others read the files.
+        limited = ("timeout", "--verbose", "--kill-after=60", str(COMMAND_S))
+        status = programs.run(
+            [*limited, "/bin/sh", "-ec", f"umask 022; {command}"],
+            limit_s=Unlimited.LIMITED_ELSEWHERE,
             stdout=output,
             stderr=output,
-            env={
+            environment={
                 "PATH": PATH,
                 "HOME": "/root",
                 "LANG": "C.UTF-8",
@@ -64,8 +64,7 @@ def run_as_root(command: str) -> None:
                 "DPKG_FORCE": "security-mac,downgrade,confdef,confold",
             },
             cwd="/",
-            umask=0o022,
-        )
+        ).status
         output.seek(0)
         text = output.read()
         sys.stderr.write(text)
@@ -73,7 +72,8 @@ def run_as_root(command: str) -> None:
         # Quote several lines, because dpkg and apt print the cause before their last line.
         last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
         raise AppError(f"`{command[:80]}` exited with status {status}: {last}".removesuffix(": "))
-    if subprocess.call(["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]):
+    sync = ["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]
+    if not programs.attempt(sync, limit_s=COMMAND_S).ok:
         raise AppError("the software cannot be written to the disk")
 
 
@@ -87,18 +87,19 @@ class SoftwareSwitch:
     def drain(self) -> None:
         """Have the agent stop the application's processes here, and wait until it has."""
         app = self._app
-        deadline = time.monotonic() + DRAIN_S
         self.state.is_ready = False
         self.state.save(app)
-        while True:
+
+        def remaining() -> str:
             status = agent.status(RUN_DIR)
             inputs = StatusInputs.from_agent(status)
             running = [group for group in app.process_groups if inputs.nodes_running(group)]
             if status.snapshot and status.apps[app.name].is_outdated and not running:
-                return
-            if time.monotonic() > deadline:
-                raise AppError(f"no other node has taken over {', '.join(running) or app.name}")
-            time.sleep(0.3)
+                return ""
+            return ", ".join(running) or app.name
+
+        if groups := wait_while(remaining, DRAIN_S):
+            raise AppError(f"no other node has taken over {groups}")
 
     def switch_to(self, wanted: Mapping[str, StoredRelease]) -> None:
         """Revert the other releases, and install the missing ones. The node must be drained."""
@@ -117,12 +118,14 @@ class SoftwareSwitch:
     def verify(self) -> None:
         """Require complete software and files, and the version of the nodes that are up to date."""
         name = self._app.name
-        if subprocess.call(["systemctl", "restart", UNIT]):
-            raise AppError(f"{UNIT} has failed")
+        systemctl.run("restart", UNIT)
         status = agent.status(RUN_DIR, peers=True)
         inputs = StatusInputs.from_agent(status)
-        if (own := status.apps[name]).problems[own.has_failed :]:
-            raise AppError(own.problems[own.has_failed])
+        own = status.apps[name]
+        # After a failed attempt, the first problem is that failure, which this attempt replaces.
+        problems = own.problems[1:] if own.has_failed else own.problems
+        if problems:
+            raise AppError(problems[0].cause, problems[0].remedy)
         versions = {
             report.version
             for peer in inputs.agents.values()
@@ -145,20 +148,20 @@ class SoftwareSwitch:
 def main(name: str) -> None:
     """Bring this node up to date, and record the result. Exit with status 1 on failure."""
     _, app, _ = read_application(name)
-    state = (switch := SoftwareSwitch(app)).state
+    switch = SoftwareSwitch(app)
+    state = switch.state
     try:
         switch.drain()
         switch.switch_to(app.stored_releases)
         switch.verify()
         state.is_ready = True
-        state.error = ""
-    except (AppError, OSError, AgentDown, AgentRefused) as error:
-        state.error = (
-            f"its software cannot be changed: {str(error).replace('; ', ': ')}; remove the cause, "
-            f"or install the right version by hand and delete {software_file(app)}"
-        )
+        state.failure = None
+    except (HamgrError, OSError) as error:
+        found = explained("its software cannot be changed", error)
+        by_hand = f"install the right version by hand and delete {software_file(app)}"
+        state.failure = Finding(found.cause, f"{found.remedy or 'remove the cause'}, or {by_hand}")
     state.save(app)
-    sys.exit(state.error or 0)
+    sys.exit(str(state.failure) if state.failure else 0)
 
 
 if __name__ == "__main__":

@@ -1,36 +1,40 @@
-"""The files' part of a restore, and the job of `hamgr app restore` on the primary's node.
+"""The files' part of a restore.
 
-Usage: python -m hamgr.app.node.staged_files NAME ACTION LABEL TARGET [accept-version] [enclosed]
-    [snapshot=ID]
-
-Each action can be repeated after an interruption. The functions raise AppError and OSError.
+Each task can be repeated after an interruption, and none uses the database. The functions raise
+HamgrError or OSError.
 """
 
 import os
 import pwd
 import shutil
-import sys
-import time
-from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+from hamgr.app import tasks
 from hamgr.app.node import shipped
-from hamgr.app.node.database import LocalServer, await_pooler, read_application, show
+from hamgr.app.node.applied import RUN_DIR, await_mount
 from hamgr.app.node.mirror import as_user
-from hamgr.app.node.repository import RESTORE_PREFIX, AppRepository, RestorePoint
+from hamgr.app.node.orders import TaskContext
+from hamgr.app.node.progress import ProgressSink, show
+from hamgr.app.node.repository import (
+    OPERATION_PREFIX,
+    RESTORE_PREFIX,
+    RETURNED,
+    AppRepository,
+    RestorePoint,
+)
 from hamgr.app.secrets import AppError
 from hamgr.client import agent, jobs
-from hamgr.client.agent import AgentDown, AgentRefused
-from hamgr.config.apps.application import DATABASE_PASSWORD, FILES_JOB, Application
+from hamgr.client.agent import AgentError
+from hamgr.config.apps.application import FILES_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.files import directory_of, sync_directory, sync_tree, write_file
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
 
-RUN_DIR = Path("/run/hamgr")
-MOUNT_WAIT_S = 180
+_NOTE_CHARS_MAX = 300
 
 
 def choose_point(
@@ -43,7 +47,7 @@ def choose_point(
         _require_version(app, repository.version(target))
     if target is not None and not point.is_enclosed:
         # Take a backup first: the files that were uploaded just before the target are in none yet.
-        with suppress(AgentDown, AgentRefused):
+        with suppress(AgentError):
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
             point = repository.point(target)
@@ -55,8 +59,9 @@ def _require_version(app: Application, saved: str) -> None:
     present = report.version if report else ""
     if saved and saved != present:
         raise AppError(
-            f"the data is from version {saved}; install that, or add --accept-version to use it "
-            f"with {present or 'an unknown version'}"
+            f"the data is from version {saved}",
+            "install that, or add --accept-version to use it with "
+            f"{present or 'an unknown version'}",
         )
 
 
@@ -67,16 +72,22 @@ def caveat(point: RestorePoint) -> str:
     return point.warning
 
 
-def restore_files(repository: AppRepository, point: RestorePoint, directory: Path) -> None:
+def restore_files(
+    repository: AppRepository,
+    point: RestorePoint,
+    directory: Path,
+    progress: ProgressSink | None = None,
+) -> None:
     """Restore into a new directory, if that leaves the reserve free."""
     _, size = repository.size(point)
     missing = size + copy_reserve(directory.parent) - shutil.disk_usage(directory.parent).free
     if missing > 0:
         raise AppError(
-            f"the files do not fit into {directory.parent}; free {format_size(missing)}, for "
-            "example by deleting the replaced data that `hamgr doctor` lists"
+            f"the files do not fit into {directory.parent}",
+            f"free {format_size(missing)}, for example by deleting the replaced data that `hamgr "
+            "doctor` lists",
         )
-    repository.restore(point, directory)
+    repository.restore(point, directory, progress, size)
     app = repository.app
     assert app is not None
     # Put the shipped files into each directory that has no backups: it starts empty, and may need
@@ -98,18 +109,20 @@ class StagedFiles:
         self._user = pwd.getpwnam(app.user)
         self._root = Path(app.files)
         self._directory = self._root / f"{RESTORE_PREFIX}{label}"
-        self._new, self._old, self._note = (self._directory / n for n in ("new", "old", "note"))
+        self._new = self._directory / "new"
+        self._old = self._directory / "old"
+        self._note = self._directory / "note"
 
-    def stage(self, config: Config, target: float | None, options: Collection[str]) -> None:
+    def stage(self, config: Config, files: tasks.FileSelection, progress: ProgressSink) -> None:
         """Restore the files beside the present ones, unless that has been done."""
         app = self._app
         if app.profile.directory and self._note.exists():
             return
         if not app.backup and app.profile.directory:
-            raise AppError("hamgr has no backups of the files; add --database-only to keep them")
+            raise AppError("hamgr has no backups of the files", "add --database-only to keep them")
         if not app.backup:
             return
-        if app.profile.directory and self._is_unchanged(config, options):
+        if app.profile.directory and self._is_unchanged(config, files.snapshot):
             self.discard()
             with as_user(self._user):
                 self._directory.mkdir(0o700, exist_ok=True)
@@ -117,12 +130,13 @@ class StagedFiles:
                 self._new.mkdir()
                 write_file(self._note, b"")
             return
-        accepts_version = "accept-version" in options
-        repository, point = choose_point(config, app, target, accepts_version=accepts_version)
-        if "enclosed" in options and not point.is_enclosed:
+        repository, point = choose_point(
+            config, app, files.target, accepts_version=files.accepts_version
+        )
+        if files.needs_later_backup and not point.is_enclosed:
             raise AppError(
-                "an unfinished command may have replaced only the database; repeat that, or give "
-                f"a time before {format_time(int(point.saved_at))}"
+                "an unfinished command may have replaced only a part of the data",
+                f"repeat that, or give a time before {format_time(int(point.saved_at))}",
             )
         if not app.profile.directory:
             return
@@ -130,7 +144,7 @@ class StagedFiles:
         with as_user(self._user):
             self._directory.mkdir(0o700, exist_ok=True)
         show("restoring the files")
-        restore_files(repository, point, self._new)
+        restore_files(repository, point, self._new, progress)
         with as_user(self._user):
             # Replace the directories without backups, such as the sessions, with empty ones: an old
             # session could identify a different user in the restored database.
@@ -139,34 +153,62 @@ class StagedFiles:
             sync_tree(self._new)
             write_file(self._note, caveat(point).encode())
 
-    def _is_unchanged(self, config: Config, options: Collection[str]) -> bool:
-        """Writing all files again can take hours, and would end the users' sessions."""
-        values = dict(each.partition("=")[::2] for each in options)
-        if snapshot := values.get("snapshot"):
+    def _is_unchanged(self, config: Config, snapshot: str) -> bool:
+        """Return whether the present files equal a snapshot, so that they can be kept.
+
+        Writing all files again can take hours, and would end the users' sessions.
+        """
+        if snapshot:
             with suppress(OSError):
                 return AppRepository.open(config, self._app).is_unchanged(snapshot, self._root)
         return False
 
-    def replace(self) -> str:
+    def replace(self, operation_id: str) -> str:
         """Put the staged directories into place. Return what the operator must know."""
         if not self._app.profile.directory:
             return ""
         with as_user(self._user):
+            (self._directory / f"{OPERATION_PREFIX}{operation_id}").touch()
             self._old.mkdir(exist_ok=True)
             for name in self._app.profile.directory:
                 new = self._new / name
                 present = self._root / name
                 old = self._old / name
                 if os.path.lexists(new):
-                    if os.path.lexists(present) and not os.path.lexists(old):
+                    if not os.path.lexists(old):
+                        # `put_back` recognizes a replaced directory by its entry in `old`, so a
+                        # missing directory needs one too.
+                        with suppress(FileExistsError):
+                            present.mkdir()
                         present.rename(old)
                     new.rename(present)
             for directory in (self._old, self._new, self._root):
                 sync_directory(directory)
-            # Join the note into one line: a second line would be read as a value of the job.
-            note = " ".join(self._note.read_text(errors="replace").split())
+            # The application can have changed the note, which goes into this node's status.
+            with self._note.open(errors="replace") as file:
+                note = " ".join(file.read(_NOTE_CHARS_MAX).split())
             notes = (note, f"the replaced files are in {self._old}")
         return "; ".join(filter(None, notes))
+
+    def put_back(self) -> None:
+        """Undo all or a part of `replace`. The restored directories are then staged again."""
+        with as_user(self._user):
+            if not self._old.exists():
+                return
+            self._new.mkdir(exist_ok=True)
+            for name in self._app.profile.directory:
+                new = self._new / name
+                present = self._root / name
+                old = self._old / name
+                if os.path.lexists(old):
+                    if os.path.lexists(present) and not os.path.lexists(new):
+                        present.rename(new)
+                    old.rename(present)
+            for directory in (self._old, self._new, self._root):
+                sync_directory(directory)
+            # The backup job takes `old` for a finished restore, which excuses a loss of files.
+            self._old.rename(self._directory / RETURNED)
+            sync_directory(self._directory)
 
     def discard(self) -> None:
         """Remove what any restore has staged, and keep what it has replaced."""
@@ -180,37 +222,23 @@ class StagedFiles:
                 directory.rmdir()
 
 
-def _await_mount(app: Application) -> None:
-    """A node that has just become the primary may not have mounted the files yet."""
-    deadline = time.monotonic() + MOUNT_WAIT_S
-    while app.profile.directory and not os.path.ismount(app.files):
-        if time.monotonic() > deadline:
-            raise AppError(f"{app.files} is not mounted; see `hamgr status`")
-        time.sleep(1)
-
-
-def main(name: str, action: str, label: str, target: str, *options: str) -> None:
-    """Run `compare`, `stage`, `replace`, `log-in` or `discard`. Exit with status 1 on failure."""
-    try:
-        config, app, secrets = read_application(name)
-        _await_mount(app)
-        files = StagedFiles(app, label)
-        at = None if target == "latest" else float(target)
-        if action == "compare" and app.backup and "accept-version" not in options:
-            _require_version(app, AppRepository.open(config, app).version(at))
-        if action == "discard":
-            files.discard()
-        if action in ("stage", "replace"):
-            files.stage(config, at, options)
-        if action in ("replace", "log-in"):
-            notes = files.replace() if action == "replace" else ""
-            password = secrets.value(DATABASE_PASSWORD)
-            LocalServer(app, config.group[app.group("db")].service[0].settings).set_owner(password)
-            await_pooler(app, password)
-            show(f"hamgr-value notes={notes}")
-    except (AppError, OSError, AgentDown, AgentRefused) as error:
-        sys.exit(str(error))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+def execute(request: tasks.NodeTask[Any], context: TaskContext) -> str | None:
+    """Do the work of one of a restore's requests, and return its result."""
+    app = context.app
+    if isinstance(request, tasks.CompareVersion):
+        if app.backup:
+            _require_version(app, AppRepository.open(context.config, app).version(request.target))
+        return None
+    await_mount(app)
+    match request:
+        case tasks.StageFiles(files=files):
+            StagedFiles(app, files.label).stage(context.config, files, context.progress)
+        case tasks.ReplaceFiles(files=files):
+            staged = StagedFiles(app, files.label)
+            staged.stage(context.config, files, context.progress)
+            return staged.replace(context.operation_id)
+        case tasks.ReturnFiles(files=files):
+            StagedFiles(app, files.label).put_back()
+        case tasks.DiscardStagedFiles():
+            StagedFiles(app, label="").discard()
+    return None

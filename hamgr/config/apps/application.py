@@ -56,20 +56,17 @@ COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
 TASK_JOB = "task"
 """The job of the group "db" in which the primary's node works for an operation."""
-RESTORE_JOB = "restore"
-UPGRADE_JOB = "upgrade"
 
-# The names of the generated services, and of the job that initializes the data.
+# The names of the generated services.
 DATABASE = "db"
 POOLER = "pooler"
 FILES = "files"
-SETUP = "setup"
 
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
-URGENT = "urgent"
-"""With this argument, that job saves only the directories, at normal priority: users wait."""
+ALLOW_EMPTY = "allow-empty"
+"""With this argument, that job saves a directory that has become empty, as after a restore."""
 DATABASE_PASSWORD = "database.password"
 ADMIN_PASSWORD = "admin.password"
 
@@ -90,6 +87,11 @@ _ASSUMED_CORES = 2
 """Applies until an installation has measured the nodes."""
 APACHE_SPARE_WORKERS = 4
 """Apache's processes beyond its concurrency. They answer the checks while the others are busy."""
+
+
+def task_report_file(app: str) -> Path:
+    """Return the file in memory with the `TaskReport` of an application's last task here."""
+    return Path(f"/run/hamgr-task-{app}.json")
 
 
 @lru_cache(maxsize=16)

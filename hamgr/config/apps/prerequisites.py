@@ -14,6 +14,7 @@ from hamgr import programs, systemctl
 from hamgr.config.apps.application import SHIPPED_SUFFIX, Application
 from hamgr.config.apps.table import INITIALIZING, POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
+from hamgr.model.errors import Finding
 
 TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
@@ -109,35 +110,38 @@ def used_database(app: Application) -> Iterator[str]:
         )
 
 
-def missing_software(app: Application) -> Iterator[str]:
+def missing_software(app: Application) -> Iterator[Finding]:
     """Yield what is not installed, with the command that installs it."""
     missing = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
     if shutil.which("dpkg-query", path=PATH):
         wanted = map(app.render, app.profile.packages)
         missing += (name for name in wanted if not package_version(name))
     if names := " ".join(dict.fromkeys(missing)):
-        yield f"packages are missing; run `apt-get install {names}`"
+        yield Finding("packages are missing", f"run `apt-get install {names}`")
     elif _serves_php(app) and not _is_installed("/etc/apache2/mods-enabled/php*.load"):
-        yield "Apache's PHP module is disabled; run `a2dismod mpm_event && a2enmod 'php*'`"
+        yield Finding(
+            "Apache's PHP module is disabled", "run `a2dismod mpm_event && a2enmod 'php*'`"
+        )
     for path, command in app.profile.requires.items():
         if not os.path.exists(app.render(path)):
-            yield f"{app.render(path)} is missing; run `{app.render(command)}`"
+            yield Finding(f"{app.render(path)} is missing", f"run `{app.render(command)}`")
     for image in app.images:
         # With only the agent's capabilities, Podman would not see root's images.
         exists = systemctl.in_unit(("podman", "image", "exists", image), "--wait", "--pipe")
         if _query(*exists).status == 1:
-            yield f"the image {image} is missing; run `podman pull {image}`"
+            yield Finding(f"the image {image} is missing", f"run `podman pull {image}`")
     for unit in (each.unit for each in app.processes.values() if each.unit):
         if systemctl.attempt("cat", unit, limit_s=TIMEOUT_S).status == 1:
-            yield f"{unit} is missing or masked; install the package that has it"
+            yield Finding(f"{unit} is missing or masked", "install the package that has it")
     try:
         if pwd.getpwnam(app.profile.user or "root").pw_gid in _SHARED_GROUPS:
-            yield (
-                f"user {app.user} shares its group with others, who could read its passwords; run "
-                f"`groupadd --system --force {app.user} && usermod --gid {app.user} {app.user}`"
+            yield Finding(
+                f"user {app.user} shares its group with others, who could read its passwords",
+                f"run `groupadd --system --force {app.user} && usermod --gid {app.user} "
+                f"{app.user}`",
             )
     except KeyError:
-        yield f"user {app.user} does not exist; install the package that creates it"
+        yield Finding(f"user {app.user} does not exist", "install the package that creates it")
 
 
 def packages(app: Application) -> list[str]:

@@ -10,6 +10,7 @@ from msgspec import DecodeError, Struct, json
 from hamgr.config.apps.application import RUN_ROOT, Application
 from hamgr.config.apps.table import StoredRelease
 from hamgr.files import make_directory, write_file
+from hamgr.model.errors import Finding
 
 _ABSOLUTE_PATH = re.compile(r"""(?<![\w.:/)}*-])/(?!dev/)[^\s;&|()<>'"`]*""")
 
@@ -23,7 +24,7 @@ class NodeSoftware(Struct, kw_only=True):
     """A command of the last one has begun, and has not succeeded."""
     is_ready: bool = True
     """The software has been verified, and nothing is about to change it."""
-    error: str = ""
+    failure: Finding | None = None
 
     def save(self, app: Application) -> None:
         """Store the record, and its copy in memory for the agent. Raises OSError."""

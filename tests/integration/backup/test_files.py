@@ -5,18 +5,22 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, redirect_stdout
+from io import StringIO
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec import structs
 
 from hamgr.adapters.restic import Restic
-from hamgr.app.node import backup, repository
-from hamgr.app.node.backup import ALLOW_EMPTY, CREATE
+from hamgr.app.node import backup, progress, repository
+from hamgr.app.node.backup import CREATE
+from hamgr.app.node.staged_files import StagedFiles
 from hamgr.app.secrets import AppError
-from hamgr.config.apps.application import URGENT
+from hamgr.config.apps.application import ALLOW_EMPTY
 from hamgr.model.database.backups import RECOVERABLE_UNTIL
+from hamgr.model.operation import StepProgress
 from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
 
@@ -205,7 +209,8 @@ def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) 
 def test_each_change_since_a_snapshot_is_noticed(own: SavedApplication) -> None:
     fill = "mkdir d; echo one >d/a; touch empty; ln -s d link"
     subprocess.run(["sh", "-ec", fill], cwd=own.uploads, check=True)
-    snapshot = own.back_up(CREATE, URGENT)[0].removeprefix("hamgr-value snapshot=")
+    own.back_up(CREATE)
+    snapshot = own.job().save_directories()
     source, changes = own.repository(), ("echo two >d/a", "rm d/a", "touch b", "chmod 600 d/a")
     for number, change in enumerate(("true", *changes, "ln -sfn b link")):
         (files := own.mount / str(number)).mkdir()
@@ -247,7 +252,9 @@ def test_deleted_files_suspend_the_expiry_until_they_are_accepted(own: SavedAppl
     assert reports_shrinkage(own.back_up())
     shutil.rmtree(repository.CACHE)  # The job moves to another node.
     with clock_ahead(1):
-        assert reports_shrinkage(own.back_up(URGENT))
+        with redirect_stdout(StringIO()) as output:
+            own.job().save_directories()
+        assert reports_shrinkage(output.getvalue().splitlines())
     with clock_ahead(2):
         assert reports_shrinkage(own.back_up(ALLOW_EMPTY))
         assert complete in own.repository().snapshots
@@ -322,3 +329,39 @@ def test_wrong_clock_keeps_the_history_and_the_latest_files(
     assert source.point(time.time()).base == source.point(None).base
     assert restored(own, None) == {"file": "third"}
     assert restored(own, at) == {"file": "first"}
+
+
+def test_returned_restore_is_in_no_backup_and_excuses_no_loss(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upload_many(own)
+    own.back_up(CREATE)
+    before = own.repository().snapshots
+    staged = own.mount / f"{repository.RESTORE_PREFIX}1"
+    (staged / "new/uploads/restored").mkdir(parents=True)
+    (staged / "note").touch()
+    monkeypatch.setattr("hamgr.app.node.staged_files.as_user", nullcontext)
+    monkeypatch.setattr(backup, "running_operation", lambda _: Mock(id="7"))
+    StagedFiles(own.app, "1").replace("7")
+    own.back_up()
+    assert own.repository().snapshots == before
+    StagedFiles(own.app, "1").put_back()
+    shutil.rmtree(staged / "new")
+    shutil.rmtree(own.uploads)
+    own.uploads.mkdir()
+    write(own, last="text")
+    assert reports_shrinkage(own.back_up())
+
+
+def test_backup_and_restore_work_while_they_are_measured(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(progress, "INTERVAL_S", 0.01)
+    own.back_up(CREATE)
+    write(own, file="text")
+    seen = list[StepProgress | None]()
+    snapshot = backup.AppBackupRun(own.app, own.secrets, seen.append).save_directories()
+    source = own.repository()
+    source.restore(source.point(None), own.mount / "copy", seen.append, 4)
+    assert source.is_unchanged(snapshot, own.mount / "copy")
+    assert any(seen) and seen[-1] is None

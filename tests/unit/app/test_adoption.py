@@ -1,7 +1,6 @@
 """The revisions through which `hamgr app adopt` goes."""
 
 from pathlib import Path
-from subprocess import CompletedProcess
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ from hamgr.config.diff import moved_services, unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.model.spec import FORBIDDEN
+from hamgr.programs import Result
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -97,15 +97,15 @@ def test_superuser_never_runs_a_query_of_the_profile(
     profile, adoption = COMPLETE.replace("service.queue", sample), replace(SINGLE, product=product)
     config, is_confined = valid(adopted(stored_text(), adoption, TESTING, profile)), []
 
-    def run(argv: list[str], **given: Any) -> CompletedProcess[str]:
+    def run(argv: list[str], **given: Any) -> Result:
         before, found, _ = given["input"].partition("FROM uploads")
         if found:
             has_login = {"--username=app_crm", "--user=hamgr_query"} & {*argv}
             is_confined.append(bool(has_login) or "SECURITY DEFINER" in before)
         assert "secret" not in " ".join(argv)
-        return CompletedProcess(argv, 0, "ft"[is_replica] * ("in_recovery" in before))
+        return Result(argv[0], 0, "ft"[is_replica] * ("in_recovery" in before))
 
-    monkeypatch.setattr("subprocess.run", run)
+    monkeypatch.setattr("hamgr.programs.run", run)
     app = config.application("crm")
     verify_directories(app, database_server(app), "secret")
     assert is_confined == [True]

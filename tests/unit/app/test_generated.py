@@ -19,6 +19,7 @@ from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import missing_software
 from hamgr.config.load import parse
+from hamgr.model.errors import Finding
 from hamgr.programs import Result
 from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
 
@@ -143,9 +144,7 @@ def test_new_image_changes_the_version_file(monkeypatch: pytest.MonkeyPatch) -> 
     profile = 'image = "notes:1"\nservice.queue.image = "queue:1"\n' + COMPLETE
     config = valid(stored_text(profile=profile))
     ids = {"notes:1": "a", "queue:1": "b"}
-    monkeypatch.setattr(
-        node, "output", lambda *argv: subprocess.CompletedProcess(argv, 0, ids[argv[-1]])
-    )
+    monkeypatch.setattr(node, "_attempt", lambda *argv: Result(argv[0], 0, ids[argv[-1]]))
 
     def versions() -> list[str]:
         files = node.image_files(config.applications["crm"])
@@ -165,7 +164,7 @@ def test_no_container_can_replace_the_source_of_a_mount(key: str) -> None:
     assert {*sources} == {"/srv/nfs/uploads" if key == "image" else "/srv/nfs"}
 
 
-def converge(root: Path, **texts: str) -> list[str]:
+def converge(root: Path, **texts: str) -> list[Finding]:
     own = NodeFiles("crm", root)
     wanted = {f"/etc/{name}": GeneratedFile(text, 0o640) for name, text in texts.items()}
     problems = list(own.write(wanted, os.getegid()))
@@ -245,7 +244,7 @@ def test_user_whose_group_others_have_is_refused() -> None:
         [
             each
             for each in missing_software(application(f'user = "{user}"\n{MINIMAL}'))
-            if user in each
+            if user in each.cause
         ]
         for user in ("daemon", "nobody")
     ]

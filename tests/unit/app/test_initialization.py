@@ -10,7 +10,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hamgr.app.node import database
+from hamgr.app.databases.postgresql import LocalPostgresql
+from hamgr.app.node import database_client, initialization
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import INITIALIZING
 from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
@@ -23,7 +24,7 @@ PROFILE = MINIMAL + '[commands]\ninitialize = ["/bin/fill"]\n'
 def test_interrupted_attempt_with_another_name_costs_no_data(monkeypatch):
     objects, created = set(), []
 
-    def sql(self, script, database="postgres"):
+    def sql(self, database, script):
         for verb, kind, name in re.findall(r'(CREATE|DROP) (ROLE|DATABASE) "?(\w+)', script):
             (objects.add if verb == "CREATE" else objects.discard)((kind, name))
             created.extend([name] * ((verb, kind) == ("CREATE", "DATABASE")))
@@ -35,14 +36,14 @@ def test_interrupted_attempt_with_another_name_costs_no_data(monkeypatch):
             if is_interrupted:
                 raise AppError("interrupted")
 
-        monkeypatch.setattr(database, "run_step", run_step)
+        monkeypatch.setattr(initialization, "run_step", run_step)
         text = stored_text(f'{TABLE}database.name = "{name}"\n', PROFILE, INITIALIZING)
         app = valid(text).applications["crm"]
         with suppress(AppError):
-            database.initialize(app, database.LocalServer(app, None), {"database.password": "x"})
+            initialization.initialize(app, LocalPostgresql(app, None), {"database.password": "x"})
 
-    monkeypatch.setattr(database.LocalServer, "sql", sql)
-    monkeypatch.setattr(database, "await_pooler", MagicMock())
+    monkeypatch.setattr(LocalPostgresql, "_sql_in", sql)
+    monkeypatch.setattr(initialization, "await_pooler", MagicMock())
     install("sales", is_interrupted=True)
     install("sales")
     install("mistake", is_interrupted=True)
@@ -59,6 +60,8 @@ def test_client_of_the_applications_port_has_nothing_of_root(monkeypatch):
         os.chmod(directory, 0o755)
         monkeypatch.setenv("PATH", directory, prepend=":")
         monkeypatch.setenv("SECRET", "of root")
-        shown = database.query_as_owner(MagicMock(user="nobody", database_name="crm"), "", "")
+        shown = database_client.query_as_owner(
+            MagicMock(user="nobody", database_name="crm"), "", ""
+        )
     user = pwd.getpwnam("nobody")
     assert shown == f"{user.pw_uid} {user.pw_gid}"

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from hamgr.app.node import database, shipped
+from hamgr.app.node import initialization, shipped
 from hamgr.app.node import staged_files as restore
 from hamgr.app.node.setup import NodeFiles
 from hamgr.config.apps.application import Application
@@ -62,9 +62,9 @@ def test_only_a_new_installation_gets_the_files_and_nothing_is_replaced(
     node = NodeFiles("crm", tmp_path)
     node.keep_shipped(["/data"])
     assert not [*node.link({"/data": f"{app.files}/data"})]
-    monkeypatch.setattr(database, "await_pooler", Mock())
-    monkeypatch.setattr(database, "run_step", Mock())
-    database.initialize(app, Mock(has_role=lambda _: is_new), {"database.password": "x"})
+    monkeypatch.setattr(initialization, "await_pooler", Mock())
+    monkeypatch.setattr(initialization, "run_step", Mock())
+    initialization.initialize(app, Mock(has_role=lambda _: is_new), {"database.password": "x"})
     assert read(tmp_path / "data") == (FILES | present if is_new else present)
     assert read(Path(app.shipped_paths["data"])) == FILES
 
@@ -99,7 +99,9 @@ def test_restore_or_copy_starts_a_directory_without_backups_with_the_files(
     monkeypatch.setattr(Application, "saved_directories", [])
     monkeypatch.setattr(restore, "copy_reserve", lambda _: 0)
     write(Path(app.shipped_paths["data"]), FILES)
-    repository = Mock(app=app, size=lambda _: (0, 0), restore=lambda _, target: target.mkdir())
+    repository = Mock(
+        app=app, size=lambda _: (0, 0), restore=lambda _, target, *rest: target.mkdir()
+    )
     restore.restore_files(repository, Mock(), tmp_path / "copy")
     assert read(tmp_path / "copy/data") == FILES
 

@@ -55,7 +55,7 @@ def test_commands_lead_to_the_wanted_releases(tmp_path, monkeypatch, steps, expe
     def run(command):
         ran.append(command)
         if "fails" in step and command.endswith("10"):
-            raise AppError
+            raise AppError("failed")
 
     monkeypatch.setattr(software, "run_as_root", run)
     for step in steps:

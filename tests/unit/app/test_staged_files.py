@@ -26,11 +26,11 @@ def test_replacement_can_be_repeated(tmp_path, monkeypatch, renames):
     with monkeypatch.context() as patch:
         patch.setattr(Path, "rename", lambda *paths: (next(count), rename(*paths)))
         try:
-            StagedFiles(app, "1").replace()
+            StagedFiles(app, "1").replace("7")
         except StopIteration:
             for name in names:  # `hamgr app run` creates the missing directories.
                 (tmp_path / name).mkdir(exist_ok=True)
-    StagedFiles(app, "1").replace()
+    StagedFiles(app, "1").replace("7")
     StagedFiles(app, "2").discard()
     for name in names:
         assert os.listdir(tmp_path / name) == ["restored"]
@@ -68,4 +68,36 @@ def test_note_that_the_application_has_changed_stays_on_one_line(tmp_path):
     app = SimpleNamespace(user=user, files=str(tmp_path), profile=SimpleNamespace(directory=["a"]))
     (tmp_path / ".hamgr-restore-1/new").mkdir(parents=True)
     (tmp_path / ".hamgr-restore-1/note").write_bytes(b"\xff\nhamgr-value forged=1\n")
-    assert len(StagedFiles(app, "1").replace().splitlines()) == 1
+    assert len(StagedFiles(app, "1").replace("7").splitlines()) == 1
+
+
+@pytest.mark.parametrize("replacing", range(5))
+@pytest.mark.parametrize("returning", range(6))
+@pytest.mark.parametrize("wanted", ["present", "restored"])
+def test_interrupted_return_can_be_finished_or_reversed(
+    tmp_path, monkeypatch, replacing, returning, wanted
+):
+    names, user = ("uploads", "missing"), pwd.getpwuid(os.geteuid()).pw_name
+    app = SimpleNamespace(user=user, files=str(tmp_path), profile=SimpleNamespace(directory=names))
+    staged, rename, files = tmp_path / ".hamgr-restore-1", Path.rename, StagedFiles(app, "1")
+    files.put_back()
+    (tmp_path / "uploads/present").mkdir(parents=True)
+    for name in names:
+        (staged / "new" / name / "restored").mkdir(parents=True)
+    (staged / "note").touch()
+
+    def interrupt(action, renames):
+        count = iter(range(renames))
+        with monkeypatch.context() as patch, suppress(StopIteration):
+            patch.setattr(Path, "rename", lambda *paths: (next(count), rename(*paths)))
+            action()
+
+    interrupt(lambda: files.replace("7"), replacing)
+    interrupt(files.put_back, returning)
+    (tmp_path / "uploads").mkdir(exist_ok=True)
+    for _ in range(2):
+        files.put_back() if wanted == "present" else files.replace("7")
+    files.discard()
+    assert os.listdir(tmp_path / "uploads") == [wanted]
+    for path in (tmp_path / "missing/restored", staged / "old", staged / "old/uploads/present"):
+        assert path.exists() == (wanted == "restored")

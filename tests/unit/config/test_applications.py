@@ -62,7 +62,10 @@ def test_every_part_names_a_generated_group_or_service(database: str, files: str
     assert server.driver == database and not config.group["crm-db"].vips
     assert {*app.ports.values(), app.database_port} <= {*server.private_ports}
     assert len({*app.internal_ports}) == len(app.internal_ports)
-    assert [(job.group, job.name) for job in job_configs(config)] == [("crm-jobs", "mail")]
+    assert [(job.group, job.name) for job in job_configs(config)] == [
+        ("crm-db", "task"),
+        ("crm-jobs", "mail"),
+    ]
 
 
 @pytest.mark.parametrize(("name", "rule"), [("attachments", "up to 9"), ("files", "in use")])
@@ -91,7 +94,7 @@ def test_users_cannot_connect_before_the_data_is_initialized() -> None:
     override = '[[group.crm-proxy.service]]\nname = "web"\naccess_log = true\n'
     config = valid(stored_text(TABLE + NFS + override, COMPLETE, INITIALIZING))
     assert {*config.group} == {"crm-db", "crm-data", "crm-services"}
-    assert [(job.group, job.name) for job in job_configs(config)] == [("crm-db", "setup")]
+    assert [(job.group, job.name) for job in job_configs(config)] == [("crm-db", "task")]
 
 
 def test_table_that_was_never_installed_starts_nothing_but_is_checked() -> None:

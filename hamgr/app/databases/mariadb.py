@@ -1,0 +1,150 @@
+"""An application's MariaDB server. `LocalServer` describes the methods."""
+
+import os
+from pathlib import Path
+from typing import Self
+
+from msgspec.structs import replace
+
+from hamgr.app.databases.server import LocalServer, repeat_until_accepted
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import StoredAdoption, StoredApp
+from hamgr.databases.mariadb.settings import MariadbSettings
+
+_READER = "hamgr_query"
+_DATABASES = (
+    "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN "
+    "('mysql', 'sys', 'information_schema', 'performance_schema', 'hamgr');"
+)
+_LOGINS = (
+    "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
+    "('', 'root', 'mysql', '{new}') "
+    "AND IF('{given}' = '', '{database}' LIKE db, user = '{given}');"
+)
+
+
+class LocalMariadb(LocalServer):
+    """Uses the client `mariadb`, which the server admits as a superuser by its system user."""
+
+    system_user = "mysql"
+    conflicting_unit = prerequisites.MARIADB_UNIT
+
+    @staticmethod
+    def newest_version() -> int:
+        return 0
+
+    @staticmethod
+    def client_command(app: Application) -> list[str]:
+        return [
+            "mariadb",
+            "--no-defaults",
+            "-sNr",
+            f"--user={app.database_user}",
+            app.database_name,
+        ]
+
+    @staticmethod
+    def client_environment(app: Application, password: str) -> dict[str, str]:
+        port = str(app.variables()["database.port"])
+        return {"MYSQL_HOST": "127.0.0.1", "MYSQL_TCP_PORT": port, "MYSQL_PWD": password}
+
+    @staticmethod
+    def with_packaged_server(app: Application) -> StoredApp:
+        adoption = replace(app.adoption, product=app.product, port=MariadbSettings().port)
+        return replace(app.state, adoption=adoption)
+
+    @classmethod
+    def packaged(cls, app: Application) -> Self:
+        return cls(app, MariadbSettings())
+
+    def of_copy(self, directory: Path, port: int) -> Self:
+        settings = replace(self.settings, port=port, socket=f"{directory}/mysqld.sock")
+        return type(self)(self._app, settings)
+
+    def required_directories(self) -> list[str]:
+        directories = [self.settings.data_directory]
+        # A backup is written to this directory before it is uploaded.
+        if place := self._app.database_backup.get("drill_directory"):
+            directories.append(str(place))
+        return directories
+
+    def sql(self, script: str) -> str:
+        return self._run(script, f"--user={self.settings.user}")
+
+    def query(self, statement: str, password: str) -> str:
+        account = f"{_READER}@localhost"
+        password = os.urandom(16).hex()
+        try:
+            self.sql(
+                f"CREATE OR REPLACE USER {account} IDENTIFIED BY '{password}'; "
+                f"GRANT SELECT, EXECUTE ON {self._tables} TO {account};"
+            )
+            return self._run(
+                statement, f"--user={_READER}", self._name, environment={"MYSQL_PWD": password}
+            )
+        finally:
+            self.sql(f"DROP USER IF EXISTS {account};")
+
+    def with_tuning(self, adoption: StoredAdoption) -> StoredAdoption:
+        connections = self.sql("SELECT @@max_connections;")
+        cache = self.sql("SELECT @@innodb_buffer_pool_size;")
+        return replace(adoption, max_connections=int(connections), cache_mib=int(cache) >> 20)
+
+    def prepare_restart(self) -> None:
+        """Do nothing: MariaDB has no statement that writes a checkpoint."""
+
+    def has_role(self, name: str) -> bool:
+        return bool(self.sql(f"SELECT 1 FROM mysql.user WHERE user = '{name}';"))
+
+    def has_database(self) -> bool:
+        query = f"SELECT 1 FROM information_schema.schemata WHERE schema_name = '{self._name}';"
+        return bool(self.sql(query))
+
+    def set_owner(self, password: str) -> None:
+        user = self._app.database_user
+        quoted = password.replace("'", "''")
+        # Allow any host, because the nodes' addresses can change. The packet filter still admits
+        # only the nodes.
+        account = f"'{user}'@'%'"
+        login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
+        script = (
+            f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
+            f"GRANT ALL ON {self._tables} TO {account};"
+        )
+        # Retry, because Galera refuses these statements while a backup holds its lock.
+        repeat_until_accepted(lambda: self.sql(script))
+
+    def create_database(self) -> None:
+        needs = self._app.profile.database
+        name = self._name
+        collation = f" COLLATE '{needs.collation}'" if needs.collation else ""
+        encoding = needs.encoding or "utf8mb4"
+        self.sql(f"CREATE OR REPLACE DATABASE `{name}` CHARACTER SET {encoding}{collation};")
+
+    def database_names(self) -> list[str]:
+        return self.sql(_DATABASES).splitlines()
+
+    def logins(self, database: str, given: str, new: str) -> list[str]:
+        return self.sql(_LOGINS.format(given=given, database=database, new=new)).splitlines()
+
+    def inherit_login(self, old: str) -> None:
+        """Do nothing: tables have no owner, and `set_owner` has granted the whole database."""
+
+    def set_lock(self, login: str, *, is_locked: bool) -> None:
+        verb = "LOCK" if is_locked else "UNLOCK"
+        change = self.sql(
+            f"SELECT CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host), ' ACCOUNT {verb};') "
+            f"FROM mysql.user WHERE user = '{login}';"
+        )
+        end = f"KILL USER '{login}';"
+        self.sql(f"{change}\n{end if is_locked else ''}")
+
+    def _local_client(self) -> list[str]:
+        server = f"--socket={self.settings.socket}"
+        return ["mariadb", "--no-defaults", server, "--batch", "--skip-column-names"]
+
+    @property
+    def _tables(self) -> str:
+        """The application's database in MariaDB's GRANT, in which "_" is a wildcard."""
+        return "`" + self._name.replace("_", r"\_") + "`.*"

@@ -1,0 +1,180 @@
+"""An application's PostgreSQL server. `LocalServer` describes the methods."""
+
+from pathlib import Path
+from typing import Self
+
+from msgspec.structs import replace
+
+from hamgr.app.databases.server import SQL_S, LocalServer
+from hamgr.app.secrets import AppError
+from hamgr.config.apps import prerequisites
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import StoredAdoption, StoredApp
+from hamgr.databases.postgresql.settings import PostgresqlSettings
+
+_CHECKPOINT_S = 3600.0
+_SESSION = "SET log_statement = none; SET log_min_error_statement = panic; SET search_path = '';"
+"""Keeps passwords out of the log, and empties the search path: with a schema in it, the superuser
+could call a function that another role has created."""
+_AS_ROLE = """
+BEGIN READ WRITE;
+SET check_function_bodies = off;
+CREATE FUNCTION pg_temp.query() RETURNS SETOF text LANGUAGE sql SECURITY DEFINER AS $hamgr$
+    SELECT (SELECT string_agg(coalesce(value, ''), '|') FROM json_each_text(row_to_json(result)))
+    FROM ({statement}
+    ) AS result
+$hamgr$;
+ALTER FUNCTION pg_temp.query() OWNER TO "{role}";
+SET TRANSACTION READ ONLY;
+RESET search_path;
+SELECT * FROM pg_temp.query();
+ROLLBACK;
+"""
+"""Runs a query with the privileges of the application's role. SET ROLE would not do, because the
+application's code in a view could return to the superuser; in a SECURITY DEFINER function it
+cannot. The rollback discards what that code may have left to run later, such as a trigger."""
+_DATABASES = "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';"
+_LOGINS = (
+    "SELECT rolname FROM pg_roles WHERE rolcanlogin AND oid >= 16384 AND (rolname = "
+    "'{given}' OR '{given}' = '' AND oid = (SELECT datdba FROM pg_database "
+    "WHERE datname = '{database}'));"
+)
+_COPY_SETTINGS = """
+DO $$ DECLARE setting record; BEGIN
+    FOR setting IN SELECT option_name, option_value FROM pg_roles, pg_options_to_table(rolconfig)
+        WHERE rolname = '{old}'
+    LOOP
+        PERFORM pg_catalog.set_config(setting.option_name, setting.option_value, true);
+        EXECUTE pg_catalog.format('ALTER ROLE "{new}" SET %I FROM CURRENT', setting.option_name);
+    END LOOP;
+END $$;
+"""
+"""Gives the new role the old one's settings. These can include search_path and client_encoding,
+by which the old role could have the superuser run its code. All functions are therefore qualified,
+and no value passes through the client."""
+
+
+class LocalPostgresql(LocalServer):
+    """Uses psql, which the server admits as the superuser by its system user."""
+
+    system_user = "postgres"
+
+    @staticmethod
+    def newest_version() -> int:
+        return max(prerequisites.postgresql_versions(), default=0)
+
+    @staticmethod
+    def client_command(app: Application) -> list[str]:
+        return ["psql", "-XAt", "--set=ON_ERROR_STOP=1"]
+
+    @staticmethod
+    def client_environment(app: Application, password: str) -> dict[str, str]:
+        port = str(app.variables()["database.port"])
+        login = {
+            "PGUSER": app.database_user,
+            "PGPASSWORD": password,
+            "PGDATABASE": app.database_name,
+        }
+        return {"PGHOST": "127.0.0.1", "PGPORT": port, **login}
+
+    @staticmethod
+    def with_packaged_server(app: Application) -> StoredApp:
+        running = [each for each in prerequisites.postgresql_clusters() if each.status == "online"]
+        matches = [each for each in running if app.table.database.port in (None, int(each.port))]
+        if len(matches) != 1:
+            raise AppError(
+                f"{len(matches)} PostgreSQL servers run here",
+                "use the node with the old installation, and give --database or --set "
+                "database.port=PORT if necessary",
+            )
+        adoption = replace(
+            app.adoption, product=app.product, port=int(matches[0].port), cluster=matches[0].name
+        )
+        return replace(app.state, database_version=int(matches[0].version), adoption=adoption)
+
+    @classmethod
+    def packaged(cls, app: Application) -> Self:
+        return cls(app, PostgresqlSettings(port=app.database_port))
+
+    def of_copy(self, directory: Path, port: int) -> Self:
+        settings = replace(self.settings, port=port, socket_directory=str(directory))
+        return type(self)(self._app, settings)
+
+    def required_directories(self) -> list[str]:
+        return []
+
+    def sql(self, script: str) -> str:
+        return self._sql_in("postgres", script)
+
+    def query(self, statement: str, password: str) -> str:
+        app = self._app
+        statement = statement.rstrip("; \n")
+        if self.sql("SELECT pg_is_in_recovery();") == "f":
+            script = _AS_ROLE.format(statement=statement, role=app.adoption.login)
+            return self._sql_in(self._name, script)
+        if not password:
+            raise AppError("this node has a replica of the database", "use the node of the primary")
+        login = (f"--host={app.nodes[app.adoption.node][0]}", f"--username={app.database_user}")
+        return self._run(statement, *login, self._name, environment={"PGPASSWORD": password})
+
+    def with_tuning(self, adoption: StoredAdoption) -> StoredAdoption:
+        connections = self.sql("SHOW max_connections;")
+        cache = self.sql("SELECT pg_size_bytes(current_setting('shared_buffers'));")
+        return replace(adoption, max_connections=int(connections), cache_mib=int(cache) >> 20)
+
+    def prepare_restart(self) -> None:
+        self._sql_in("postgres", "CHECKPOINT;", _CHECKPOINT_S)
+
+    def has_role(self, name: str) -> bool:
+        return bool(self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{name}';"))
+
+    def has_database(self) -> bool:
+        query = f"SELECT 1 FROM pg_database WHERE datname = '{self._name}';"
+        return bool(self.sql(query))
+
+    def set_owner(self, password: str) -> None:
+        user = self._app.database_user
+        quoted = password.replace("'", "''")
+        verb = "ALTER" if self.has_role(user) else "CREATE"
+        # Ask for SCRAM explicitly, because an adopted server may default to MD5.
+        method = "SET password_encryption = 'scram-sha-256';"
+        self.sql(f"{method} {verb} ROLE \"{user}\" LOGIN PASSWORD '{quoted}';")
+
+    def create_database(self) -> None:
+        needs = self._app.profile.database
+        name = self._name
+        self.sql(
+            f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE);\n'
+            f'CREATE DATABASE "{name}" TEMPLATE template0 '
+            f"ENCODING '{needs.encoding or 'UTF8'}' LOCALE '{needs.collation or 'C.UTF-8'}';"
+        )
+        for extension in needs.extensions:
+            create = f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;'
+            self._sql_in(name, f"RESET search_path; {create}")
+        # Hand the database over only after creating the extensions: its owner could otherwise
+        # prepare objects that an extension's script runs as the superuser.
+        self.sql(f'ALTER DATABASE "{name}" OWNER TO "{self._app.database_user}";')
+
+    def database_names(self) -> list[str]:
+        return self.sql(_DATABASES).splitlines()
+
+    def logins(self, database: str, given: str, new: str) -> list[str]:
+        return self.sql(_LOGINS.format(given=given, database=database)).splitlines()
+
+    def inherit_login(self, old: str) -> None:
+        new = self._app.database_user
+        # The new role acts as the old one, which thus keeps owning all objects.
+        grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
+        self.sql(grant + _COPY_SETTINGS.format(old=old, new=new))
+
+    def set_lock(self, login: str, *, is_locked: bool) -> None:
+        change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'
+        end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{login}';"
+        self.sql(f"{change}\n{end if is_locked else ''}")
+
+    def _local_client(self) -> list[str]:
+        return ["psql", "-XAtqw", "--set=ON_ERROR_STOP=1", f"--port={self.settings.port}"]
+
+    def _sql_in(self, database: str, script: str, timeout_s: float = SQL_S) -> str:
+        host = f"--host={self.settings.socket_directory}"
+        return self._run(f"{_SESSION}\n{script}", host, database, timeout_s=timeout_s)

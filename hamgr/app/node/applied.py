@@ -1,0 +1,48 @@
+"""Finds an application's configuration and shared files on this node."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from hamgr.adapters.store import StoredConfiguration, load_configuration
+from hamgr.admin.provision import files
+from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.config.apps.application import NEXT_REVISION, Application
+from hamgr.config.load import parse
+from hamgr.config.schema import Config
+from hamgr.waiting import wait_while
+
+RUN_DIR = Path("/run/hamgr")
+STATE_DIR = Path(files.APPLIED).parent
+MOUNT_WAIT_S = 180
+
+
+def current_configuration(state_dir: Path) -> tuple[Config, bool]:
+    """Return the configuration to follow, and whether no other one is in use. Raises AppError."""
+    try:
+        saved = load_configuration(state_dir)
+        with suppress(FileNotFoundError):
+            saved = StoredConfiguration(0, NEXT_REVISION.read_text(), (saved.document,))
+        text = saved.document or Path(files.CONFIG).read_text()
+    except OSError as error:
+        raise AppError(f"cannot read the configuration: {error}") from None
+    if (config := parse(text, placeholders=True).config) is None:
+        raise AppError("the configuration is invalid", "run `hamgr config check`")
+    return config, bool(saved.revision) and not saved.former
+
+
+def read_application(name: str) -> tuple[Config, Application, AppSecrets]:
+    """Return what this node's applied configuration has about an application. Raises AppError."""
+    config, _ = current_configuration(STATE_DIR)
+    if (app := config.applications.get(name)) is None:
+        raise AppError(f"this node has no application {name}", "see `hamgr status`")
+    return config, app, unseal(app.state.secrets, secrets_key(config), name)
+
+
+def await_mount(app: Application) -> None:
+    """Wait for the shared files, which after a reboot can be mounted later than a job starts.
+
+    Raises AppError.
+    """
+    if app.profile.directory and wait_while(lambda: not os.path.ismount(app.files), MOUNT_WAIT_S):
+        raise AppError(f"{app.files} is not mounted", "see `hamgr status`")

@@ -1,0 +1,101 @@
+"""The tasks of an adoption, which run on the old server. They raise HamgrError or OSError.
+
+Once the stage RUNNING is stored, users can have written to the new installation. A further copy
+would delete their files, and the old installation would be a second writer, so all tasks refuse.
+"""
+
+import math
+import os
+import pwd
+import time
+from pathlib import Path
+from typing import Any
+
+from hamgr.admin.changes.configuration import ConfigClient
+from hamgr.admin.provision import files
+from hamgr.app import tasks
+from hamgr.app.node import old_installation as old
+from hamgr.app.node.applied import RUN_DIR, await_mount
+from hamgr.app.node.database_client import await_pooler
+from hamgr.app.node.mirror import Mirror
+from hamgr.app.node.orders import TaskContext
+from hamgr.app.node.progress import show
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.application import Application
+
+QUICK_PASS_S = 3.0
+"""A pass over the files that is this short is not repeated before the cutover."""
+
+
+def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
+    """Do the work of one of the adoption's requests."""
+    app = context.app
+    _require_adopting(app)
+    # A job's umask of 077 would close the copied directories to a web server with another user.
+    os.umask(0o022)
+    match request:
+        case tasks.ResumeOldInstallation():
+            old.resume(app, old.database_server(app))
+        case tasks.AddLogin():
+            old.add_login(app, old.database_server(app), context.password)
+            await_pooler(app, context.password)
+        case tasks.CopyOldFiles():
+            # After a reboot, the old units can have started before the database, and failed.
+            old.resume(app, old.database_server(app))
+            _copy(_mirrors(context), context)
+        case tasks.StopOldInstallation():
+            _stop(context)
+
+
+def _require_adopting(app: Application) -> None:
+    if os.environ["HAMGR_NODE"] != app.old_server:
+        raise AppError("the database's primary is not on the old server", "see `hamgr status`")
+    client = ConfigClient(RUN_DIR, Path(files.CONFIG))
+    applied = client.read_from_agent()
+    config = applied.parsed.config
+    if not (config and config.application(app.name).is_adopting):
+        raise AppError(f"the new installation of {app.name} may have had users already")
+    if old.stop_files(app):
+        # After a stop, a write of the stage RUNNING may be under way, or not be known here yet.
+        # Rewrite the record to settle that. If the other write has succeeded, this one fails.
+        # Otherwise, the other one can no longer succeed.
+        client.amend(applied.record, proposal=None)
+
+
+def _stop(context: TaskContext) -> None:
+    app = context.app
+    server = old.database_server(app)
+    old.resume(app, server)
+    mirrors = _mirrors(context)
+    old.verify_directories(app, server, context.password)
+    _copy(mirrors, context)
+    show("stopping the old installation")
+    old.stop(app, server)
+    for mirror in mirrors:
+        mirror.update(is_final=True, progress=context.progress)
+    old.verify_directories(app, server, context.password)
+
+
+def _mirrors(context: TaskContext) -> list[Mirror]:
+    app = context.app
+    await_mount(app)
+    owner = pwd.getpwnam(app.user)
+    token = context.secrets.value("copy")
+    return [
+        Mirror(Path(path), Path(app.files, name), owner, token)
+        for name, path in app.adoption.directories.items()
+    ]
+
+
+def _copy(mirrors: list[Mirror], context: TaskContext) -> None:
+    """Copy until the passes no longer get shorter, so that little is left for the final one."""
+    previous_s = math.inf
+    while mirrors:
+        show("copying the files")
+        began = time.monotonic()
+        for mirror in mirrors:
+            mirror.update(progress=context.progress)
+        seconds = time.monotonic() - began
+        if seconds <= QUICK_PASS_S or seconds > 0.8 * previous_s:
+            return
+        previous_s = seconds

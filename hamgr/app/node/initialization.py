@@ -1,0 +1,51 @@
+"""Creates an application's database and role, and has the application fill it.
+
+It runs as root on the primary's node, and only while users cannot connect. A database counts
+as unfinished while its marker role exists, and only such a database is ever dropped.
+"""
+
+from pathlib import Path
+
+from hamgr.app.databases import LocalServer, managed_server
+from hamgr.app.node import shipped
+from hamgr.app.node.applied import await_mount
+from hamgr.app.node.database_client import await_pooler
+from hamgr.app.node.orders import TaskContext
+from hamgr.app.node.profile_commands import run_step
+from hamgr.app.node.progress import show
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.application import DATABASE_PASSWORD, Application
+
+
+def initialize_data(context: TaskContext) -> bool:
+    """Execute `InitializeData`. Raises AppError or OSError."""
+    app = context.app
+    if app.is_installed or app.is_adopting:
+        raise AppError(f"{app.name} is not being installed", "see `hamgr status`")
+    await_mount(app)
+    return initialize(app, managed_server(context.config, app), context.secret_values)
+
+
+def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> bool:
+    """Do what is missing for the first login. Return False if existing data was kept."""
+    server.set_owner(secrets[DATABASE_PASSWORD])
+    is_finished = server.has_database() and not server.has_role(server.marker)
+    if not is_finished:
+        show("creating the database")
+        if not server.has_role(server.marker):
+            server.sql(f"CREATE ROLE {server.marker};")
+        server.create_database()
+    await_pooler(app, secrets[DATABASE_PASSWORD])
+    if app.profile.directory and not app.image():
+        # Run an empty command, only so that the launcher creates the directories.
+        run_step(app, "true", "", secrets)
+    if is_finished:
+        show("kept the existing database")
+        return False
+    for name in app.profile.directory:
+        shipped.fill(app, Path(app.files), name)
+    for step in app.profile.commands.initialize:
+        run_step(app, step.run, step.stdin, secrets)
+    server.sql(f"DROP ROLE {server.marker};")
+    show("initialized the database")
+    return True

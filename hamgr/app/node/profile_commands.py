@@ -1,0 +1,41 @@
+"""Runs the commands of an application's profile."""
+
+import os
+from collections.abc import Callable
+
+from hamgr import programs
+from hamgr.adapters.process.masking import masked
+from hamgr.app.node.progress import show
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.application import Application
+from hamgr.programs import Unlimited
+
+
+def run_step(
+    app: Application,
+    command: str,
+    stdin: str,
+    secrets: dict[str, str],
+    confined: Callable[[list[str]], list[str]] = list,
+    progress: Callable[[str], None] = show,
+) -> None:
+    """Run a command of the profile, and report its output without secrets. Raises AppError.
+
+    `confined` returns the command line that runs another one within a copy.
+    """
+    argv = app.argv(command)
+    last = ""
+    # Unlike a pipe of root, a file in memory can be opened as /dev/stdin by another user.
+    with open(os.memfd_create("stdin"), "w+b") as text:
+        text.write(app.render(stdin, "", secrets).encode())
+        text.seek(0)
+        with programs.started(
+            confined(argv), stop_s=0, stdin=text, stderr=programs.TO_STDOUT
+        ) as child:
+            for line in filter(None, map(str.strip, child.lines())):
+                last = masked(line, tuple(secrets.values()))
+                progress(last)
+            result = child.wait(limit_s=Unlimited.GROWS_WITH_DATA)
+    if not result.ok:
+        program = os.path.basename("".join(argv[2:3]))
+        raise AppError(f"{program} exited with status {result.status}: {last}")
