@@ -63,7 +63,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
                 self.cluster.nodes.call(tasks.StageFiles(self._files), meanwhile)
             elif not request.accepts_version:
                 self.cluster.nodes.call(tasks.CompareVersion(request.target), meanwhile)
-        database.stage(member)
+        database.restore_beside(member)
 
     def discard(self) -> None:
         """Remove what `stage` has restored."""

@@ -46,7 +46,7 @@ class DatabaseActions:
         return int(max(clocks)) + 1
 
     def await_archive(self, target: float | None) -> None:
-        """Give the primary time to archive a target. If it does not, `stage` reports why."""
+        """Give the primary time to archive a target. If it fails, the restore reports why."""
 
         def obstacle(inputs: StatusInputs) -> str:
             node = self._primary(inputs)
@@ -72,10 +72,10 @@ class DatabaseActions:
         )
 
     def keep_staging(self, order: RestoreDatabase) -> None:
-        """Have the member begin or continue `stage`, without waiting for it."""
+        """Have the member begin or continue `restore_beside`, without waiting for it."""
         order.keep_staging(self.run)
 
-    def stage(self, order: RestoreDatabase) -> None:
+    def restore_beside(self, order: RestoreDatabase) -> None:
         """Restore beside the present data, which stays in use."""
         with self.run.scope(order.task):
             order.stage(self.run)
