@@ -58,7 +58,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
     def resume_old(self) -> None:
         """Start the old units, which the cutover or a restart of their database has stopped."""
         setup = self.cluster.setup
-        if setup.stage() in (RESTARTING, COPYING, TESTING):
+        if setup.settled_stage() in (RESTARTING, COPYING, TESTING):
             # Wait without a limit. If the operation ended while the old server is switched off,
             # nothing would allow its units to start again when it returns.
             setup.await_old_server()
