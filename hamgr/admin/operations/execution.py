@@ -145,14 +145,16 @@ class OperationAttempt:
     def poll(self, obstacle: Obstacle, within_s: float) -> str:
         """Within a step, wait until there is no obstacle. Return the one that remains, or ""."""
         began = shown = time.monotonic()
-        while (detail := obstacle(self.inputs())) and time.monotonic() < began + within_s:
-            if time.monotonic() >= shown + DETAIL_INTERVAL_S:
-                shown = time.monotonic()
-                self.save(detail=detail[:DETAIL_LENGTH_MAX], progress=self.progress)
-            self._continue()
-            time.sleep(POLL_S)
-        self.progress = None
-        self.checkpoint = replace(self.checkpoint, progress=None)
+        try:
+            while (detail := obstacle(self.inputs())) and time.monotonic() < began + within_s:
+                if time.monotonic() >= shown + DETAIL_INTERVAL_S:
+                    shown = time.monotonic()
+                    self.save(detail=detail[:DETAIL_LENGTH_MAX], progress=self.progress)
+                self._continue()
+                time.sleep(POLL_S)
+        finally:
+            self.progress = None
+            self.checkpoint = replace(self.checkpoint, progress=None)
         return detail
 
     def request(self, text: str, kind: RequestKind, retry_s: float = 0, **fields: Any) -> str:
