@@ -44,5 +44,7 @@ def await_mount(app: Application) -> None:
 
     Raises AppError.
     """
-    if app.profile.directory and wait_while(lambda: not os.path.ismount(app.files), MOUNT_WAIT_S):
+    if not app.profile.directory:
+        return
+    if wait_while(lambda: not os.path.ismount(app.files), MOUNT_WAIT_S):
         raise AppError(f"{app.files} is not mounted", "see `hamgr status`")

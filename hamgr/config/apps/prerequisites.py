@@ -5,7 +5,6 @@ import os
 import pwd
 import re
 import shutil
-import subprocess
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -31,27 +30,6 @@ _PRIVILEGED = re.compile(r"""^\s*(PermissionsStartOnly|Exec\w+\s*=[\s\\"'@:|-]*[
 """The settings by which a unit's command ignores User= (systemd.service(5), "Command lines")."""
 _SHARED_GROUPS = (100, 65534)
 """Debian's users and nogroup, which `adduser` assigns by default."""
-
-
-def output(*argv: str, user: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a short command. If it is missing or hangs, the exit status is 127."""
-    try:
-        entry = pwd.getpwnam(user) if user else None
-        return subprocess.run(
-            argv,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            errors="replace",
-            env={"PATH": PATH, "LANG": "C.UTF-8"},
-            cwd="/",
-            user=entry and entry.pw_uid,
-            group=entry and entry.pw_gid,
-            extra_groups=entry and [],
-            timeout=TIMEOUT_S,
-            check=False,
-        )
-    except (OSError, KeyError, subprocess.TimeoutExpired) as error:
-        return subprocess.CompletedProcess(argv, 127, "", str(error))
 
 
 def _query(*argv: str, user: str | None = None) -> programs.Result:

@@ -56,7 +56,9 @@ def run(tmp_path, monkeypatch):
         app="crm",
         state=OperationState.RUNNING,
     ):
-        checkpoint = Checkpoint(state=state, task=TaskOrder(id=stored, request=to_builtins(task)))
+        checkpoint = Checkpoint(
+            state=state, task=TaskOrder(id=stored, caller="step", request=to_builtins(task))
+        )
         operation = Operation(name="any", arguments={"app": app}, checkpoint=checkpoint)
         snapshot = Mock(requests=[Request(id="7", kind="operation", operation=operation)])
         monkeypatch.setattr(orders.agent, "status", lambda _: Mock(snapshot=snapshot))
