@@ -105,6 +105,9 @@ class ChangeStatus(Struct, frozen=True, kw_only=True):
     proposal: str = ""
     """The ID of the last proposal that the node has tested."""
     test_error: str = ""
+    """Why the test has failed, in one line, or "" if it has passed."""
+    test_failures: tuple[str, ...] = ()
+    """The parts of `test_error`, if it is a list."""
     test_notes: tuple[str, ...] = ()
     """What the adoption of running servers would change, while the proposal exists."""
     file_revision: int = 0

@@ -560,11 +560,19 @@ class RefusalCode(StrEnum):
 class ConfigRefusedError(HamgrError):
     """This node cannot use a configuration. The message gives the details."""
 
-    def __init__(self, code: RefusalCode, message: str, groups: Iterable[GroupName] = ()) -> None:
+    def __init__(
+        self,
+        code: RefusalCode,
+        message: str,
+        groups: Iterable[GroupName] = (),
+        failures: Iterable[str] = (),
+    ) -> None:
         super().__init__(message)
         self.code = code
         self.groups = frozenset(groups)
         """The groups that the node could not run as they are configured (rule 36.2)."""
+        self.failures = tuple(failures)
+        """The errors of the node's test, if the message lists those."""
 
 
 class ReloadCode(StrEnum):

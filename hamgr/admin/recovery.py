@@ -4,7 +4,7 @@ from pathlib import Path
 
 from hamgr.client import agent
 from hamgr.client.addresses import probe_vips
-from hamgr.client.agent import AgentDown, AgentError, AgentRefused, Progress
+from hamgr.client.agent import AgentError, AgentRefused, Progress
 from hamgr.client.operator_requests import (
     OperationResult,
     current_operator,
@@ -118,7 +118,7 @@ def _wait_for_peers(run_dir: Path, down: tuple[NodeName, ...]) -> AgentStatus:
     return poll(lambda: agent.status(run_dir), have_rejoined, TIMEOUT_S, POLL_S)
 
 
-def _failure(error: AgentDown | AgentRefused) -> OperationResult:
+def _failure(error: AgentError) -> OperationResult:
     if isinstance(error, AgentRefused) and error.code != ErrorCode.OUTCOME_UNKNOWN:
         return OperationResult(state="refused", reason=str(error))
     return OperationResult(state="unknown", reason=str(error))

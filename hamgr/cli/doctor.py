@@ -11,7 +11,7 @@ import click
 from msgspec.structs import replace
 
 from hamgr.admin.doctor.facts import Facts, Missing
-from hamgr.admin.doctor.finding import Finding, FindingSeverity
+from hamgr.admin.doctor.finding import DoctorFinding, FindingSeverity
 from hamgr.cli import screen
 from hamgr.cli.layout import printable, wrap
 from hamgr.cli.options import STATE_DIR, config_option, json_option, run_dir_option
@@ -122,7 +122,7 @@ def _write_archive(file: Path, hours: int, as_json: bool, config: Path, run_dir:
 
 def render(
     facts: Facts,
-    findings: Sequence[Finding],
+    findings: Sequence[DoctorFinding],
     result: FindingSeverity,
     show_passed: bool,
     width: int | None = None,
@@ -164,15 +164,15 @@ def _heading(facts: Facts) -> str:
     return f"doctor on {status.node}, cluster {status.spec.name}, agent pid {status.process.pid}"
 
 
-def _merge_duplicates(findings: Sequence[Finding]) -> dict[Finding, list[str]]:
+def _merge_duplicates(findings: Sequence[DoctorFinding]) -> dict[DoctorFinding, list[str]]:
     """Map each distinct finding to the names of the checks that reported it."""
-    checks: dict[Finding, list[str]] = {}
+    checks: dict[DoctorFinding, list[str]] = {}
     for finding in findings:
         checks.setdefault(replace(finding, check=""), []).append(finding.check)
     return checks
 
 
-def _totals(findings: Sequence[Finding]) -> str:
+def _totals(findings: Sequence[DoctorFinding]) -> str:
     counts = Counter(finding.severity for finding in findings)
     labels = {FindingSeverity.UNKNOWN: "not checked", FindingSeverity.OK: "ok"}
     return ", ".join(

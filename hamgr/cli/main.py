@@ -159,7 +159,7 @@ class LazyGroup(click.Group):
 
 @contextmanager
 def sysexits() -> Iterator[None]:
-    """Convert usage errors to EX_USAGE and unexpected exceptions to EX_SOFTWARE."""
+    """Exit with EX_USAGE for a usage error, 3 for a HamgrError, and EX_SOFTWARE for a bug."""
     try:
         yield
     except click.UsageError as error:
@@ -170,6 +170,13 @@ def sysexits() -> Iterator[None]:
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.EPIPE:
             raise  # The reader closed the pipe, and click exits quietly.
+        from hamgr.model.errors import HamgrError
+
+        if isinstance(error, HamgrError):
+            from hamgr.cli import options, screen
+
+            # The command may have changed something, so its status must not claim a refusal.
+            screen.fail(f"error: {error}", options.EXIT_UNKNOWN)
         traceback.print_exc()
         click.echo("internal error: this is a bug in hamgr; please report it", err=True)
         raise click.exceptions.Exit(EX_SOFTWARE) from error

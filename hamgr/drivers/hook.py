@@ -80,8 +80,7 @@ class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
         for action in (*ACTIONS, "monitor"):
             command = _command(service, action) or ()
             if command and (error := command_error(command) or unsafe_command(command)):
-                message, _, remedy = error.partition("; ")
-                yield Diagnosis(service.key, action, message, remedy)
+                yield Diagnosis(service.key, action, error.cause, error.remedy)
 
     @classmethod
     def identity(cls, settings: HookSettings) -> Hashable | None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from hamgr import programs
 from hamgr.adapters.attributes.store import INFINITY
 from hamgr.drivers.settings import ServiceKey
+from hamgr.model.errors import Finding
 
 POLL_INTERVAL_S = 2.0
 SHEBANG_BYTES_MAX = 256
@@ -91,15 +92,15 @@ def is_missing(path: str) -> bool:
     return False
 
 
-def command_error(argv: Sequence[str]) -> str:
-    """Return which program or script of a command is unusable, with the remedy, or ""."""
+def command_error(argv: Sequence[str]) -> Finding | None:
+    """Return which program or script of a command is unusable, with the remedy, or None."""
     for path in (*argv[:1], *filter(_SCRIPT.fullmatch, argv[1:3])):
         if is_missing(path):
-            return f"{path} does not exist; install it on this node"
-    return _syntax_error(argv[0]) if argv else ""
+            return Finding(f"{path} does not exist", "install it on this node")
+    return _syntax_error(argv[0]) if argv else None
 
 
-def _syntax_error(program: str) -> str:
+def _syntax_error(program: str) -> Finding | None:
     """Have the shell read a script without running it. Its message could quote a secret."""
     text = b""
     with suppress(OSError):
@@ -107,9 +108,11 @@ def _syntax_error(program: str) -> str:
             with open(program, "rb") as file:
                 text = file.read(_SCRIPT_BYTES_MAX)
     if not (match := _SHELL.match(text)) or _OTHER_LANGUAGE.search(text):
-        return ""
+        return None
     # Without the option, bash rejects the patterns that a script enables with `shopt`.
     check = ("/bin/bash", "-O", "extglob", "-n") if match[1] == b"bash" else ("/bin/sh", "-n")
     if programs.attempt((*check, program), limit_s=_SYNTAX_CHECK_S).status != 2:
-        return ""
-    return f"{program} has a syntax error; `{match[1].decode()} -n {program}` shows the line"
+        return None
+    return Finding(
+        f"{program} has a syntax error", f"`{match[1].decode()} -n {program}` shows the line"
+    )

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 from msgspec import Meta, Struct
 
 from hamgr.drivers.checks.settings import ChecksConfig
+from hamgr.model.errors import Finding
 from hamgr.model.spec import SERVICE_DEFAULTS
 from hamgr.model.timing import Timing
 from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ServiceName
@@ -207,10 +208,15 @@ class Diagnosis(NamedTuple):
     service: ServiceKey
     key: str
     """The configuration key concerned, relative to the service's table."""
-    message: str
+    cause: str
     remedy: str
     is_error: bool = True
     """True if the service cannot work on this node, False for a warning."""
+
+    @property
+    def finding(self) -> Finding:
+        """The cause and the remedy, without the location."""
+        return Finding(self.cause, self.remedy)
 
 
 class Rehearsed(NamedTuple):

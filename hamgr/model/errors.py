@@ -1,9 +1,13 @@
-"""The form in which hamgr tells an operator that something is wrong."""
+"""The form in which hamgr tells an operator that something is wrong.
 
-from msgspec import Struct
+The command runner imports this module, so it uses only the standard library.
+"""
+
+from dataclasses import dataclass
 
 
-class Finding(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Finding:
     """What has happened and why, and what the operator should do about it."""
 
     cause: str

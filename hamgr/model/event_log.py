@@ -8,8 +8,6 @@ from msgspec import Meta, Struct
 TEXT_MAX = 240
 PAGE = 12
 """The number of entries that a web process passes to its peers at a time."""
-PLANNED = "planned: "
-"""Begins the text of the entry for a problem with `is_planned`."""
 _Text = Annotated[str, Meta(max_length=TEXT_MAX)]
 _Time = Annotated[float, Meta(ge=0, le=2**36)]
 
@@ -44,3 +42,5 @@ class Entry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """When the state was last seen. It advances while the state lasts."""
     text: _Text = ""
     epoch: int = 0
+    is_planned: bool = False
+    """Planned work causes this problem or outage."""

@@ -9,6 +9,8 @@ import re
 import stat
 from collections.abc import Iterator, Sequence
 
+from hamgr.model.errors import Finding
+
 _INTERPRETER = re.compile(r"(ba|da|z)?sh|python[\d.]*|perl|ruby|env")
 _SHELL_WORD = re.compile(r"[^\s;&|()<>'\"`=]+")
 _OTHER_USER = re.compile(
@@ -22,8 +24,8 @@ _SYMLINKS_MAX = 40
 _CODE = os.stat(__file__)
 
 
-def unsafe_path(path: str) -> str:
-    """Return how another user could replace the file, with a remedy, or "" if none can.
+def unsafe_path(path: str) -> Finding | None:
+    """Return how another user could replace the file, with a remedy, or None if none can.
 
     The check covers the file, each directory above it, and each symbolic link on the way. It ends
     at the first component that does not exist or cannot be examined.
@@ -31,16 +33,18 @@ def unsafe_path(path: str) -> str:
     for component, status in _components(path):
         mode = status.st_mode
         if status.st_uid not in (0, os.geteuid(), _CODE.st_uid):
-            return f"{component} belongs to user {status.st_uid}; run chown -h root {component}"
+            return Finding(
+                f"{component} belongs to user {status.st_uid}", f"run chown -h root {component}"
+            )
         # In a sticky directory such as /tmp, only the owner can replace an entry.
         if stat.S_ISLNK(mode) or (stat.S_ISDIR(mode) and mode & stat.S_ISVTX):
             continue
         if mode & stat.S_IWOTH or (mode & stat.S_IWGRP and status.st_gid not in (0, _CODE.st_gid)):
-            return (
-                f"other users can write to {component} (mode {stat.S_IMODE(mode):04o}); "
-                f"run chmod go-w {component}"
+            return Finding(
+                f"other users can write to {component} (mode {stat.S_IMODE(mode):04o})",
+                f"run chmod go-w {component}",
             )
-    return ""
+    return None
 
 
 def anyone_can_create(path: str) -> bool:
@@ -49,13 +53,13 @@ def anyone_can_create(path: str) -> bool:
     return not os.path.exists(path) and bool(modes and modes[-1] & stat.S_IWOTH)
 
 
-def unsafe_command(argv: Sequence[str]) -> str:
+def unsafe_command(argv: Sequence[str]) -> Finding | None:
     """Like `unsafe_path`, for a program and for the file that an interpreter or env(1) runs.
 
     That file is taken to be the first absolute path among the arguments.
     """
     program, *arguments = argv
-    problem = unsafe_path(program) if program.startswith("/") else ""
+    problem = unsafe_path(program) if program.startswith("/") else None
     if problem or not _INTERPRETER.fullmatch(os.path.basename(program)):
         return problem
     for index, argument in enumerate(arguments):
@@ -63,10 +67,10 @@ def unsafe_command(argv: Sequence[str]) -> str:
             break
         if argument.startswith("/"):
             return unsafe_command(arguments[index:])
-    return ""
+    return None
 
 
-def unsafe_arguments(argv: Sequence[str]) -> str:
+def unsafe_arguments(argv: Sequence[str]) -> Finding | None:
     """Like `unsafe_command`, but for every existing file among the arguments, as any may be code.
 
     That includes the words of a shell's command line, up to a change of the user. A relative path
@@ -79,7 +83,7 @@ def unsafe_arguments(argv: Sequence[str]) -> str:
     directories = {"/", *(word for word in words if word.startswith("/") and os.path.isdir(word))}
     paths = {os.path.join(directory, word) for directory in directories for word in words}
     files = sorted(filter(os.path.isfile, paths))
-    return unsafe_command(argv) or next(filter(None, map(unsafe_path, files)), "")
+    return unsafe_command(argv) or next(filter(None, map(unsafe_path, files)), None)
 
 
 def _components(path: str) -> Iterator[tuple[str, os.stat_result]]:

@@ -458,3 +458,28 @@ def test_markers_and_paths_are_detected() -> None:
 )
 def test_imports_of_test_modules_are_detected(source: str) -> None:
     assert imported_test_modules(source) != []
+
+
+MESSAGE_PARSING = re.compile(
+    r"\.(?:r?split|r?partition|replace)\([\"'](?:;| /) [\"']"
+    r"|\.(?:startswith|removeprefix)\(f?[\"'][^\"']*: [\"']"
+    r"|\bin str\(error\)(?!\.splitlines)|\bstr\(error\)\.(?:startswith|endswith|remove)"
+)
+FOREIGN_MESSAGES = {
+    "hamgr/databases/postgresql/backup/recovery.py": "the output of PostgreSQL and pgBackRest",
+    "hamgr/databases/postgresql/rewind.py": "the output of pg_rewind",
+}
+"""The modules that search the messages of other programs, which offer nothing else."""
+
+
+def test_no_code_parses_its_own_messages() -> None:
+    """Use a `Finding`, the fields of a `HamgrError`, or a typed field instead."""
+    found = {short(path) for path in modules() if MESSAGE_PARSING.search(path.read_text())}
+    assert sorted(found ^ FOREIGN_MESSAGES.keys()) == []
+
+
+@pytest.mark.parametrize(
+    "source", ['text.partition("; ")', 'text.startswith("planned: ")', '"repeat" in str(error)']
+)
+def test_parsing_of_messages_is_detected(source: str) -> None:
+    assert MESSAGE_PARSING.search(source)

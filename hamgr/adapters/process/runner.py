@@ -343,7 +343,7 @@ def _exec(
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as adjust:
             adjust.write("0")  # do not inherit the agent's protection from the OOM killer
         if problem := unsafe_command(argv):
-            raise PermissionError(errno.EPERM, problem)
+            raise PermissionError(errno.EPERM, str(problem))
         # After an upgrade of Python, the modules of this interpreter may no longer exist.
         if is_worker and os.path.samefile(argv[0], "/proc/self/exe"):
             _become_worker(argv, env)

@@ -1,7 +1,7 @@
 """Has every running node test a configuration before it is committed (rule 36.1)."""
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
@@ -42,20 +42,31 @@ def propose(
     record = client.amend(applied, proposal=proposal)
     notes: dict[str, list[NodeName]] = {}
     try:
-        failed: dict[str, list[NodeName]] = {}
-        for node, result in sorted(_results(client, proposal, nodes, record.revision).items()):
+        results = _results(client, proposal, nodes, record.revision)
+        require_passed(results)
+        for node, result in sorted(results.items()):
             for note in result.test_notes:
                 notes.setdefault(note, []).append(node)
-            if error := result.test_error:
-                failed.setdefault(error, []).append(node)
-        if failed:
-            causes = (f"on {', '.join(names)}: {error}" for error, names in failed.items())
-            raise ChangeRefused(f"nothing was changed, because the test failed {'; '.join(causes)}")
     except (ChangeRefused, KeyboardInterrupt):
         with suppress(ChangeRefused, StateUnknown, AgentRefused):
             client.amend(record, proposal=None)
         raise
     return record, tuple(f"on {', '.join(names)}: {note}" for note, names in notes.items())
+
+
+def require_passed(results: Mapping[NodeName, ChangeStatus]) -> None:
+    """Raise ChangeRefused if a test has failed. Nodes with the same errors share a heading."""
+    failed: dict[tuple[str, ...], list[NodeName]] = {}
+    for node, result in sorted(results.items()):
+        if result.test_error:
+            failed.setdefault(result.test_failures or (result.test_error,), []).append(node)
+    if not failed:
+        return
+    lines = ["nothing was changed, because the test failed"]
+    for errors, names in failed.items():
+        lines.append(f"on {', '.join(names)}:")
+        lines += (f"  {error}" for error in errors)
+    raise ChangeRefused("\n".join(lines))
 
 
 def _results(

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from ipaddress import ip_interface
 
 from hamgr.admin.doctor.facts import LocalNode, NetworkFacts, Platform
-from hamgr.admin.doctor.finding import Finding, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, ok, warning
 from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.drivers.ocf.agent import OcfSettings
 from hamgr.model.types import GroupName
 
 
-def virtual_machine(here: LocalNode, platform: Platform) -> Iterator[Finding]:
+def virtual_machine(here: LocalNode, platform: Platform) -> Iterator[DoctorFinding]:
     """Check that no service relies on a lease on a machine that can be paused with its clock."""
     config = here.config
     exposed = [name for name in _exclusive_groups(here) if config.group[name].fencing != "required"]
@@ -27,7 +27,7 @@ def virtual_machine(here: LocalNode, platform: Platform) -> Iterator[Finding]:
         yield ok(here.node, "no service depends on the clock of a virtual machine")
 
 
-def machine_identity(here: LocalNode, platform: Platform) -> Iterator[Finding]:
+def machine_identity(here: LocalNode, platform: Platform) -> Iterator[DoctorFinding]:
     """Check that a rebooted node is recognized, so that it is not fenced (rule 26.9)."""
     groups = here.config.group.values()
     is_fenced = any(here.node in each.nodes and each.fencing == "required" for each in groups)
@@ -42,7 +42,7 @@ def machine_identity(here: LocalNode, platform: Platform) -> Iterator[Finding]:
         yield ok(here.node, "new MAC addresses would not cause it to be fenced")
 
 
-def failed_stop(here: LocalNode) -> Iterator[Finding]:
+def failed_stop(here: LocalNode) -> Iterator[DoctorFinding]:
     """Check that something can end a service which does not stop."""
     exposed = _exclusive_groups(here)
     if exposed and not _has_fence_device(here.config, here.node):
@@ -56,7 +56,7 @@ def failed_stop(here: LocalNode) -> Iterator[Finding]:
         yield ok(here.node, "has a fence device, or no service that needs one")
 
 
-def application_access(here: LocalNode) -> Iterator[Finding]:
+def application_access(here: LocalNode) -> Iterator[DoctorFinding]:
     """Check that something uses the databases with the application's credentials."""
     databases = probe_plan(here.config).expected.databases
     if databases and not any(each.end_to_end_check for each in here.config.group.values()):
@@ -70,7 +70,7 @@ def application_access(here: LocalNode) -> Iterator[Finding]:
         yield ok("cluster", "has an end-to-end check, or no database")
 
 
-def vip_observer(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def vip_observer(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that the third node can tell which of a group's two nodes is off the VIP's network."""
     config = here.config
     subnets = [ip_interface(each).network for link in network.links for each in link.addresses]
@@ -92,7 +92,7 @@ def vip_observer(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
         yield ok(here.node, "is on each network on which it is needed as the third node")
 
 
-def maintenance_monitors(here: LocalNode) -> Iterator[Finding]:
+def maintenance_monitors(here: LocalNode) -> Iterator[DoctorFinding]:
     """Check that no service is unmonitored in maintenance, unless the operator has chosen that."""
     undecided = [
         f"{name}/{service.name}"

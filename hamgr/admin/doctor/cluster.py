@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 from hamgr.admin.doctor.facts import ConfigFile, KeyFile, LocalNode
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, unknown, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, unknown, warning
 from hamgr.admin.doctor.heartbeats import reachable_peers
 from hamgr.control import AgentStatus
 from hamgr.status.codes import ProblemCode, Trait
 from hamgr.status.model import ClusterStatus, RequirementState
 
 
-def configuration(config: ConfigFile) -> Iterator[Finding]:
+def configuration(config: ConfigFile) -> Iterator[DoctorFinding]:
     """Check that the configuration file is valid."""
     for text in config.faults:
         yield fault(
@@ -29,7 +29,7 @@ def configuration(config: ConfigFile) -> Iterator[Finding]:
         yield ok(config.path, "is valid")
 
 
-def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Finding]:
+def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that the agent uses the configuration in the file, on which other checks rely."""
     if here.digest == agent.process.config_digest:
         yield ok(agent.node, "the agent uses the configuration in the file")
@@ -42,7 +42,7 @@ def configuration_in_use(here: LocalNode, agent: AgentStatus) -> Iterator[Findin
         )
 
 
-def requirements(status: ClusterStatus) -> Iterator[Finding]:
+def requirements(status: ClusterStatus) -> Iterator[DoctorFinding]:
     """Report the problems of `hamgr status`. No other check repeats its rules."""
     for problem in status.problems:
         is_expected = problem.code.has(Trait.REMINDER) or problem.code is ProblemCode.MAINTENANCE
@@ -53,7 +53,7 @@ def requirements(status: ClusterStatus) -> Iterator[Finding]:
         yield ok("cluster", "is healthy")
 
 
-def key_file(key: KeyFile) -> Iterator[Finding]:
+def key_file(key: KeyFile) -> Iterator[DoctorFinding]:
     """Check that the key file is readable and private. The agent cannot start otherwise."""
     if key.fault:
         yield fault(
@@ -71,7 +71,7 @@ def key_file(key: KeyFile) -> Iterator[Finding]:
         yield ok(key.path, f"has key {key.keys[0]}, and only its owner can access it")
 
 
-def key_in_use(key: KeyFile, agent: AgentStatus) -> Iterator[Finding]:
+def key_in_use(key: KeyFile, agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that the agent uses the keys on disk, which it would load at its next start."""
     used = agent.keys.get(agent.node, ())
     if key.fault or key.keys == used:
@@ -83,7 +83,7 @@ def key_in_use(key: KeyFile, agent: AgentStatus) -> Iterator[Finding]:
     )
 
 
-def key_on_all_nodes(agent: AgentStatus) -> Iterator[Finding]:
+def key_on_all_nodes(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that no key rotation is unfinished."""
     keys = {
         node: agent.keys[node]

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from hamgr.admin.doctor.facts import FenceDevice
-from hamgr.admin.doctor.finding import Finding, fault, ok, unknown, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, ok, unknown, warning
 
 
-def fence_device_settings(fence_devices: tuple[FenceDevice, ...]) -> Iterator[Finding]:
+def fence_device_settings(fence_devices: tuple[FenceDevice, ...]) -> Iterator[DoctorFinding]:
     """Check that each device's fence agent is installed and has valid options and secrets."""
     for device in fence_devices:
         for mismatch in device.mismatches:

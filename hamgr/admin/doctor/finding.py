@@ -19,7 +19,7 @@ class FindingSeverity(StrEnum):
     """Something does not work, or will not work when it is needed."""
 
 
-class Finding(Struct, frozen=True, kw_only=True):
+class DoctorFinding(Struct, frozen=True, kw_only=True):
     """One finding of one check."""
 
     severity: FindingSeverity
@@ -33,26 +33,26 @@ class Finding(Struct, frozen=True, kw_only=True):
     """The action to take. Empty if none is needed."""
 
 
-def ok(where: str, what: str) -> Finding:
+def ok(where: str, what: str) -> DoctorFinding:
     """Return a finding for a check that passed."""
-    return Finding(severity=FindingSeverity.OK, where=where, what=what)
+    return DoctorFinding(severity=FindingSeverity.OK, where=where, what=what)
 
 
-def note(where: str, what: str, remedy: str = "") -> Finding:
+def note(where: str, what: str, remedy: str = "") -> DoctorFinding:
     """Return an informational finding."""
-    return Finding(severity=FindingSeverity.NOTE, where=where, what=what, remedy=remedy)
+    return DoctorFinding(severity=FindingSeverity.NOTE, where=where, what=what, remedy=remedy)
 
 
-def warning(where: str, what: str, remedy: str) -> Finding:
+def warning(where: str, what: str, remedy: str) -> DoctorFinding:
     """Return a finding for a problem that should be corrected."""
-    return Finding(severity=FindingSeverity.WARNING, where=where, what=what, remedy=remedy)
+    return DoctorFinding(severity=FindingSeverity.WARNING, where=where, what=what, remedy=remedy)
 
 
-def fault(where: str, what: str, remedy: str) -> Finding:
+def fault(where: str, what: str, remedy: str) -> DoctorFinding:
     """Return a finding for a problem that must be corrected."""
-    return Finding(severity=FindingSeverity.FAULT, where=where, what=what, remedy=remedy)
+    return DoctorFinding(severity=FindingSeverity.FAULT, where=where, what=what, remedy=remedy)
 
 
-def unknown(where: str, what: str, remedy: str = "") -> Finding:
+def unknown(where: str, what: str, remedy: str = "") -> DoctorFinding:
     """Return a finding for a check that could not be run."""
-    return Finding(severity=FindingSeverity.UNKNOWN, where=where, what=what, remedy=remedy)
+    return DoctorFinding(severity=FindingSeverity.UNKNOWN, where=where, what=what, remedy=remedy)

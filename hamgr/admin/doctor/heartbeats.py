@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, warning
 from hamgr.control import AgentStatus
 from hamgr.model.types import NodeName
 from hamgr.status import peers
@@ -25,7 +25,7 @@ def reachable_peers(agent: AgentStatus) -> tuple[NodeName, ...]:
     return tuple(peer.node for peer in peers.reachable_peers(agent))
 
 
-def rings(agent: AgentStatus) -> Iterator[Finding]:
+def rings(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that the heartbeats have a redundant path."""
     if len(agent.rings.get(agent.node, ())) > 1:
         yield ok("cluster", "has more than one ring")
@@ -37,7 +37,7 @@ def rings(agent: AgentStatus) -> Iterator[Finding]:
         )
 
 
-def loss(agent: AgentStatus) -> Iterator[Finding]:
+def loss(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check the heartbeat loss rate of the last minute on each ring."""
     counted = agent.counters.get(RINGS, {})
     for peer in peers.reachable_peers(agent):
@@ -51,7 +51,7 @@ def loss(agent: AgentStatus) -> Iterator[Finding]:
                 yield _lost(f"{node}, ring {ring + 1}", lost, sent)
 
 
-def _lost(where: str, lost: int, sent: int) -> Finding:
+def _lost(where: str, lost: int, sent: int) -> DoctorFinding:
     share = lost / sent
     summary = f"{lost} of its {sent} heartbeats were lost in the last minute ({share:.1%})"
     remedy = (

@@ -12,7 +12,7 @@ from hamgr.admin.doctor.facts import (
     NetworkFacts,
     Units,
 )
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, warning
 from hamgr.control import AgentStatus
 from hamgr.status.inputs import StatusInputs
 
@@ -27,7 +27,7 @@ SPACE = 32 << 20
 SPACE_MIN = 1 << 20
 
 
-def clock_rate(clock: Clock) -> Iterator[Finding]:
+def clock_rate(clock: Clock) -> Iterator[DoctorFinding]:
     """Check that CLOCK_MONOTONIC, which times the leases, runs at nearly its nominal rate.
 
     Slewing the wall clock changes that rate. Stepping it does not (clock_gettime(2), adjtimex(2)).
@@ -53,7 +53,7 @@ def clock_rate(clock: Clock) -> Iterator[Finding]:
         )
 
 
-def wall_clock(agent: AgentStatus) -> Iterator[Finding]:
+def wall_clock(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that the nodes' wall clocks agree, so that their logs can be compared."""
     for node, peer in (StatusInputs.from_agent(agent).peers or {}).items():
         there, here = map(datetime.fromisoformat, (peer.wall_clock, agent.wall_clock))
@@ -71,7 +71,7 @@ def wall_clock(agent: AgentStatus) -> Iterator[Finding]:
 
 def managed_elsewhere(
     here: LocalNode, network: NetworkFacts, managers: Managers
-) -> Iterator[Finding]:
+) -> Iterator[DoctorFinding]:
     """Check that no other program adds or removes addresses on the interfaces that hamgr uses."""
     for name, pid in managers.processes.items():
         yield warning(
@@ -94,7 +94,7 @@ def managed_elsewhere(
         yield ok(", ".join(ours) or "here", "no other known program manages addresses there")
 
 
-def _networkd(interface: str, kept: str) -> Finding:
+def _networkd(interface: str, kept: str) -> DoctorFinding:
     if kept in ("yes", "static"):
         return ok(
             interface, f"systemd-networkd keeps foreign addresses there (KeepConfiguration={kept})"
@@ -109,7 +109,7 @@ def _networkd(interface: str, kept: str) -> Finding:
     )
 
 
-def _networkmanager(interface: str) -> Finding:
+def _networkmanager(interface: str) -> DoctorFinding:
     return warning(
         interface,
         "is managed by NetworkManager, which removes foreign addresses when it reactivates the "
@@ -120,7 +120,7 @@ def _networkmanager(interface: str) -> Finding:
     )
 
 
-def real_time(agent: AgentStatus) -> Iterator[Finding]:
+def real_time(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that the agent has real-time priority and locked memory."""
     process = agent.process
     if not process.is_realtime:
@@ -143,7 +143,7 @@ def real_time(agent: AgentStatus) -> Iterator[Finding]:
         )
 
 
-def deadman(agent: AgentStatus, home: AgentUnit) -> Iterator[Finding]:
+def deadman(agent: AgentStatus, home: AgentUnit) -> Iterator[DoctorFinding]:
     """Check that the deadman is running and would survive the agent's termination."""
     process = agent.process
     if not process.deadman_alive:
@@ -164,7 +164,7 @@ def deadman(agent: AgentStatus, home: AgentUnit) -> Iterator[Finding]:
         yield ok("deadman", f"runs {'in its own unit' if home.unit else 'as a child of the agent'}")
 
 
-def units_enabled(units: Units) -> Iterator[Finding]:
+def units_enabled(units: Units) -> Iterator[DoctorFinding]:
     """Check that hamgr's units start at boot."""
     for unit, state in units.enabled.items():
         if state in ("enabled", "static", "alias", "indirect"):
@@ -183,7 +183,7 @@ def units_enabled(units: Units) -> Iterator[Finding]:
         )
 
 
-def state_directory(disk: Disk) -> Iterator[Finding]:
+def state_directory(disk: Disk) -> Iterator[DoctorFinding]:
     """Check that the state directory is writable. Starting and maintenance mode both need it."""
     if disk.read_only:
         yield fault(

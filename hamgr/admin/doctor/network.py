@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from ipaddress import ip_interface
 
 from hamgr.admin.doctor.facts import Link, LocalNode, NetworkFacts
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, warning
 
 MTU_MIN = 1280
 """The minimum IPv6 MTU in bytes (RFC 8200, section 5). A heartbeat needs up to 1,252."""
@@ -19,7 +19,7 @@ ARP_NEVER = 8
 STRICT = 1
 
 
-def ring_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def ring_links(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that each ring address is on a working interface with a sufficient MTU."""
     for ring, address in enumerate(_own(here), 1):
         where = f"ring {ring}, {address}"
@@ -43,7 +43,7 @@ def ring_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
             yield ok(where, f"on {link.name}, MTU {link.mtu}")
 
 
-def ring_routes(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def ring_routes(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that heartbeats leave by the interface of their ring and pass no router."""
     for ring, address in enumerate(_own(here)):
         link = network.link_of(address)
@@ -67,7 +67,7 @@ def ring_routes(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
                 )
 
 
-def vip_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def vip_links(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that this node has a working interface for each VIP that it may hold."""
     for vip in _vips(here):
         place = next((item for item in network.vips if item.address == vip), None)
@@ -97,7 +97,7 @@ def vip_links(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
             yield ok(vip, f"belongs on {link.name}")
 
 
-def arp(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def arp(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that only the interface that has a VIP uses it in ARP replies and requests."""
     for link in _vip_links(here, network):
         ignore = link.settings.get("arp_ignore", 0)
@@ -133,7 +133,7 @@ def arp(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
             )
 
 
-def reverse_path(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def reverse_path(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that strict reverse path filtering (RFC 3704) does not drop clients of a VIP.
 
     The filter drops a packet that arrives on another interface than the reply would use.
@@ -162,7 +162,7 @@ def reverse_path(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
             yield ok(link.name, "filters sources strictly, but replies use the same interface")
 
 
-def nonlocal_bind(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
+def nonlocal_bind(here: LocalNode, network: NetworkFacts) -> Iterator[DoctorFinding]:
     """Check that a service can bind to a VIP, although services start before VIPs are added."""
     for name, group in here.config.group.items():
         families = {"ipv6" if ":" in str(vip.address) else "ipv4" for vip in group.vips}
@@ -180,7 +180,7 @@ def nonlocal_bind(here: LocalNode, network: NetworkFacts) -> Iterator[Finding]:
             )
 
 
-def _wrong_interface(where: str, peer: str, link: Link, out: Link) -> Finding:
+def _wrong_interface(where: str, peer: str, link: Link, out: Link) -> DoctorFinding:
     text = (
         f"packets to {peer} leave by {out.name} instead of {link.name}, so the rings are not "
         "independent"

@@ -17,9 +17,9 @@ from hamgr.admin.doctor import (
     zookeeper,
 )
 from hamgr.admin.doctor.facts import Facts, Missing
-from hamgr.admin.doctor.finding import Finding, FindingSeverity, note, unknown
+from hamgr.admin.doctor.finding import DoctorFinding, FindingSeverity, note, unknown
 
-Check = Callable[..., Iterator[Finding]]
+Check = Callable[..., Iterator[DoctorFinding]]
 """A pure function whose parameters name fields of Facts. Its name appears in the output."""
 
 CHECKS: tuple[Check, ...] = (
@@ -65,7 +65,7 @@ CHECKS: tuple[Check, ...] = (
 )
 
 
-def examine(facts: Facts, checks: tuple[Check, ...] = CHECKS) -> list[Finding]:
+def examine(facts: Facts, checks: tuple[Check, ...] = CHECKS) -> list[DoctorFinding]:
     """Return the findings of all checks, in their order."""
     return [
         replace(finding, check=name_of(check)) for check in checks for finding in _run(check, facts)
@@ -77,7 +77,7 @@ def name_of(check: Check) -> str:
     return check.__name__.replace("_", " ")
 
 
-def highest_severity(findings: list[Finding]) -> FindingSeverity:
+def highest_severity(findings: list[DoctorFinding]) -> FindingSeverity:
     """Return the highest severity among the findings, or OK if there are none."""
     order = list(FindingSeverity)
     return max(
@@ -85,7 +85,7 @@ def highest_severity(findings: list[Finding]) -> FindingSeverity:
     )
 
 
-def _run(check: Check, facts: Facts) -> Iterator[Finding]:
+def _run(check: Check, facts: Facts) -> Iterator[DoctorFinding]:
     """Run a check, or yield one finding that names the missing fact."""
     needed = [getattr(facts, name) for name in inspect.signature(check).parameters]
     missing = [fact for fact in needed if isinstance(fact, Missing)]

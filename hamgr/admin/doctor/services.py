@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from hamgr.admin.doctor.facts import DriverChecks
-from hamgr.admin.doctor.finding import Finding, fault, ok, unknown, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, ok, unknown, warning
 
 
-def services(drivers: DriverChecks) -> Iterator[Finding]:
+def services(drivers: DriverChecks) -> Iterator[DoctorFinding]:
     """Every service that may run on this node passes the checks of its driver."""
     for check in drivers.services:
         where = f"{check.group}: {check.service}"
@@ -16,6 +16,6 @@ def services(drivers: DriverChecks) -> Iterator[Finding]:
             yield ok(where, f"passes the checks of the {check.driver} driver")
         for diagnosis in check.diagnoses:
             finding = fault if diagnosis.is_error else warning
-            yield finding(where, f"{diagnosis.key}: {diagnosis.message}", diagnosis.remedy)
+            yield finding(where, f"{diagnosis.key}: {diagnosis.cause}", diagnosis.remedy)
     for error in drivers.plugin_errors:
         yield warning("drivers", error, "repair or uninstall the package")

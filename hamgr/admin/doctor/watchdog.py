@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 
 from hamgr.admin.doctor.facts import WatchdogDevice
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, warning
 
 SOFTDOG = "Software Watchdog"
 """softdog's identity (drivers/watchdog/softdog.c)."""
 
 
-def watchdog(watchdog: WatchdogDevice) -> Iterator[Finding]:
+def watchdog(watchdog: WatchdogDevice) -> Iterator[DoctorFinding]:
     """Check that the configured watchdog exists, is not used elsewhere, and accepts the timeout."""
     device = watchdog.device
     if not device:
@@ -40,7 +40,7 @@ def watchdog(watchdog: WatchdogDevice) -> Iterator[Finding]:
         )
 
 
-def _driver(watchdog: WatchdogDevice) -> Iterator[Finding]:
+def _driver(watchdog: WatchdogDevice) -> Iterator[DoctorFinding]:
     if watchdog.nowayout:
         yield fault(
             watchdog.device,
@@ -62,7 +62,7 @@ def _driver(watchdog: WatchdogDevice) -> Iterator[Finding]:
         )
 
 
-def _holder(watchdog: WatchdogDevice) -> Iterator[Finding]:
+def _holder(watchdog: WatchdogDevice) -> Iterator[DoctorFinding]:
     if watchdog.holder_pid == 1:
         yield fault(
             watchdog.device,

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 
 from hamgr.admin.doctor.facts import EnsembleFacts, LocalNode, ZooKeeperServerFacts
-from hamgr.admin.doctor.finding import Finding, fault, note, ok, warning
+from hamgr.admin.doctor.finding import DoctorFinding, fault, note, ok, warning
 from hamgr.admin.doctor.heartbeats import reachable_peers
 from hamgr.admin.provision.files import ZOO_CFG
 from hamgr.admin.provision.zookeeper import UNIT, is_managed
@@ -35,7 +35,7 @@ Each occurs only if a server catches up from single transactions instead of a sn
 """
 
 
-def servers(ensemble: EnsembleFacts) -> Iterator[Finding]:
+def servers(ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that every server is reachable and is serving requests."""
     for server in ensemble.servers:
         if server.fault:
@@ -81,7 +81,7 @@ def servers(ensemble: EnsembleFacts) -> Iterator[Finding]:
             )
 
 
-def access_control(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
+def access_control(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that only the cluster can read or change its records, or join its managed servers."""
     settings = here.config.zookeeper
     findings = []
@@ -117,7 +117,7 @@ def access_control(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding
         yield ok("ensemble", "is used with TLS and a login, and its ACLs exclude other clients")
 
 
-def server_certificates(ensemble: EnsembleFacts) -> Iterator[Finding]:
+def server_certificates(ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that no server presents a certificate that expires soon."""
     for server in ensemble.servers:
         if server.expires:
@@ -130,7 +130,7 @@ def server_certificates(ensemble: EnsembleFacts) -> Iterator[Finding]:
         yield ok("ensemble", "no server presents a certificate that expires within 30 days")
 
 
-def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
+def server_versions(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that no server is exposed to a known defect that loses acknowledged writes."""
     guide = "see docs/how-to/secure-zookeeper.md"
     if is_managed(here.config):
@@ -174,7 +174,7 @@ def _sends_only_snapshots(ensemble: EnsembleFacts) -> bool:
     return snapshots and not differences
 
 
-def leader(ensemble: EnsembleFacts) -> Iterator[Finding]:
+def leader(ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that the servers form one ensemble with exactly one leader."""
     modes = {server.name: _mode(server) for server in ensemble.servers if _mode(server)}
     leaders = [name for name, mode in modes.items() if mode == "leader"]
@@ -205,7 +205,7 @@ def leader(ensemble: EnsembleFacts) -> Iterator[Finding]:
         )
 
 
-def latency(ensemble: EnsembleFacts) -> Iterator[Finding]:
+def latency(ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check the current and the average response time of each server."""
     for server in ensemble.servers:
         if "srvr" not in server.answers:
@@ -231,7 +231,7 @@ def latency(ensemble: EnsembleFacts) -> Iterator[Finding]:
             )
 
 
-def fsync(ensemble: EnsembleFacts) -> Iterator[Finding]:
+def fsync(ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that each server syncs its transaction log, and does so quickly."""
     remedy = (
         "keep databases and logs off the disk with ZooKeeper's data, which is in "
@@ -264,7 +264,7 @@ def fsync(ensemble: EnsembleFacts) -> Iterator[Finding]:
             yield ok(server.name, f"fsync: {average:.1f} ms on average, {worst:.0f} at worst")
 
 
-def session(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
+def session(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[DoctorFinding]:
     """Check that each server would grant the configured session timeout."""
     requested = here.config.zookeeper.session_timeout / MILLISECOND
     for server in ensemble.servers:
@@ -279,7 +279,7 @@ def session(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[Finding]:
             )
 
 
-def connected(agent: AgentStatus) -> Iterator[Finding]:
+def connected(agent: AgentStatus) -> Iterator[DoctorFinding]:
     """Check that a connected agent has the current plan (rule 25)."""
     if agent.snapshot is None:
         return

@@ -15,7 +15,7 @@ TEST_STALL_S = 60.0
 
 async def run_test(
     run_dir: Path, node: NodeName, old: str, new: str, slowness: float = 1.0
-) -> config_test.Findings:
+) -> config_test.Examination:
     """Test the change of this node from one text to another. Raises OSError.
 
     `slowness` is that of the timing. Calls must not overlap.
@@ -30,8 +30,10 @@ async def run_test(
         )
         if not result.ok:
             remedy = "check the node's disks, or raise heartbeat.interval for a slow machine"
-            return config_test.Findings([f"the test did not finish: {result.reason}; {remedy}"])
-        return json.decode((directory / config_test.RESULT).read_bytes(), type=config_test.Findings)
+            return config_test.Examination([f"the test did not finish: {result.reason}; {remedy}"])
+        return json.decode(
+            (directory / config_test.RESULT).read_bytes(), type=config_test.Examination
+        )
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 

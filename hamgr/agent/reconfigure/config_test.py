@@ -48,13 +48,13 @@ from hamgr.options.secrets import SecretFileError, read_secret
 REQUEST = "request"
 """A JSON list of the node's name, the text in use, and the new text."""
 RESULT = "result"
-"""The `Findings` as JSON."""
+"""The `Examination` as JSON."""
 _OUTPUT_BYTES_MAX = 1 << 20
 
 Service = ServiceConfig[Any]
 
 
-class Findings(NamedTuple):
+class Examination(NamedTuple):
     """The result of a test."""
 
     errors: list[str]
@@ -68,7 +68,7 @@ class Findings(NamedTuple):
     """This and the two previous fields are those of `drivers.settings.Rehearsed`."""
 
 
-def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findings:
+def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Examination:
     """Test what `new` changes on `node`. Errors that `old` has too are omitted."""
     all_errors = list(_network_errors(old, new, node))
     notes = _release_notes(old, new, node)
@@ -102,7 +102,7 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Findin
         all_errors += (f"{name}: {error}" for error in errors)
         notes += (f"{name}: {note}" for note in found.notes)
     all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
-    return Findings(all_errors, notes)
+    return Examination(all_errors, notes)
 
 
 def _adoption_test(
@@ -180,9 +180,9 @@ def _all_job_errors(config: Config, node: NodeName) -> set[str]:
 def job_errors(job: JobConfig) -> Iterator[str]:
     """Yield why a job could not run on this node."""
 
-    def test() -> Findings:
+    def test() -> Examination:
         error = f"{job.user} cannot execute {job.command[0]}; install it, or correct the command"
-        return Findings([] if shutil.which(job.command[0]) else [error])
+        return Examination([] if shutil.which(job.command[0]) else [error])
 
     yield from run_as("" if job.user == "root" else job.user, test).errors
     for key, file in job.secrets.items():
@@ -190,7 +190,7 @@ def job_errors(job: JobConfig) -> Iterator[str]:
             yield from _secret_error(f"secrets.{key}", file)
 
 
-def examine_adoption(config: Config, node: NodeName) -> Findings:
+def examine_adoption(config: Config, node: NodeName) -> Examination:
     """Examine only the databases that a node's first configuration would adopt."""
     errors = list[str]()
     notes = list[str]()
@@ -203,10 +203,10 @@ def examine_adoption(config: Config, node: NodeName) -> Findings:
             found = run_as(as_change_test(driver).test_user(service.settings), test)
             errors += (f"{'/'.join(service.key)}: {error}" for error in found.errors)
             notes += (f"{'/'.join(service.key)}: {note}" for note in found.notes)
-    return Findings(errors, notes)
+    return Examination(errors, notes)
 
 
-def _test_adoption(adopt: Callable[[], Iterable[Diagnosis]]) -> Findings:
+def _test_adoption(adopt: Callable[[], Iterable[Diagnosis]]) -> Examination:
     return findings(list(adopt()))
 
 
@@ -291,7 +291,7 @@ def _test_driver(
     former: Service | None,
     directory: Path,
     adopt: Callable[[], Iterable[Diagnosis]],
-) -> Findings:
+) -> Examination:
     driver = registry.resolve(service.driver)
     found = list(driver.missing_prerequisites([service]))
     if not found:
@@ -304,20 +304,20 @@ def _test_driver(
     return findings(found)
 
 
-def findings(found: Sequence[Diagnosis]) -> Findings:
+def findings(found: Sequence[Diagnosis]) -> Examination:
     """Return a driver's errors with their remedies, and its other messages as notes."""
-    return Findings(
-        [f"{each.key}: {each.message}; {each.remedy}" for each in found if each.is_error],
-        [each.message for each in found if not each.is_error],
+    return Examination(
+        [f"{each.key}: {each.finding}" for each in found if each.is_error],
+        [each.cause for each in found if not each.is_error],
     )
 
 
-def run_as(user: str, test: Callable[[], Findings]) -> Findings:
+def run_as(user: str, test: Callable[[], Examination]) -> Examination:
     """Run a test in a child, as `user` unless that is empty. The child's answer is not trusted."""
     try:
         user_entry = pwd.getpwnam(user) if user else None
     except KeyError:
-        return Findings([f"user {user} does not exist; install its package, or set `user`"])
+        return Examination([f"user {user} does not exist; install its package, or set `user`"])
     reader, writer = os.pipe()
     if (child := os.fork()) == 0:
         try:
@@ -329,21 +329,21 @@ def run_as(user: str, test: Callable[[], Findings]) -> Findings:
     with open(reader, "rb") as answer:
         output = answer.read(_OUTPUT_BYTES_MAX)
     if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGALRM:
-        return Findings(["the test hangs; check the load and the disks"], is_late=True)
+        return Examination(["the test hangs; check the load and the disks"], is_late=True)
     try:
-        return json.decode(output, type=Findings)
+        return json.decode(output, type=Examination)
     except DecodeError:
-        return Findings(["the driver's test ended without a result"])
+        return Examination(["the driver's test ended without a result"])
 
 
-def _guarded(user_entry: pwd.struct_passwd | None, test: Callable[[], Findings]) -> Findings:
+def _guarded(user_entry: pwd.struct_passwd | None, test: Callable[[], Examination]) -> Examination:
     try:
         os.chdir("/")
         if user_entry is not None:
             change_user(user_entry)
         return test()
     except Exception as error:  # third-party code can raise anything
-        return Findings([f"the driver cannot test the settings: {error}"])
+        return Examination([f"the driver cannot test the settings: {error}"])
 
 
 def _main(directory: Path) -> None:

@@ -297,7 +297,7 @@ class ConfigManager:
             self._report(file_revision=record.revision, file_error=error)
         self._report(is_on_trial=record.trial is not None)
         if record.proposal is None:
-            self._report(test_notes=())
+            self._report(test_notes=(), test_failures=())
         elif record.proposal.id != self.change.proposal:
             error = await self._test_proposal(record.proposal)
             self._report(proposal=record.proposal.id, test_error=error)
@@ -318,11 +318,15 @@ class ConfigManager:
     async def _test_proposal(self, proposal: Proposal) -> str:
         configurator = self._configurator
         self._passed = ("", "")
+        self._report(test_failures=())
         try:
             config = await self._in_reader(partial(configurator.check_proposal, proposal))
             self._report(test_notes=await configurator.test(config))
             await configurator.probe(config)
-        except (ConfigRefusedError, OSError) as error:
+        except ConfigRefusedError as error:
+            self._report(test_failures=error.failures)
+            return str(error)
+        except OSError as error:
             return str(error)
         self._passed = self.current.record.document, config.record.document
         return ""

@@ -25,7 +25,7 @@ from msgspec import Struct, json, to_builtins
 from hamgr import programs
 from hamgr.adapters.process.masking import masked
 from hamgr.agent.reconfigure import config_test
-from hamgr.agent.reconfigure.config_test import Findings, Service
+from hamgr.agent.reconfigure.config_test import Examination, Service
 from hamgr.config.jobs import job_configs
 from hamgr.config.keys import read_keys
 from hamgr.config.load import parse
@@ -128,14 +128,14 @@ def _agent(config: Config) -> RehearsalOutcome:
     except SecretFileError as error:
         errors.append(str(error))
     return _outcome(
-        Findings([]), errors, (*_SYSTEM_FILES, *_named_files([key_file, zookeeper])), {}
+        Examination([]), errors, (*_SYSTEM_FILES, *_named_files([key_file, zookeeper])), {}
     )
 
 
 def _service(service: Service, config: Config, directory: Path) -> RehearsalOutcome:
     driver = registry.resolve(service.driver)
 
-    def test() -> Findings:
+    def test() -> Examination:
         if missing := list(driver.missing_prerequisites([service])):
             return config_test.findings(missing)
         found = as_change_test(driver).rehearse(service, directory)
@@ -158,22 +158,24 @@ def _service(service: Service, config: Config, directory: Path) -> RehearsalOutc
 
 
 def _job(job: JobConfig) -> RehearsalOutcome:
-    errors = list(config_test.job_errors(job)) or list(filter(None, [command_error(job.command)]))
-    return _outcome(Findings([]), errors, (*_named_files([job.command, dict(job.secrets)]),), {})
+    errors = list(config_test.job_errors(job))
+    if not errors and (unusable := command_error(job.command)):
+        errors.append(str(unusable))
+    return _outcome(Examination([]), errors, (*_named_files([job.command, dict(job.secrets)]),), {})
 
 
-def _in_time(test: Callable[[], Findings]) -> Findings:
+def _in_time(test: Callable[[], Examination]) -> Examination:
     signal.alarm(TEST_TIMEOUT_S)  # This ends the child even while it waits for a file server.
     try:
         return test()
     except (TimeoutError, subprocess.TimeoutExpired) as error:
-        return Findings([f"{error}; check the load and the disks"], is_late=True)
+        return Examination([f"{error}; check the load and the disks"], is_late=True)
     except programs.TimedOut as error:
-        return Findings([str(error)], is_late=True)
+        return Examination([str(error)], is_late=True)
 
 
 def _outcome(
-    found: Findings, errors: list[str], files: tuple[str, ...], secrets: dict[str, str]
+    found: Examination, errors: list[str], files: tuple[str, ...], secrets: dict[str, str]
 ) -> RehearsalOutcome:
     def text(lines: list[str]) -> str:
         return masked(" / ".join(dict.fromkeys(lines)), tuple(secrets.values()))[:1000]

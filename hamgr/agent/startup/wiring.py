@@ -331,9 +331,12 @@ class Adapters:
         found = await run_test(
             self._run_dir, self._node, self._text, config.record.document, slowness
         )
-        if errors := found.errors:
+        if errors := _shortened(found.errors):
             raise ConfigRefusedError(
-                RefusalCode.SYSTEM_ERROR, " / ".join(errors)[:_TEST_ERROR_CHARS_MAX], changed
+                RefusalCode.SYSTEM_ERROR,
+                " / ".join(errors)[:_TEST_ERROR_CHARS_MAX],
+                changed,
+                errors,
             )
         return tuple(found.notes)
 
@@ -726,3 +729,14 @@ def _compare_file(path: Path, current: Config) -> list[ReloadNote]:
         "changes and `hamgr config apply` to apply them"
     )
     return [ReloadNote(ReloadCode.FILE_DIFFERS, text)]
+
+
+def _shortened(errors: list[str]) -> list[str]:
+    """Limit the total length of a test's errors, because they are part of the agent's status."""
+    kept = []
+    room = _TEST_ERROR_CHARS_MAX
+    for error in errors:
+        if room > 0:
+            kept.append(error[:room])
+        room -= len(error)
+    return kept

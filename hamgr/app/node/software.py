@@ -34,8 +34,8 @@ def require_trusted(command: str) -> None:
     for path in named_paths(command):
         problems.append(unsafe_path(path))
         if anyone_can_create(path):
-            problems.append(f"any user can create {path}; use another directory")
-    if problem := next(filter(None, problems), ""):
+            problems.append(Finding(f"any user can create {path}", "use another directory"))
+    if problem := next(filter(None, problems), None):
         raise AppError(f"another user could have `{command}` run code as root: {problem}")
 
 

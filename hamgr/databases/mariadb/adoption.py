@@ -78,7 +78,7 @@ def inspect(settings: MariadbSettings, query: Query) -> Inspection:
     obstacles += variables.version_obstacles(running["version"], settings.program, text)
     obstacles += checks.findings(settings, query, checks.OTHER_ENGINES)
     found = checks.findings(settings, query, checks.LOCAL_ACCOUNTS, *checks.HAZARDS)
-    hazards = (f"{each.message}; {each.remedy}" for each in found)
+    hazards = (str(each.finding) for each in found)
     return Inspection(old, new, _essential(query), obstacles, [*_NOTES, *hazards])
 
 

@@ -49,7 +49,7 @@ def missing_prerequisites(service: Service) -> Iterator[Diagnosis]:
         layout = find_layout(settings, ".".join(key))
         user = pwd.getpwnam(settings.user)
     except LayoutError as error:
-        yield Diagnosis(key, error.key, error.message, error.remedy)
+        yield Diagnosis(key, error.key, error.cause, error.remedy)
         return
     except KeyError:
         yield Diagnosis(key, "user", f"user {settings.user} does not exist", "install PostgreSQL")

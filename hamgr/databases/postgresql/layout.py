@@ -35,10 +35,9 @@ MINIMAL_WAL = (
 class LayoutError(HamgrError):
     """The layout cannot be determined because of the setting `key`."""
 
-    def __init__(self, key: str, message: str, remedy: str) -> None:
-        super().__init__(message, remedy)
+    def __init__(self, key: str, cause: str, remedy: str) -> None:
+        super().__init__(cause, remedy)
         self.key = key
-        self.message = message
 
 
 @dataclass

@@ -19,6 +19,7 @@ from hamgr.databases.runtime.inspection import (
     assess,
 )
 from hamgr.databases.runtime.system import ServerError, last_lines
+from hamgr.model.errors import Finding
 
 PROGRAM_TIMEOUT_S = 30
 
@@ -45,9 +46,9 @@ def examine(server: Adoptable, port: int) -> NodeAssessment:
             message = f"a server with another data directory listens on port {port}"
             obstacles.append(Obstacle("data_directory", message, "name its directory, or stop it"))
     except (ServerError, OSError) as error:
-        cause, _, remedy = str(error).partition("; ")
-        message = f"the running server cannot be adopted: {cause}"
-        obstacles.append(Obstacle("driver", message, remedy or "correct that, and try again"))
+        found = error.finding if isinstance(error, ServerError) else Finding(str(error))
+        message = f"the running server cannot be adopted: {found.cause}"
+        obstacles.append(Obstacle("driver", message, found.remedy or "correct that, and try again"))
     return NodeAssessment(tuple(obstacles))
 
 

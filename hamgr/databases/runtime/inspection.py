@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from hamgr.model.errors import Finding
+
 _SECRET = re.compile(
     r"password$|passphrase|secret|conninfo|sst_auth|(_pwd|command|filekey|token)$", re.IGNORECASE
 )
@@ -18,8 +20,13 @@ class Obstacle(NamedTuple):
 
     key: str
     """The configuration key concerned, relative to the service's table."""
-    message: str
+    cause: str
     remedy: str
+
+    @property
+    def finding(self) -> Finding:
+        """The cause and the remedy, without the location."""
+        return Finding(self.cause, self.remedy)
 
 
 class Essential(NamedTuple):

@@ -367,7 +367,7 @@ class SelfElectingRuntime(BaseRuntime[BootstrapReport, SelfElectingServer]):
             if not member.is_adopted:
                 assessment = await run_blocking(partial(examine, server, server.settings.port))
             member.is_adoptable = not assessment.obstacles
-            causes = (f"{each.message}; {each.remedy}" for each in assessment.obstacles)
+            causes = (str(each.finding) for each in assessment.obstacles)
             self._adoption_error = "hamgr has not started this server, and " + next(
                 (f"cannot restart it: {cause}" for cause in causes),
                 "restarts it when the other members are ready",

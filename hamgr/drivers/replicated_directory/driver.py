@@ -165,8 +165,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             # again.
             with suppress(PermissionError):
                 if error := repair.mount_point_error(service.settings.path):
-                    message, _, remedy = error.partition("; ")
-                    yield Diagnosis(service.key, "path", message, remedy)
+                    yield Diagnosis(service.key, "path", error.cause, error.remedy)
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)

@@ -23,6 +23,7 @@ from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports,
 from hamgr.drivers.replicated_directory.marking import mark_changes, mark_empty, run
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.drivers.systemd import dropin
+from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 from hamgr.programs import ProgramError
 
@@ -118,21 +119,29 @@ def remove(volume: Volume) -> None:
             run("chattr", "-i", volume.path)
 
 
-def mount_point_error(path: str) -> str:
-    """Return why a path cannot become the mount point, or "". Raises OSError."""
+def mount_point_error(path: str) -> Finding | None:
+    """Return why a path cannot become the mount point, or None. Raises OSError."""
     if source := _mounted_source(path):
         is_ours = source == volumes.SOURCE
-        return "" if is_ours else f"{source} is mounted at {path}; use the driver shared-mount"
+        return (
+            None
+            if is_ours
+            else Finding(f"{source} is mounted at {path}", "use the driver shared-mount")
+        )
     if os.path.realpath(path) != path:
-        return f"{path} contains a symbolic link; write {os.path.realpath(path)}"
+        return Finding(f"{path} contains a symbolic link", f"write {os.path.realpath(path)}")
     for parent in filter(Path.exists, Path(path).parents):
         # Refuse a parent that another user can change: with a symbolic link there, that user could
         # have root mount the user's files anywhere.
         if parent.stat().st_uid != 0 or parent.stat().st_mode & 0o022:
-            return f"users other than root can change {parent}; choose a path such as /srv/files"
+            return Finding(
+                f"users other than root can change {parent}", "choose a path such as /srv/files"
+            )
     if os.path.exists(path) and os.listdir(path):
-        return f"{path} is not empty; move its files away, and copy them back once it is mounted"
-    return ""
+        return Finding(
+            f"{path} is not empty", "move its files away, and copy them back once it is mounted"
+        )
+    return None
 
 
 def _lock_mount_point(path: str) -> str:
@@ -141,7 +150,7 @@ def _lock_mount_point(path: str) -> str:
     if not error and not _mounted_source(path):
         files.make_directory(Path(path), 0o555)
         run("chattr", "+i", path)
-    return error
+    return str(error or "")
 
 
 def _mounted_source(path: str) -> str:

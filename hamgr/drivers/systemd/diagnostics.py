@@ -15,6 +15,7 @@ from hamgr.adapters.process.cgroup import BOOTED
 from hamgr.drivers import escapes
 from hamgr.drivers.installation import command_error, is_missing
 from hamgr.drivers.settings import Diagnosis, Rehearsed, ServiceKey
+from hamgr.model.errors import Finding
 
 TIMEOUT_S = 5.0
 ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its connections"
@@ -131,19 +132,23 @@ def rehearse_unit(service: ServiceKey, key: str, unit: str) -> Rehearsed:
     errors = []
     if values["LoadState"] != "loaded" or not os.path.exists(file):
         errors.append(
-            f"{unit} has no valid unit file; install it, and run `systemctl daemon-reload`"
+            Finding(
+                f"{unit} has no valid unit file", "install it, and run `systemctl daemon-reload`"
+            )
         )
     commands = [(program, *rest.split()) for program, rest in _COMMAND.findall(text)]
     environment = re.findall(r"(?m)^EnvironmentFiles=([^*?]+?) \(ignore_errors=no\)", text)
     if not (values.get("RootDirectory") or values.get("RootImage")):
         errors += filter(None, map(command_error, commands))
-    errors += (f"{path} does not exist; restore it" for path in environment if is_missing(path))
+    errors += (
+        Finding(f"{path} does not exist", "restore it") for path in environment if is_missing(path)
+    )
     if (user := values.get("User", "")) and not user.isdigit() and values["DynamicUser"] != "yes":
         try:
             pwd.getpwnam(user)
         except KeyError:
-            errors.append(f"user {user} does not exist; create it")
-    found = [Diagnosis(service, key, *error.partition("; ")[::2]) for error in errors]
+            errors.append(Finding(f"user {user} does not exist", "create it"))
+    found = [Diagnosis(service, key, error.cause, error.remedy) for error in errors]
     files = [file, *values.get("DropInPaths", "").split(), *environment]
     files += (path for argv in commands for path in argv[:2] if path.startswith("/"))
     for triggered in values.get("Triggers", "").split():

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from hamgr.control import AgentStatus, Outage, OutageCause, Timeline
-from hamgr.model.event_log import PAGE, PLANNED, TEXT_MAX, Entry, EntryKind
+from hamgr.model.event_log import PAGE, TEXT_MAX, Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.types import SECOND, GroupName, InstanceState, Instant, NodeName
 from hamgr.status.formatting import format_duration
-from hamgr.status.model import ClusterStatus, GroupRow, ProblemCode, RequirementState
+from hamgr.status.model import ClusterStatus, GroupRow, ProblemCode, Requirement, RequirementState
 
 RECENT_MAX = 600
 """The number of entries that are kept in memory, for alerts and for peers."""
@@ -84,17 +84,22 @@ class EventLog:
         self._updated_at = now
         # A node that returns has failed its own probes, which only its peers can contradict.
         is_complete = all(node.name in agents for node in status.nodes if node.alive)
-        for kind, subject, text, age_s in self._states(status):
+        for kind, subject, problem in self._states(status):
+            age_s = (problem.violated_for_s or 0) if problem else 0
+            is_planned = problem is not None and problem.is_planned
+            text = problem.text if problem else ""
+            if is_planned:
+                text = f"planned: {text}"
             began = now - (age_s if is_complete else min(age_s, GRACE_S))
             if kind is EntryKind.OUTAGE and subject in self._stalls:
                 began = min(began, self._stalls[subject].began)
             entry = previous.get((kind, subject))
             if entry is None:
                 entry = new_entry(kind, subject, began, text)
-            elif entry.text.startswith(PLANNED) != text.startswith(PLANNED):
+            elif entry.is_planned != is_planned:
                 # A problem that outlasts the planned work must not remain excused by its entry.
                 entry = new_entry(kind, subject, entry.ended, text)
-            self._open[kind, subject] = entry = replace(entry, ended=now)
+            self._open[kind, subject] = entry = replace(entry, ended=now, is_planned=is_planned)
             self.add(entry)
         local = agents.get(status.node or "")
         failovers = self._newly_ended(local.timeline) if local else ()
@@ -149,11 +154,10 @@ class EventLog:
                 stall = new_entry(EntryKind.OUTAGE, group, now - age_s, text)
                 self._stalls[group] = replace(stall, ended=now)
 
-    def _states(self, status: ClusterStatus) -> Iterator[tuple[EntryKind, str, str, float]]:
-        yield EntryKind.OBSERVED, status.node or "", "", 0
+    def _states(self, status: ClusterStatus) -> Iterator[tuple[EntryKind, str, Requirement | None]]:
+        yield EntryKind.OBSERVED, status.node or "", None
         for problem in status.problems[: RECENT_MAX // 2]:
-            text = PLANNED + problem.text if problem.is_planned else problem.text
-            yield EntryKind.PROBLEM, problem.key, text, problem.violated_for_s or 0
+            yield EntryKind.PROBLEM, problem.key, problem
         causes, self._causes = self._causes, {}
         served = {
             each.about.group for each in status.met if each.code is ProblemCode.END_TO_END_FAILING
@@ -171,13 +175,12 @@ class EventLog:
             if failing:
                 cause = max(failing, key=lambda each: each.violated_for_s or 0)
                 self._causes[group.name] = cause.key
-                text = PLANNED + cause.text if cause.is_planned else cause.text
-                yield EntryKind.OUTAGE, group.name, text, cause.violated_for_s or 0
+                yield EntryKind.OUTAGE, group.name, cause
             elif group.name not in served and (
                 group.is_unmonitored
                 or any(each.state is InstanceState.BLOCKED for each in group.services)
             ):
-                yield EntryKind.UNVERIFIED, group.name, "", 0
+                yield EntryKind.UNVERIFIED, group.name, None
 
     def _follow_holder(
         self, group: GroupRow, agents: Mapping[NodeName, AgentStatus], now: float

@@ -3,8 +3,9 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from hamgr.model.event_log import PLANNED, Entry, EntryKind
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.types import GroupName
 from hamgr.status.formatting import format_duration, listed
 from hamgr.web.monitoring.availability import Interval
@@ -61,15 +62,13 @@ def incidents(
     for group, parts in states.items():
         for began, ended, _ in (part for part in parts if part.state == "down"):
             near = (e for e in causes if e.subject == group and abs(e.began - began) <= _RELATED_S)
-            text = next((each.text for each in near), "")
-            if text.startswith(PLANNED):  # An outage that has overrun its plan is a failure.
+            unexplained = Entry(id="", kind=EntryKind.OUTAGE, subject=group, began=0, ended=0)
+            cause = next(near, unexplained)
+            if cause.is_planned:  # An outage that has overrun its plan is a failure.
                 later = (e for e in causes if e.subject == group)
                 lasting = (e for e in later if began <= e.began <= min(e.ended, ended) - _BRIEF_S)
-                text = next((e.text for e in lasting if not e.text.startswith(PLANNED)), text)
-            kind = EntryKind.OUTAGE
-            events.append(
-                Entry(id="", kind=kind, subject=group, began=began, ended=ended, text=text)
-            )
+                cause = next((e for e in lasting if not e.is_planned), cause)
+            events.append(replace(cause, began=began, ended=ended))
     related: list[list[Entry]] = []
     until = 0.0
     for event in sorted(events, key=lambda each: each.began):
@@ -100,8 +99,7 @@ def distinct_entries(entries: Sequence[Entry]) -> Iterator[Entry]:
     """Yield the first entry of each event."""
     seen_until: dict[tuple[str, str, int, bool], float] = {}
     for entry in entries:
-        is_planned = entry.text.startswith(PLANNED)
-        key = "" if entry.epoch else entry.kind, entry.subject, entry.epoch, is_planned
+        key = "" if entry.epoch else entry.kind, entry.subject, entry.epoch, entry.is_planned
         is_unique = entry.epoch or entry.kind is EntryKind.CONFIGURATION
         if key not in seen_until or (not is_unique and entry.began > seen_until[key]):
             yield entry
@@ -139,9 +137,7 @@ def _incident(events: Sequence[Entry], last_contact: float) -> Incident:
 def _is_planned(events: Sequence[Entry]) -> bool:
     """Return whether planned work explains all moves, and everything else that has lasted."""
     others = [
-        each
-        for each in events
-        if each.kind is not EntryKind.SWITCHOVER and not each.text.startswith(PLANNED)
+        each for each in events if each.kind is not EntryKind.SWITCHOVER and not each.is_planned
     ]
     return len(others) < len(events) and all(
         each.kind is EntryKind.OUTAGE and each.ended - each.began < _BRIEF_S for each in others

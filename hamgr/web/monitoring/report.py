@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hamgr.control import OutageCause
 from hamgr.model.drill import DrillResult
-from hamgr.model.event_log import PLANNED, Entry, EntryKind
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.model.probes import GRACE_S
 from hamgr.model.traffic import BOUNDS_MS, TrafficFigures, p95_ms
 from hamgr.model.types import GroupName
@@ -243,7 +243,7 @@ def _summary(
     planned = overlay(
         Interval(each.began, each.ended, "down")
         for each in entries
-        if each.kind is EntryKind.OUTAGE and each.text.startswith(PLANNED)
+        if each.kind is EntryKind.OUTAGE and each.is_planned
     )
     return Summary(
         planned_s=sum(

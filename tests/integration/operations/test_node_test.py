@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.agent.reconfigure.config_programs import run_test
-from hamgr.agent.reconfigure.config_test import Findings, run_as
+from hamgr.agent.reconfigure.config_test import Examination, run_as
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers import registry
@@ -50,8 +50,8 @@ def errors(keys: str, directory: Path, **former: object) -> str:
     driver = as_change_test(registry.load(service.driver))
     old = replace(service.settings, **former) if former else None
 
-    def test() -> Findings:
-        return Findings([*map(str, driver.test_settings(service, old, directory / "0"))])
+    def test() -> Examination:
+        return Examination([*map(str, driver.test_settings(service, old, directory / "0"))])
 
     return "".join(run_as(driver.test_user(service.settings), test).errors)
 

@@ -26,7 +26,7 @@ def errors(segment_mb: int, min_wal_size: str) -> list[str]:
         initdb = find_layout(settings).bin / "initdb"
         subprocess.run([initdb, "--no-sync", f"--wal-segsize={segment_mb}", data], check=True)
         service = ServiceConfig(group="crm", name="db", driver="postgresql", settings=settings)
-        return [each.message for each in find_errors(service, None)]
+        return [each.cause for each in find_errors(service, None)]
 
 
 @pytest.mark.parametrize(("segment_mb", "size", "count"), [(1, "5MB", 0), (32, "48MB", 1)])

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from hamgr.admin.doctor.facts import Clock, Disk, Facts, Missing
-from hamgr.admin.doctor.finding import Finding, FindingSeverity
+from hamgr.admin.doctor.finding import DoctorFinding, FindingSeverity
 from hamgr.admin.doctor.registry import examine
 from hamgr.cli import doctor
 from hamgr.cli.main import main
@@ -43,14 +43,14 @@ def run(monkeypatch: pytest.MonkeyPatch, collected: Facts, *args: str) -> Result
 
 def test_findings_are_listed_worst_first_with_their_remedies() -> None:
     findings = [
-        Finding(severity=FindingSeverity.OK, check="key file", where="/K", what="valid"),
-        Finding(
+        DoctorFinding(severity=FindingSeverity.OK, check="key file", where="/K", what="valid"),
+        DoctorFinding(
             severity=FindingSeverity.NOTE,
             check="clock rate",
             where="clock",
             what="not synchronised",
         ),
-        Finding(
+        DoctorFinding(
             severity=FindingSeverity.FAULT,
             check="state directory",
             where="/S",

@@ -73,7 +73,7 @@ def test_hook_reports_each_unusable_command_with_its_key(tmp_path: Path) -> None
     good = hook_service("web", start=script(tmp_path / "start"), stop=Command(("/bin/true",)))
     diagnoses = list(HookDriver.diagnose([bad, good]))
     assert {(item.service, item.is_error) for item in diagnoses} == {(bad.key, True)}
-    assert {item.key: item.message.removeprefix(str(tmp_path)) for item in diagnoses} == {
+    assert {item.key: item.cause.removeprefix(str(tmp_path)) for item in diagnoses} == {
         "start": "/none does not exist",
         "stop": "/stop is not executable",
         "promote": "/promote needs the interpreter /opt/none/python, which does not exist",
@@ -90,10 +90,10 @@ def test_ocf_reports_metadata_mismatches_by_service(tmp_path: Path) -> None:
         ocf("web", "gone", agent="none"),
     )
     assert unknown[:2] == (("web", "bad"), "parameters.prot") and unknown.is_error
-    assert "mean port?" in unknown.message
+    assert "mean port?" in unknown.cause
     assert short[:2] == (("web", "bad"), "start_timeout") and not short.is_error
-    assert "60 s" in short.message
-    assert missing[:2] == (("web", "gone"), "agent") and "not installed" in missing.message
+    assert "60 s" in short.cause
+    assert missing[:2] == (("web", "gone"), "agent") and "not installed" in missing.cause
 
 
 def test_ocf_reports_duplicate_unique_parameters_across_groups(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_ocf_reports_duplicate_unique_parameters_across_groups(tmp_path: Path) -
         group("other"),
         ocf("other", "b.1", config="/a") + LONG_START,
     )
-    assert conflict.key == "parameters.config" and "has the same config" in conflict.message
+    assert conflict.key == "parameters.config" and "has the same config" in conflict.cause
 
 
 def test_doctor_checks_only_services_that_may_run_on_the_node() -> None:
@@ -169,7 +169,7 @@ def test_unusable_or_autostarted_unit_is_reported_with_a_remedy(
 ) -> None:
     (diagnosis,) = diagnose_unit(("crm", "app"), unit)
     assert diagnosis.is_error == is_error
-    assert message in diagnosis.message and remedy in diagnosis.remedy
+    assert message in diagnosis.cause and remedy in diagnosis.remedy
 
 
 @pytest.mark.parametrize("file_state", ["disabled", "linked"])

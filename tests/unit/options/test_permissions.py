@@ -21,33 +21,33 @@ def script(tmp_path: Path) -> Path:
 
 
 def test_protected_and_missing_files_pass(script: Path) -> None:
-    assert unsafe_path(str(script)) == unsafe_path(f"{script}.missing") == ""
+    assert unsafe_path(str(script)) is unsafe_path(f"{script}.missing") is None
 
 
 def test_writable_file_or_directory_is_named(script: Path) -> None:
     for path in (script, script.parent):
         path.chmod(0o757)
-        assert f"{path} " in unsafe_path(str(script))
+        assert f"{path} " in str(unsafe_path(str(script)))
         path.chmod(0o755)
 
 
 def test_sticky_directory_protects_its_entries(script: Path) -> None:
     script.parent.chmod(0o1777)
-    assert unsafe_path(str(script)) == ""
+    assert unsafe_path(str(script)) is None
 
 
 def test_every_directory_on_the_way_through_links_counts(script: Path, tmp_path: Path) -> None:
     (tmp_path / "open").mkdir()
     (tmp_path / "open" / "second").symlink_to("../hooks/check")
     (tmp_path / "first").symlink_to(tmp_path / "open" / "second")
-    assert unsafe_path(str(tmp_path / "first")) == ""
+    assert unsafe_path(str(tmp_path / "first")) is None
     (tmp_path / "open").chmod(0o777)
     assert unsafe_path(str(tmp_path / "first"))
 
 
 def test_link_loop_ends(tmp_path: Path) -> None:
     (tmp_path / "loop").symlink_to("loop")
-    assert unsafe_path(str(tmp_path / "loop")) == ""
+    assert unsafe_path(str(tmp_path / "loop")) is None
 
 
 def test_script_of_an_interpreter_counts_but_other_arguments_do_not(script: Path) -> None:

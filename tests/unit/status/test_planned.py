@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from hamgr.adapters import announcements
 from hamgr.control import Outage, OutageCause, Timeline
-from hamgr.model.event_log import PLANNED, EntryKind
+from hamgr.model.event_log import EntryKind
 from hamgr.model.operation import Checkpoint, Operation, OperationState
 from hamgr.model.reasons import Code
 from hamgr.model.records import Request
@@ -125,7 +125,7 @@ def test_announcement_ends_with_its_command_or_its_time(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("ended", "is_planned"), [(102, True), (200, False)])
 def test_downtime_is_an_incident_only_if_it_overruns(ended, is_planned):
     entries = [
-        replace(new_entry(EntryKind.OUTAGE, "crm", 0, f"{PLANNED}stopped"), ended=100),
+        replace(new_entry(EntryKind.OUTAGE, "crm", 0, "stopped"), ended=100, is_planned=True),
         replace(new_entry(EntryKind.OUTAGE, "crm", 100, "stopped"), ended=ended),
     ]
     [incident] = incidents(entries, {"crm": [Interval(0, ended, "down")]}, 1000)

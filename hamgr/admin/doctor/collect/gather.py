@@ -99,7 +99,7 @@ def _key(path: str) -> KeyFile:
     try:
         return KeyFile(path=path, keys=tuple(map(fingerprint, read_keys(path))))
     except SecretFileError as error:
-        return KeyFile(path=path, fault=str(error).removeprefix(f"{path}: "))
+        return KeyFile(path=path, fault=str(error))
 
 
 def _with(here: LocalNode | Missing, look: Callable[[LocalNode], T]) -> T | Missing:

@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr.control import KEY_MAX
-from hamgr.model.event_log import PLANNED, Entry, EntryKind
+from hamgr.model.event_log import Entry, EntryKind
 from hamgr.status.causes import RootCause, by_cause
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import MANUAL, format_duration, listed
@@ -107,9 +107,9 @@ def ended_problems(
 
     def is_unreported(entry: Entry) -> bool:
         if entry.kind is EntryKind.OUTAGE:
-            return entry.subject not in down and not entry.text.startswith(PLANNED)
+            return entry.subject not in down and not entry.is_planned
         is_wanted = split_key(entry.subject)[0] == ProblemCode.MAINTENANCE
-        if entry.text.startswith(PLANNED):
+        if entry.is_planned:
             is_wanted = entry.ended - entry.began < minimum_s + _grace_s(entry.subject)
         is_known = _shortened(entry.subject) in known
         return entry.kind is EntryKind.PROBLEM and not (is_wanted or is_known)

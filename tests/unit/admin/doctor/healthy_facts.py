@@ -25,7 +25,7 @@ from hamgr.admin.doctor.facts import (
     WatchdogDevice,
     ZooKeeperServerFacts,
 )
-from hamgr.admin.doctor.finding import Finding
+from hamgr.admin.doctor.finding import DoctorFinding
 from hamgr.admin.doctor.network import UNROUTED_ADDRESS
 from hamgr.admin.doctor.registry import examine
 from hamgr.config.load import parse
@@ -186,5 +186,5 @@ def facts(**changes: Any) -> Facts:
     return replace(good, **changes)
 
 
-def found(changes: dict[str, Any], check: str) -> list[Finding]:
+def found(changes: dict[str, Any], check: str) -> list[DoctorFinding]:
     return [item for item in examine(facts(**changes)) if item.check == check]

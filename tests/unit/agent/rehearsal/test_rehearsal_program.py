@@ -49,9 +49,9 @@ def test_code_is_imported_before_the_change_of_user(
     """The database's user cannot read a checkout below /root."""
     module, imported = "hamgr.databases.postgresql.rehearsal", []
 
-    def run_as(_user: str, _test: object) -> config_test.Findings:
+    def run_as(_user: str, _test: object) -> config_test.Examination:
         imported.append(module in sys.modules)
-        return config_test.Findings([])
+        return config_test.Examination([])
 
     monkeypatch.delitem(sys.modules, module, raising=False)
     monkeypatch.setattr(config_test, "run_as", run_as)
@@ -79,7 +79,7 @@ def test_file_below_an_empty_mount_point_is_not_missing(tmp_path: Path) -> None:
 def test_script_is_read_but_not_run(tmp_path: Path, text: str, is_broken: bool) -> None:
     (tmp_path / "job").write_text(text)
     error = command_error([str(tmp_path / "job")])
-    assert bool(error) is is_broken and "secret" not in error
+    assert bool(error) is is_broken and "secret" not in str(error)
     assert not (tmp_path / "job.ran").exists()
 
 
@@ -88,10 +88,10 @@ def test_file_that_changes_during_a_rehearsal_is_not_taken_for_rehearsed(
 ) -> None:
     lock = tmp_path / "postmaster.pid"
 
-    def run_as(_user: str, _test: object) -> config_test.Findings:
+    def run_as(_user: str, _test: object) -> config_test.Examination:
         time.sleep(0.02)  # The times of files lag by up to a clock tick.
         lock.touch()
-        return config_test.Findings([], files=[str(lock)])
+        return config_test.Examination([], files=[str(lock)])
 
     monkeypatch.setattr(config_test, "run_as", run_as)
     outcomes = rehearse(TEXT.format(tmp_path), "n1", tmp_path)
