@@ -25,7 +25,6 @@ SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_a
 ) AS each WHERE oid >= 16384
 """
 """The objects by which the PostgreSQL driver tells that a database has been used."""
-PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PRIVILEGED = re.compile(r"""^\s*(PermissionsStartOnly|Exec\w+\s*=[\s\\"'@:|-]*[+!])""", re.M)
 """The settings by which a unit's command ignores User= (systemd.service(5), "Command lines")."""
 _SHARED_GROUPS = (100, 65534)
@@ -91,7 +90,7 @@ def used_database(app: Application) -> Iterator[str]:
 def missing_software(app: Application) -> Iterator[Finding]:
     """Yield what is not installed, with the command that installs it."""
     missing = [package for package, pattern in _programs(app) if not _is_installed(pattern)]
-    if shutil.which("dpkg-query", path=PATH):
+    if shutil.which("dpkg-query", path=programs.PATH):
         wanted = map(app.render, app.profile.packages)
         missing += (name for name in wanted if not package_version(name))
     if names := " ".join(dict.fromkeys(missing)):
@@ -155,7 +154,7 @@ def _serves_php(app: Application) -> bool:
 
 
 def _is_installed(pattern: str) -> bool:
-    return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=PATH))
+    return bool(glob.glob(pattern) if "/" in pattern else shutil.which(pattern, path=programs.PATH))
 
 
 def unprivileged_units(app: Application) -> Iterator[str]:
