@@ -53,7 +53,7 @@ class Account:
     groups: Sequence[int] = ()
 
 
-class Options(TypedDict, total=False):
+class StartOptions(TypedDict, total=False):
     """How a program starts. By default it has no input, and both outputs are captured as text."""
 
     user: str | Account | None
@@ -95,7 +95,7 @@ class Failed(ProgramError):
 
 
 @dataclass(frozen=True)
-class Result:
+class ProgramResult:
     """How a program ended. A negative status is a signal. Output that was not captured is ""."""
 
     program: str
@@ -122,7 +122,7 @@ class Result:
         return self
 
 
-class Child:
+class RunningProgram:
     """A program that `started` has started."""
 
     def __init__(self, program: str, process: "subprocess.Popen[str]") -> None:
@@ -152,7 +152,7 @@ class Child:
         """Send a signal, unless the program has ended."""
         self._process.send_signal(number)
 
-    def wait(self, *, limit_s: Limit, input: str | None = None) -> Result:
+    def wait(self, *, limit_s: Limit, input: str | None = None) -> ProgramResult:
         """Wait for the end, and return the output that `lines` has not read.
 
         `input` needs `stdin=CAPTURE`. Raises TimedOut; the program then continues to run.
@@ -163,26 +163,28 @@ class Child:
         except subprocess.TimeoutExpired:
             cause = f"{self._program} did not finish within {timeout:g} s"
             raise TimedOut(cause, "check the node's load and disks") from None
-        return Result(self._program, self._process.returncode, stdout or "", stderr or "")
+        return ProgramResult(self._program, self._process.returncode, stdout or "", stderr or "")
 
 
 @contextmanager
-def started(argv: Argv, *, stop_s: float, **options: Unpack[Options]) -> Iterator[Child]:
+def started(
+    argv: Argv, *, stop_s: float, **options: Unpack[StartOptions]
+) -> Iterator[RunningProgram]:
     """Run a program for at most the duration of the block. Raises NotStarted.
 
     If it still runs when the block ends, it gets SIGTERM, and SIGKILL after `stop_s` seconds; with
-    0, it gets only SIGKILL. Its descendants get no signal. To let it finish, call `Child.wait`.
+    0, it gets only SIGKILL. Its descendants get no signal. To let it finish, call `wait`.
     """
     process = _spawn(argv, options)
     try:
-        yield Child(_name(argv), process)
+        yield RunningProgram(_name(argv), process)
     finally:
         _stop(process, stop_s)
 
 
 def run(
-    argv: Argv, *, limit_s: Limit, input: str | None = None, **options: Unpack[Options]
-) -> Result:
+    argv: Argv, *, limit_s: Limit, input: str | None = None, **options: Unpack[StartOptions]
+) -> ProgramResult:
     """Run a program to its end, whatever its status.
 
     Raises NotStarted, or TimedOut after killing the program.
@@ -194,13 +196,13 @@ def run(
 
 
 def attempt(
-    argv: Argv, *, limit_s: Limit, input: str | None = None, **options: Unpack[Options]
-) -> Result:
+    argv: Argv, *, limit_s: Limit, input: str | None = None, **options: Unpack[StartOptions]
+) -> ProgramResult:
     """Like `run`, but return an error as the status NO_RESULT, with its cause in `stderr`."""
     try:
         return run(argv, limit_s=limit_s, input=input, **options)
     except ProgramError as error:
-        return Result(_name(argv), NO_RESULT, stderr=error.cause)
+        return ProgramResult(_name(argv), NO_RESULT, stderr=error.cause)
 
 
 def _name(argv: Argv) -> str:
@@ -217,7 +219,7 @@ def _account(user: str | Account | None) -> Account | None:
     return Account(entry.pw_uid, entry.pw_gid)
 
 
-def _spawn(argv: Argv, options: Options) -> "subprocess.Popen[str]":
+def _spawn(argv: Argv, options: StartOptions) -> "subprocess.Popen[str]":
     account = _account(options.get("user"))
     try:
         return subprocess.Popen(

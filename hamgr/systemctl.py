@@ -7,14 +7,14 @@ import os
 from collections.abc import Iterable
 
 from hamgr import programs
-from hamgr.programs import Limit, Result, Unlimited
+from hamgr.programs import Limit, ProgramResult, Unlimited
 
 REQUEST_S = 120
 """The limit of a request that waits for no unit. systemd allows a reload's generators 90 s."""
 _WAITING_VERBS = ("start", "stop", "restart", "try-restart", "reload", "reload-or-restart")
 
 
-def attempt(verb: str, *arguments: str, limit_s: Limit | None = None) -> Result:
+def attempt(verb: str, *arguments: str, limit_s: Limit | None = None) -> ProgramResult:
     """Run systemctl, and return its result as `programs.attempt` does.
 
     By default, only the unit's own timeouts limit a request that waits for a unit, because a large

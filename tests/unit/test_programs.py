@@ -21,7 +21,7 @@ def test_input_environment_and_directory_reach_the_program(tmp_path: Path) -> No
     argv = ["/bin/sh", "-c", 'cat; echo "$A$HOME $PWD" >&2; exit 3']
     text = "x" * 1_000_000  # More than a pipe holds.
     result = programs.run(argv, limit_s=LIMIT_S, input=text, environment={"A": "a"}, cwd=tmp_path)
-    assert result == programs.Result("sh", 3, text, f"a {tmp_path}\n")
+    assert result == programs.ProgramResult("sh", 3, text, f"a {tmp_path}\n")
 
 
 def test_invalid_text_is_replaced_unless_it_must_be_preserved() -> None:

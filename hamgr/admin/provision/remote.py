@@ -67,7 +67,7 @@ class Remote:
         with suppress(ProvisionError):
             self._call("-O", "exit", "--", self._host)
 
-    def _attempt(self, *argv: str, stdin: str = "") -> programs.Result:
+    def _attempt(self, *argv: str, stdin: str = "") -> programs.ProgramResult:
         command = shlex.join((*self._sudo, *argv))
         result = self._call("--", self._host, command, stdin=self._password + stdin)
         if result.status == _SSH_FAILED:
@@ -77,7 +77,7 @@ class Remote:
             )
         return result
 
-    def _call(self, *arguments: str, stdin: str = "") -> programs.Result:
+    def _call(self, *arguments: str, stdin: str = "") -> programs.ProgramResult:
         user = None
         if account := self._account:
             groups = os.getgrouplist(account.pw_name, account.pw_gid)
@@ -91,7 +91,7 @@ class Remote:
                 f"cannot run ssh: {error.strerror}", "install the package openssh-client"
             ) from None
 
-    def _output(self, result: programs.Result) -> str:
+    def _output(self, result: programs.ProgramResult) -> str:
         if result.status:
             raise self._error(result.stderr.strip() or f"exit status {result.status}")
         return result.stdout

@@ -401,7 +401,7 @@ def _version(app: Application) -> str:
     return " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
 
 
-def _attempt(*argv: str, user: str | None = None) -> programs.Result:
+def _attempt(*argv: str, user: str | None = None) -> programs.ProgramResult:
     environment = programs.CLEAN_ENVIRONMENT
     return programs.attempt(argv, limit_s=_COMMAND_S, user=user, environment=environment, cwd="/")
 

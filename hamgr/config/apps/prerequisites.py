@@ -31,7 +31,7 @@ _SHARED_GROUPS = (100, 65534)
 """Debian's users and nogroup, which `adduser` assigns by default."""
 
 
-def _query(*argv: str, user: str | None = None) -> programs.Result:
+def _query(*argv: str, user: str | None = None) -> programs.ProgramResult:
     """Run a short command. If it is missing or hangs, the status is `programs.NO_RESULT`."""
     return programs.attempt(
         argv, limit_s=TIMEOUT_S, user=user, environment=programs.CLEAN_ENVIRONMENT, cwd="/"

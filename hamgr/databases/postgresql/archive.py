@@ -32,7 +32,7 @@ from hamgr.databases.postgresql.layout import Layout
 from hamgr.databases.postgresql.pgbackrest.repository import (
     OTHER_CONTENT,
     OTHER_DATABASE,
-    ProgramError,
+    PgbackrestError,
 )
 from hamgr.databases.postgresql.programs import WAL_FILE, wal_file_offset
 from hamgr.databases.postgresql.session import PostgresqlSession
@@ -377,7 +377,7 @@ class Archiver:
     async def _push(self, file: Path) -> None:
         try:
             await self._configuration.repository().push(file)
-        except ProgramError as error:
+        except PgbackrestError as error:
             if error.status == OTHER_CONTENT:
                 await run_blocking(lambda: self._note_gap(f"it has another file {file.name}"))
             elif error.status != OTHER_DATABASE:  # A restore has replaced that database.

@@ -14,7 +14,7 @@ from hamgr.config.diff import moved_services, unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.model.spec import FORBIDDEN
-from hamgr.programs import Result
+from hamgr.programs import ProgramResult
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -97,13 +97,13 @@ def test_superuser_never_runs_a_query_of_the_profile(
     profile, adoption = COMPLETE.replace("service.queue", sample), replace(SINGLE, product=product)
     config, is_confined = valid(adopted(stored_text(), adoption, TESTING, profile)), []
 
-    def run(argv: list[str], **given: Any) -> Result:
+    def run(argv: list[str], **given: Any) -> ProgramResult:
         before, found, _ = given["input"].partition("FROM uploads")
         if found:
             has_login = {"--username=app_crm", "--user=hamgr_query"} & {*argv}
             is_confined.append(bool(has_login) or "SECURITY DEFINER" in before)
         assert "secret" not in " ".join(argv)
-        return Result(argv[0], 0, "ft"[is_replica] * ("in_recovery" in before))
+        return ProgramResult(argv[0], 0, "ft"[is_replica] * ("in_recovery" in before))
 
     monkeypatch.setattr("hamgr.programs.run", run)
     app = config.application("crm")

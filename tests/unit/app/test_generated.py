@@ -20,7 +20,7 @@ from hamgr.config.apps.application import Application
 from hamgr.config.apps.prerequisites import missing_software
 from hamgr.config.load import parse
 from hamgr.model.errors import Finding
-from hamgr.programs import Result
+from hamgr.programs import ProgramResult
 from tests.unit.config.applications import COMPLETE, MINIMAL, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -109,9 +109,9 @@ def test_existing_unit_gets_only_a_drop_in() -> None:
 def test_existing_unit_gets_the_environment_only_as_the_applications_user(
     user: str, line: str, is_given: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def systemctl(*argv: str, limit_s: float) -> Result:
+    def systemctl(*argv: str, limit_s: float) -> ProgramResult:
         text = f"[Service]\nExecStart=/bin/notes\n{line}\n" if "cat" in argv else f"{user}\n"
-        return Result("systemctl", 0, text)
+        return ProgramResult("systemctl", 0, text)
 
     monkeypatch.setattr("hamgr.systemctl.attempt", systemctl)
     app = application('health = "/"\nserver.web = { unit = "notes.service", port = 8080 }\n')
@@ -144,7 +144,7 @@ def test_new_image_changes_the_version_file(monkeypatch: pytest.MonkeyPatch) -> 
     profile = 'image = "notes:1"\nservice.queue.image = "queue:1"\n' + COMPLETE
     config = valid(stored_text(profile=profile))
     ids = {"notes:1": "a", "queue:1": "b"}
-    monkeypatch.setattr(node, "_attempt", lambda *argv: Result(argv[0], 0, ids[argv[-1]]))
+    monkeypatch.setattr(node, "_attempt", lambda *argv: ProgramResult(argv[0], 0, ids[argv[-1]]))
 
     def versions() -> list[str]:
         files = node.image_files(config.applications["crm"])

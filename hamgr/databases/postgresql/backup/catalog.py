@@ -23,7 +23,7 @@ from hamgr.databases.postgresql.archive_state import CONFLICT, CREATION, Archive
 from hamgr.databases.postgresql.layout import DEBIAN_PROGRAMS, debian_version_of
 from hamgr.databases.postgresql.pgbackrest.repository import (
     BackupInfo,
-    ProgramError,
+    PgbackrestError,
     Repository,
     Stanza,
     execute,
@@ -207,10 +207,10 @@ class Catalog:
         if stanza.backup and not since:
             self._deleted = await repository.incomplete_backups(stanza.backup)
         if not since:
-            with suppress(ProgramError, DecodeError):  # A restore must work without this file.
+            with suppress(PgbackrestError, DecodeError):  # A restore must work without this file.
                 text = await repository.read_plain(self._creations_path)
                 self._creations = json.decode(text or "{}", type=dict[int, int])
-            with suppress(ProgramError):
+            with suppress(PgbackrestError):
                 await self._read_owners()
         text = await repository.list_archive(stanza, recurse=not since)
         self.timelines = {1, *(int(name, 16) for name in _HISTORY.findall(text))}

@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 
 from hamgr.databases.postgresql.pgbackrest.repository import (
     BackupInfo,
-    ProgramError,
+    PgbackrestError,
     Repository,
     execute,
 )
@@ -107,5 +107,5 @@ async def discard_future(repository: Repository, backups: Sequence[BackupInfo], 
                 await execute(*repository.command, "repo-rm", f"{history}/{path}")
         for label in reversed(labels):
             await execute(*repository.command, "expire", f"--set={label}", timeout_s=None)
-    except ProgramError as error:
+    except PgbackrestError as error:
         raise ServerError("cannot delete a backup", f"set another backup.stanza: {error}") from None

@@ -23,7 +23,7 @@ from hamgr.databases.postgresql.layout import LayoutError
 from hamgr.databases.postgresql.pgbackrest.repository import (
     WRONG_HOST,
     BackupInfo,
-    ProgramError,
+    PgbackrestError,
     Stanza,
     execute,
     percentage,
@@ -124,7 +124,7 @@ async def _store_backup(
     # a backup is damaged: expiry might keep only that one.
     expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
     if expire_first:
-        with suppress(ProgramError):
+        with suppress(PgbackrestError):
             await execute(
                 *repository.command, "expire", f"--repo1-retention-full={kept}", timeout_s=None
             )
@@ -138,7 +138,7 @@ async def _store_backup(
             timeout_s=None,
             on_line=percentage(f"taking a {kind} backup", progress),
         )
-    except ProgramError as error:
+    except PgbackrestError as error:
         if error.status != WRONG_HOST:
             raise
         kept_before = kept if expire_first else None

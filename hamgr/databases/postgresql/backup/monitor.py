@@ -24,7 +24,7 @@ from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.layout import PREDECESSOR_FILE
 from hamgr.databases.postgresql.pgbackrest.repository import (
     OTHER_CONTENT,
-    ProgramError,
+    PgbackrestError,
     Repository,
     execute,
 )
@@ -229,7 +229,7 @@ class BackupMonitor(ArchiveMonitor):
 
     async def _read_catalog(self, repository: Repository) -> Catalog:
         # Ignore a failure of this repair: the next command fails too, with a clearer message.
-        with suppress(ProgramError):
+        with suppress(PgbackrestError):
             if self._error and await repository.restore_archive_info():
                 log.warning("restored the deleted archive.info; check the lifecycle rules")
         stanza = await repository.read_stanza()
@@ -313,7 +313,7 @@ class BackupMonitor(ArchiveMonitor):
             try:
                 await repository.push(self._layout.wal / name)
                 return
-            except ProgramError as error:
+            except PgbackrestError as error:
                 if error.status != OTHER_CONTENT:
                     raise ServerError(f"cannot archive {name}: {error}") from None
             if WAL_FILE.fullmatch(name):

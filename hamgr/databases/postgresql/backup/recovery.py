@@ -26,7 +26,7 @@ from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, Commit
 from hamgr.databases.postgresql.configuration import ServerFiles, parameter_lines
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
-    ProgramError,
+    PgbackrestError,
     damaged_backup,
     execute,
     percentage,
@@ -217,7 +217,7 @@ class BackupRecovery:
                     f"restoring backup {label}", progress, self.chain.backup.info.size
                 ),
             )
-        except ProgramError as error:
+        except PgbackrestError as error:
             raise ServerError(f"{damaged_backup(label)}: {error}") from None
         settings = (data / AUTO_FILE).read_bytes().rsplit(_ADDED_SETTINGS, 1)[0]
         await run_blocking(lambda: write_file(data / SAVED_AUTO_FILE, settings))

@@ -46,7 +46,7 @@ _CONTROL = re.compile(r"[\x00-\x1f]")
 _QUIET = ("--log-level-console=off", "--log-level-stderr=error")
 
 
-class ProgramError(ServerError):
+class PgbackrestError(ServerError):
     """A program has failed."""
 
     def __init__(self, output: str, status: int) -> None:
@@ -55,7 +55,7 @@ class ProgramError(ServerError):
         self.status = status
 
 
-execute = partial(programs.execute, error=ProgramError)
+execute = partial(programs.execute, error=PgbackrestError)
 
 
 def _size_limit(directory: Path) -> tuple[str, ...]:
@@ -227,7 +227,7 @@ class Repository:
         try:
             if not url.scheme:
                 await execute("test", "-d", url.path)
-        except ProgramError:
+        except PgbackrestError:
             raise ServerError(f"the repository {url.path} does not exist", "mount it") from None
         await execute(*self.command, "stanza-create")
 
@@ -236,7 +236,10 @@ class Repository:
 
         pgBackRest cannot recreate the file and never rewrites it, so lifecycle rules delete it.
         """
-        with suppress(ProgramError), tempfile.TemporaryDirectory(dir=self.directory) as directory:
+        with (
+            suppress(PgbackrestError),
+            tempfile.TemporaryDirectory(dir=self.directory) as directory,
+        ):
             file = Path(directory, _INFO_FILES[0])
             await self._download(file, "--raw", f"archive/{self.stanza}/{file.name}")
             os.replace(file, self._saved_info)
@@ -285,7 +288,7 @@ class Repository:
         """Return the text of a file that is not encrypted, or "" if it is missing."""
         try:
             return await self._query("repo-get", "--raw", "--ignore-missing", path)
-        except ProgramError as error:
+        except PgbackrestError as error:
             if error.status != 1:
                 raise
             return ""
@@ -309,7 +312,7 @@ class Repository:
         path = self.archive_path(stanza, f"{stored_name[:16]}/{stored_name}")
         try:
             await self._download(packed, path)
-        except ProgramError as error:
+        except PgbackrestError as error:
             if error.status != _UNDECRYPTABLE or "info file" in error.output:
                 raise
             return False
