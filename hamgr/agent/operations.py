@@ -5,6 +5,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -23,6 +24,7 @@ POLL_S = 0.1
 SILENCE_MAX_S = 90.0
 """A worker that sends no checkpoint for this long is hung. It repeats one while it waits."""
 ATTEMPTS_MAX = 3
+"""This many workers may fail at one place of a procedure, and as many again at undoing it."""
 
 logger = logging.getLogger("hamgr.agent")
 
@@ -101,18 +103,32 @@ class OperationSupervisor:
                 self._assignment = (request.id, term)
                 await self._execute(request.id)
 
+    def _checkpoint(self) -> Checkpoint | None:
+        request = self._assigned()
+        return request.operation.checkpoint if request and request.operation else None
+
     async def _execute(self, operation: str) -> None:
-        cause = ""
-        for _ in range(ATTEMPTS_MAX):
-            cause = await self._run_worker(operation)
-            if not cause or self._assigned() is None:
-                return
+        crashes = 0
+        former_place = None
+        while (cause := await self._run_worker(operation)) and (reached := self._checkpoint()):
             logger.error("the worker of the operation %s has failed: %s", operation, cause)
-        detail = f"its worker has failed {ATTEMPTS_MAX} times ({cause}); see `hamgr status`"
-        while (request := self._assigned()) is not None and request.operation is not None:
-            last = replace(request.operation.checkpoint, state=OperationState.FAILED, detail=detail)
+            place = (reached.log, reached.results, reached.data)
+            crashes = crashes + 1 if place == former_place else 1
+            former_place = place
+            failure = f"its worker has failed {crashes} times ({cause})"
+            if crashes >= 2 * ATTEMPTS_MAX:
+                detail = f"{failure}, so it is neither finished nor undone; see `hamgr status`"
+                await self._amend(operation, state=OperationState.FAILED, detail=detail)
+                return
+            if crashes >= ATTEMPTS_MAX and not reached.failure:
+                # The next worker undoes the operation, which could otherwise leave groups stopped.
+                await self._amend(operation, failure=failure)
+
+    async def _amend(self, operation: str, **changes: Any) -> None:
+        """Change the checkpoint, and wait until a new worker would read the change."""
+        while (stored := self._checkpoint()) and (wanted := replace(stored, **changes)) != stored:
             with contextlib.suppress(CommandError):
-                await self.save(operation, last)
+                await self.save(operation, wanted)
             await asyncio.sleep(POLL_S)
 
     async def _run_worker(self, operation: str) -> str:

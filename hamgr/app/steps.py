@@ -97,6 +97,14 @@ class AppProcedure(Procedure, frozen=True):
         """Undo the steps that have begun, unless the commit may have taken effect."""
         return _Runner(self, run).undo()
 
+    def must_finish(self, run: OperationAttempt) -> bool:
+        """Return whether the commit may have taken effect, and the step has attempts left."""
+        try:
+            position = msgspec.convert(run.checkpoint.data.get("position"), _Position)
+        except msgspec.ValidationError:
+            return False
+        return position.commit is not _Commit.NOT_MADE and position.failures < ATTEMPTS
+
 
 class _Commit(StrEnum):
     NOT_MADE = auto()
@@ -136,6 +144,10 @@ class _Runner:
 
     def finish(self) -> str:
         position = self._position
+        if failure := self._run.checkpoint.failure:
+            # The agent asks for the way back after several crashes, but does not know the commit.
+            self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
+            self._run.save(failure="")
         while position.finished < len(self._steps()):
             step = self._steps()[position.finished]
             self._run.is_cancellable = position.commit is _Commit.NOT_MADE
@@ -232,8 +244,8 @@ class _Runner:
         except HamgrError as error:
             raise OperationError(error.cause, error.remedy) from None
         except Exception as error:
-            # Treat a bug like any other failure. If it ended the worker, the agent would give the
-            # operation up without undoing it, and the application could stay stopped.
+            # Treat a bug like any other failure. If it ended the worker, users would wait for
+            # several more workers to crash before anything is undone.
             place = traceback.extract_tb(error.__traceback__)[-1]
             cause = f"internal error in {place.name}, line {place.lineno}: {error!r}"
             raise OperationError(cause, "report this as a bug") from None

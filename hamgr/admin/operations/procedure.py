@@ -39,6 +39,10 @@ class Procedure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Run the steps that follow a failure or a cancellation. Describe the state they leave."""
         return None
 
+    def must_finish(self, run: OperationAttempt) -> bool:
+        """Return whether `run` is to continue although the checkpoint has a failure."""
+        return False
+
     def as_operation(self, timeout_s: float) -> Operation:
         """Return the content of the request for this procedure."""
         return Operation(name=self.name, arguments=msgspec.to_builtins(self), timeout_s=timeout_s)

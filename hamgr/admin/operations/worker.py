@@ -44,7 +44,7 @@ def _outcome(
         return OperationState.CANCELLED, str(error)
     except OperationError as error:
         return OperationState.FAILED if run.checkpoint.log else OperationState.REFUSED, str(error)
-    if not run.checkpoint.failure:
+    if not run.checkpoint.failure or procedure.must_finish(run):
         try:
             return OperationState.DONE, procedure.run(run)
         except OperationError as error:

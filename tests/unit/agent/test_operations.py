@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.agent import operations
 from hamgr.agent.actions import ActionSubmitter
@@ -12,7 +13,7 @@ from hamgr.agent.operations import ATTEMPTS_MAX, OperationSupervisor
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.control import ActionCommand, CommandError
 from hamgr.model.events import RecordRead
-from hamgr.model.operation import Checkpoint, Operation
+from hamgr.model.operation import Checkpoint, Operation, OperationState
 from hamgr.model.records import Request
 from hamgr.model.types import SECOND, Outcome, RequestKind
 from tests.unit.engine.cluster import SPEC, Cluster, settled
@@ -54,14 +55,37 @@ def test_operation_fails_if_its_worker_keeps_failing(cluster, monkeypatch, durat
     runs = []
 
     def run(name):
-        runs.append(name)
+        runs.append(bool(cluster.tree[PATH][0].operation.checkpoint.failure))
         return asyncio.sleep(duration_s, "exit status 1")
 
     async def scenario():
         await supervise(cluster, run)._task
 
     asyncio.run(scenario())
-    assert runs == ["r"] * ATTEMPTS_MAX and cluster.tree[PATH][0].operation_state == "failed"
+    assert runs == [False] * ATTEMPTS_MAX + [True] * ATTEMPTS_MAX
+    assert cluster.tree[PATH][0].operation_state == "failed"
+
+
+@pytest.mark.parametrize("field", ["results", "data"])
+def test_crashes_with_progress_between_them_do_not_add_up(cluster, field):
+    numbers = list(range(3 * ATTEMPTS_MAX))
+
+    async def scenario():
+        async def run(name):
+            change = (
+                {field: {"step": str(numbers.pop())}} if numbers else {"state": OperationState.DONE}
+            )
+            await supervisor.save(
+                name, replace(cluster.tree[PATH][0].operation.checkpoint, **change)
+            )
+            return "exit status 1"
+
+        supervisor = supervise(cluster, run)
+        await supervisor._task
+
+    asyncio.run(scenario())
+    last = cluster.tree[PATH][0].operation.checkpoint
+    assert last.state == "done" and not last.failure
 
 
 def test_former_leader_kills_its_worker_and_stores_nothing(cluster):
