@@ -20,7 +20,7 @@ from hamgr.admin.operations.restore import SILENCE_S
 from hamgr.app.cluster.checks import reports
 from hamgr.app.tasks import ORDER_OPTION, BackUpFiles, NodeTask, ResultT
 from hamgr.client import jobs
-from hamgr.client.agent import AgentError
+from hamgr.client.agent import AgentDown, AgentError, AgentRefused
 from hamgr.config.apps.application import ALLOW_EMPTY, FILES_JOB, TASK_JOB
 from hamgr.model.jobs import Run, RunState, job_unit_name
 from hamgr.model.operation import TaskOrder, TaskReport
@@ -84,9 +84,17 @@ class NodeCalls:
         return f"{self.app}-backup"
 
     def _end_job(self, group: GroupName, name: str) -> None:
-        with suppress(AgentError):
-            last = jobs.cancel(self.run.run_dir, group, name)
-            jobs.follow(self.run.run_dir, group, name, last, lambda _: None)
+        def obstacle(_: StatusInputs) -> str:
+            # Cancel until no run is left, because a single request can be lost.
+            try:
+                last = jobs.cancel(self.run.run_dir, group, name)
+            except AgentRefused:
+                return ""
+            except AgentDown as error:
+                return str(error)
+            return "" if last.is_finished else f"the job {name} is ending on {last.node}"
+
+        self.run.require(obstacle)
 
 
 class _Call:
@@ -121,8 +129,10 @@ class _Call:
             )
         except OperationError:
             # Withdraw the order before the cancellation, which may not arrive. A run that is still
-            # queued then finds nothing to do.
-            self._run.save(task=None)
+            # queued then finds nothing to do. Work that runs only once leaves an empty order, or a
+            # new leader would begin it again if this one fails before it has stored the error.
+            spent = TaskOrder(id="", caller=self._caller, request={})
+            self._run.save(task=None if self._task.is_repeatable else spent)
             if not (self._job_run and self._job_run.is_finished):
                 with suppress(AgentError):
                     jobs.cancel(self._run.run_dir, self._group, self._task.job)
@@ -140,7 +150,7 @@ class _Call:
         # The step may send the same request again after a failover, and then needs a new result.
         self._run.inherited_task = None
         if order.run is None and not self._task.is_repeatable:
-            raise OperationError("the leader has failed at the start of work that runs only once")
+            raise OperationError("the leader has failed during work that runs only once")
         self._job_run = order.run
         return order.run is not None
 
@@ -165,6 +175,7 @@ class _Call:
             return ""
 
         run.poll(obstacle, math.inf)
+        self._last_contact = time.monotonic()
         run.save(task=msgspec.structs.replace(order, run=self._job_run))
 
     def _running(self, inputs: StatusInputs) -> str:

@@ -63,6 +63,9 @@ class DatabaseActions:
         self, target: float | None, backup: str, *, is_old_site_down: bool
     ) -> RestoreDatabase:
         """Return a new order to restore for the acting member. Nothing is sent yet."""
+        # Forget the last task. A new leader would otherwise take the commit of a password to the
+        # former member's data for the first commit of this one's.
+        self.run.save(task=None)
         order = self._order(self.acting_node(), target)
         return structs.replace(
             order,

@@ -9,12 +9,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hamgr.adapters import certificates
+from hamgr.app import edits
 from hamgr.app.drafts import changes as install
 from hamgr.app.drafts.changes import AppChanges, validated
-from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
+from hamgr.app.install import InstallApp
+from hamgr.app.secrets import AppSecrets, secrets_key, unseal
 from hamgr.cli import app, screen
 from hamgr.cli.main import EX_USAGE, main
 from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import INITIALIZING, RUNNING
 from hamgr.config.keys import new_key
 from tests.unit.config.applications import CLUSTER, MINIMAL
 
@@ -28,6 +31,18 @@ class Cluster:
 
     def __init__(self, text: str) -> None:
         self.revisions = [text]
+        self.fails_at = ""
+        """The stage at which the next installation fails."""
+
+    def operate(self, procedure: InstallApp, **_: object) -> Mock:
+        for stage in (INITIALIZING, RUNNING):
+            self.revisions.append(edits.with_stage(self.revisions[-1], procedure.app, stage))
+            if stage == self.fails_at:
+                self.fails_at = ""
+                raise SystemExit(1)
+        if procedure.enables_alerts:
+            self.revisions.append(edits.with_alerts(self.revisions[-1]))
+        return Mock(reason="")
 
     def applied(self):
         return self.revisions[-1], validated(self.revisions[-1]), len(self.revisions)
@@ -66,11 +81,12 @@ def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     monkeypatch.setattr(AppChanges, "_compare", cluster.compare)
     monkeypatch.setattr(AppChanges, "_commit", cluster.commit)
     monkeypatch.setattr(AppChanges, "fit", lambda _, draft: draft)
-    monkeypatch.setattr(AppChanges, "announced", lambda *_: nullcontext())
-    for step in ("check", "initialize", "_await", "_poll"):
+    monkeypatch.setattr(install, "announced", lambda *_: nullcontext())
+    for step in ("check", "problems", "_await_groups", "_poll"):
         monkeypatch.setattr(AppChanges, step, Mock(return_value=""))
     monkeypatch.setattr(install, "AppRepository", Mock())
-    monkeypatch.setattr(app, "exclusive", nullcontext)
+    monkeypatch.setattr(app, "await_earlier", Mock())
+    monkeypatch.setattr(app, "complete_operation", cluster.operate)
     return cluster
 
 
@@ -104,7 +120,6 @@ def test_repeated_commands_change_nothing(empty):
 )
 def test_other_options_for_an_installed_application_are_refused(cluster, monkeypatch, command):
     monkeypatch.setattr(app, "starting_point", Mock(return_value=(Mock(), {})))
-    monkeypatch.setattr(app.AppAdoption, "undo_cutover", Mock())
     before = cluster.applied()
     message = run(f"{command} --yes", 1).stderr
     assert "hamgr app configure" in message
@@ -120,8 +135,8 @@ def test_second_application_leaves_the_first_alone(cluster):
     assert cluster.app.table == before
 
 
-def test_unfinished_installation_continues_with_corrected_options(empty, monkeypatch):
-    monkeypatch.setattr(AppChanges, "initialize", Mock(side_effect=[AppError("failed"), None]))
+def test_unfinished_installation_continues_with_corrected_options(empty):
+    empty.fails_at = INITIALIZING
     run(INSTALL, 1)
     run("configure --yes", 1)
     run("install --set settings.workers=8 --yes")
@@ -129,8 +144,8 @@ def test_unfinished_installation_continues_with_corrected_options(empty, monkeyp
     assert empty.app.table.settings == {"workers": 8}
 
 
-def test_installation_that_ended_in_its_last_step_turns_the_alerts_on(empty, monkeypatch):
-    monkeypatch.setattr(AppChanges, "_await", Mock(side_effect=[None, AppError("failed"), None]))
+def test_installation_that_ended_in_its_last_step_turns_the_alerts_on(empty):
+    empty.fails_at = RUNNING
     run(f"{INSTALL} --alerts receivers", 1)
     assert not empty.applied()[1].alerts.urls_file
     run(f"{INSTALL} --alerts receivers")

@@ -20,13 +20,14 @@ from tests.unit.engine.cluster import Cluster, settled
 from tests.unit.engine.script_runner import _spec
 
 
-class WorkerKilledError(Exception):
-    """Ends the worker at an arbitrary point."""
+class WorkerKilledError(BaseException):
+    """Ends the worker at an arbitrary point. Like a signal, it passes the worker's handlers."""
 
 
 class Operated(Cluster):
     """Takes the place of the agents."""
 
+    timeout_s = 20
     saved = 0
     """The number of checkpoints."""
     on_save: Callable[[], object] = staticmethod(lambda: None)
@@ -52,14 +53,17 @@ class Operated(Cluster):
         return name
 
     def operate(self, procedure: Procedure) -> tracking.OperationReport:
-        name = self.ask("operation", operation=procedure.as_operation(20))
+        name = self.ask("operation", operation=procedure.as_operation(self.timeout_s))
         while self.request(name).state == "open":
             try:
                 worker.execute(Path(), name, PROCEDURES)
             except WorkerKilledError:
                 self.log("", "WORKER killed")
             self.advance(100 * MILLISECOND)
-        return tracking.report(self.request(name))
+        report = tracking.report(self.request(name))
+        # A list of steps turns a bug or a failed assertion into a failure, which a test may expect.
+        assert "internal error" not in report.reason, report.reason
+        return report
 
     def running(self) -> dict[tuple[str, str, str], Role]:
         return {key: role for key, role in self.roles.items() if role is not Role.STOPPED}

@@ -222,7 +222,7 @@ def test_operation_does_not_begin_long_after_its_request(start, monkeypatch, del
     asyncio.run(RequestSubmitter(SimpleNamespace(write=write), None).submit(request, print, 0))
     cluster.advance(SECOND)
     monkeypatch.setattr(worker, "time", SimpleNamespace(time=lambda: time.time() + delay_s))
-    worker.execute(None, "r")
+    worker.execute(None, "r", [StopCluster])
     assert cluster.request("r").operation_state == state
     assert bool(cluster.running()) == (state == "refused")
 
