@@ -3,6 +3,9 @@
 Heartbeats have no room for service details and full error texts, and ZooKeeper may be down when an
 operator needs them. The status is compressed and transferred in parts. Each part is requested
 separately, so that a transfer cannot fill the receive buffer and displace heartbeats.
+
+Each part wakes both agents, and `hamgr web` asks every second. The status of the previous transfer
+therefore serves as the preset dictionary (RFC 1950), so that mostly the changes are transferred.
 """
 
 import asyncio
@@ -11,6 +14,7 @@ import secrets
 import time
 import zlib
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -24,12 +28,21 @@ PARTS_MAX = 256
 STATUS_BYTES_MAX = 4 << 20
 LOAD_MAX = 0.05
 """The largest share of its time that the agent spends on building its status for peers."""
+_WINDOW_BYTES = 1 << zlib.MAX_WBITS
+"""zlib refers no further back, so a longer status is useless as a dictionary."""
 
 
 class _Request(Struct, array_like=True):
     transfer: int
     """A random number. All parts of one transfer come from the same status."""
     index: int
+    previous: int | None = None
+    """The last transfer that the sender has received completely."""
+
+
+class _Transfer(NamedTuple):
+    number: int | None = None
+    status: bytes = b""
 
 
 class PeerStatusExchange:
@@ -39,9 +52,12 @@ class PeerStatusExchange:
         self._calls = Calls(channel, Topic.STATUS, DatagramCall[_Request, bytes], self._part)
         self._build: Callable[[], bytes] | None = None
         self._own = b""
+        self._compressed: dict[bytes, bytes] = {}
+        """The compressed forms of `_own`, by their dictionary."""
         self._rebuild_at = 0.0
-        self._served: dict[NodeName, tuple[int, bytes]] = {}
-        """The number and the content of each peer's latest transfer."""
+        self._served: dict[NodeName, tuple[_Transfer, bytes]] = {}
+        """Each peer's latest transfer, and its compressed content."""
+        self._received: dict[NodeName, _Transfer] = {}
         self._fetching: dict[NodeName, asyncio.Task[bytes | None]] = {}
 
     def serve(self, build: Callable[[], bytes]) -> None:
@@ -63,28 +79,42 @@ class PeerStatusExchange:
         """Return a part of the compressed status, or nothing if there is no such part."""
         if self._build is None:
             return b""
-        transfer, content = self._served.get(peer, (None, b""))
-        if transfer != request.transfer:
+        last, content = self._served.get(peer, (_Transfer(), b""))
+        if last.number != request.transfer:
             if request.index:
                 return b""
-            if time.monotonic() >= self._rebuild_at:
-                started = time.thread_time()
-                self._own = zlib.compress(self._build(), 1)
-                self._rebuild_at = time.monotonic() + (time.thread_time() - started) / LOAD_MAX
-            content = self._own
-            self._served[peer] = (request.transfer, content)
+            is_usable = last.number == request.previous and len(last.status) < _WINDOW_BYTES
+            content = self._compress(self._build, last.status if is_usable else b"")
+            self._served[peer] = (_Transfer(request.transfer, self._own), content)
         return content[request.index * PART_BYTES :][:PART_BYTES]
+
+    def _compress(self, build: Callable[[], bytes], dictionary: bytes) -> bytes:
+        """Renew `_own` if LOAD_MAX allows that, and return it in compressed form."""
+        started = time.thread_time()
+        if time.monotonic() >= self._rebuild_at:
+            self._own = build()
+            self._compressed = {}
+            self._rebuild_at = time.monotonic()
+        if dictionary not in self._compressed:
+            # The fastest level ends its search before it finds the long matches in a dictionary.
+            level = zlib.Z_DEFAULT_COMPRESSION if dictionary else zlib.Z_BEST_SPEED
+            deflater = zlib.compressobj(level, zdict=dictionary)
+            self._compressed[dictionary] = deflater.compress(self._own) + deflater.flush()
+            self._rebuild_at += (time.thread_time() - started) / LOAD_MAX
+        return self._compressed[dictionary]
 
     async def _fetch(self, node: NodeName) -> bytes | None:
         transfer = secrets.randbits(63)
-        inflater = zlib.decompressobj()
+        previous = self._received.get(node, _Transfer())
+        inflater = zlib.decompressobj(zdict=previous.status)
         status = b""
         with contextlib.suppress(TimeoutError, zlib.error):
             async with asyncio.timeout(PEER_STATUS_TIMEOUT_S):
                 for index in range(PARTS_MAX):
-                    part = await self._calls.call(node, _Request(transfer, index))
+                    part = await self._calls.call(node, _Request(transfer, index, previous.number))
                     status += inflater.decompress(part, STATUS_BYTES_MAX)
                     if inflater.eof:
+                        self._received[node] = _Transfer(transfer, status)
                         return status
                     if len(status) >= STATUS_BYTES_MAX or not part:
                         break

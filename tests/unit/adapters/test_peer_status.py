@@ -52,3 +52,38 @@ def test_a_replayed_part_is_not_accepted():
         assert [await client.fetch(["n2"]) for _ in range(2)] == [{"n2": b"healthy"}, {}]
 
     asyncio.run(main())
+
+
+def test_only_changes_are_transferred_while_both_have_the_previous_status(monkeypatch):
+    monkeypatch.setattr(peer_status, "PEER_STATUS_TIMEOUT_S", 60)
+    monkeypatch.setattr(peer_status, "LOAD_MAX", float("inf"))
+    network = Network()
+    constant = os.urandom(10_000)
+
+    async def transferred_bytes(client, server):
+        status = os.urandom(20) + constant
+        sizes = []
+        server.serve(lambda: status)
+        network.passes = lambda datagram: sizes.append(len(datagram.data)) or True
+        assert await client.fetch(["n2"]) == {"n2": status}
+        return sum(sizes)
+
+    async def main():
+        client = PeerStatusExchange(network.start("n1"))
+        server = PeerStatusExchange(network.start("n2"))
+        assert await transferred_bytes(client, server) > len(constant)
+        assert await transferred_bytes(client, server) < len(constant) / 4
+
+        with monkeypatch.context() as patch:
+            patch.setattr(peer_status, "PARTS_MAX", 1)
+            server.serve(lambda: os.urandom(5000))
+            assert not await client.fetch(["n2"])
+        assert await transferred_bytes(client, server) > len(constant)
+
+        server = PeerStatusExchange(network.start("n2"))
+        assert await transferred_bytes(client, server) > len(constant)
+        client = PeerStatusExchange(network.start("n1"))
+        assert await transferred_bytes(client, server) > len(constant)
+        assert await transferred_bytes(client, server) < len(constant) / 4
+
+    asyncio.run(main())
