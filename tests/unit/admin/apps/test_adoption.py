@@ -9,11 +9,15 @@ from msgspec.structs import replace
 
 from hamgr.admin.apps.node import NodeFiles
 from hamgr.admin.apps.old_installation import database_server, verify_directories
+from hamgr.agent.reconfigure.config_test import examine_adoption
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING, StoredAdoption
 from hamgr.config.diff import moved_services, unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
+from hamgr.databases.mariadb.driver import MariadbDriver
+from hamgr.databases.runtime.adoption import unit_obstacles
+from hamgr.drivers.settings import Diagnosis
 from hamgr.model.spec import FORBIDDEN
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
@@ -109,3 +113,23 @@ def test_superuser_never_runs_a_query_of_the_profile(
     app = config.application("crm")
     verify_directories(app, database_server(app), "secret")
     assert is_confined == [True]
+
+
+def test_new_node_may_have_debians_unit_only_for_an_adopted_mariadb(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    unit = {"UnitFileState": "enabled", "MainPID": "7", "Restart": "on-abnormal"}
+
+    def diagnose(service: Any, *_: object) -> list[Diagnosis]:
+        obstacles = unit_obstacles("mariadb.service", unit, 7)
+        return [Diagnosis(service.key, each.key, each.message, each.remedy) for each in obstacles]
+
+    monkeypatch.setattr(MariadbDriver, "test_adoption", diagnose)
+    monkeypatch.setattr(MariadbDriver, "missing_prerequisites", lambda _: ())
+    monkeypatch.setattr(MariadbDriver, "test_user", lambda _: "")
+    config = valid(single(RUNNING, "mariadb"))
+    assert not examine_adoption(config, "n3").errors
+    installed = valid(stored_text(profile=COMPLETE.replace('"postgresql"', '"mariadb"')))
+    assert len(examine_adoption(installed, "n3").errors) == 2
+    unit["MainPID"] = "8"  # Masking the unit would not end this other manager of the server.
+    assert len(examine_adoption(config, "n3").errors) == 1
