@@ -453,6 +453,26 @@ async def test_clock_set_back_across_a_restart_never_shortens_a_restore(machine:
 
 
 @in_event_loop
+async def test_clock_set_back_for_one_commit_never_shortens_a_restore(machine: BackedUp) -> None:
+    clock = machine.adjustable_server_clock()
+    async with machine.backed_up():
+        before = machine.insert(1)
+        machine.insert(2)
+        clock.write_text("+2d")
+        machine.fill_wal(13)
+        clock.write_text("+1d")
+        machine.query("INSERT INTO t VALUES (3)")
+        clock.write_text("+3d")
+        machine.fill_wal(13)
+        future = format_time(before + 2.5 * DAY_S)
+        await machine.wait(lambda own: own.details[RECOVERABLE_UNTIL] > future)
+        await machine.wait(lambda _: any(machine.repository.glob("hamgr/*.order-?")))
+        assert await machine.restore(before + 1.5 * DAY_S), "it would lack row 3"
+        assert await machine.restore(before) == ""
+        assert machine.rows() == [1]
+
+
+@in_event_loop
 async def test_clock_that_is_behind_keeps_the_history_and_the_latest_rows(
     machine: BackedUp, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,7 +33,6 @@ from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model.database.backups import Backup, Period
 from hamgr.model.retention import is_future
-from hamgr.model.types import SECOND
 from hamgr.options.times import format_time
 
 _SEGMENT = re.compile(r"(?m)\b([0-9A-F]{24})-[0-9a-f]{40}(\.(zst|gz|lz4|bz2))?$")
@@ -41,10 +40,6 @@ _HISTORY = re.compile(r"(?m)^([0-9A-F]{8})\.history$")
 _DIRECTORY = re.compile(r"(?m)^[0-9A-F]{16}$")
 _LAST_COMMIT = '"$0" -r Transaction "$1" | grep "desc: COMMIT" | tail -n 1'
 _LAST_END = '"$0" -r Transaction "$@" | grep -E "desc: (COMMIT|ABORT|PREPARE)" | tail -n 1'
-_EARLIEST_COMMIT = (
-    '"$0" -r Transaction "$@" 2>/dev/null | grep "desc: COMMIT" | '
-    'grep -oE "[0-9]{4}-[0-9]{2}-[0-9]{2} [0-9:.]+" | sort | sed -n 1p'
-)
 _COMMIT = re.compile(r"lsn: (\w+/\w+),.*?(\d{4}-\d\d-\d\d [\d:.]+)")
 _COMMITS_MAX = 10000
 _OwnerKey = Annotated[str, Meta(pattern=r"^\d{1,10}@")]
@@ -151,7 +146,8 @@ class Catalog:
         """The timelines whose history is known."""
         self._lineages = {1: Lineage.parse(1, "")}
         self._commits: dict[str, Commit | None] = {}
-        self._segment_bytes = 0
+        self.segment_bytes = 0
+        """The size of a WAL file, which is known once there is a chain."""
         self._creations: dict[int, int] = {}
         """The repository's copy of the values of CREATION, for a site that lacks the state."""
         self._creations_path = f"hamgr/{repository.stanza}.tablespaces"
@@ -344,7 +340,7 @@ class Catalog:
         The result is not before the end of the backup. A record that spans two files is missed.
         """
         start = parse_lsn(chain.backup.lsn.stop or "")
-        size = self._segment_bytes
+        size = self.segment_bytes
         for offset in range((end - 1) // size * size, start - size, -size):
             name = chain.lineage.file_at(offset, size)
             limit = [f"--end={format_lsn(end)}"] if end < offset + size else []
@@ -357,48 +353,6 @@ class Catalog:
             if match := _COMMIT.search(line):
                 return max(start, parse_lsn(match[1]) + 1)
         return start
-
-    async def has_earlier_commit(self, chain: Chain, stop: Commit) -> bool:
-        """Return whether a commit with an earlier time follows `stop` in a chain.
-
-        Reading weeks of WAL would delay each restore, so this goes backwards and skips files. A
-        primary completes a file in each `archive_interval`, which limits how far the time can fall
-        within the skipped ones. An outage breaks that rule, so the last files of each timeline are
-        read. So does a forward step of a clock, so the steps shrink towards `stop` (L330).
-        Times before the backup are ignored: a clock that was once far behind must not make the
-        whole history unusable.
-        """
-        assert chain.last_commit is not None
-        size = self._segment_bytes
-        interval_s = self.repository.settings.archive_interval / SECOND
-        first = stop.offset // size
-        number = chain.last_commit.offset // size
-        ends = [start // size - back for start in chain.lineage.starts for back in (0, 1)]
-        margin_s = math.inf
-        while number >= first:
-            at = await self._earliest_commit(chain.lineage, max(number * size, stop.offset))
-            if at is not None and at >= chain.backup.timestamp.start:
-                if is_future(stop.time, at):
-                    return True
-                margin_s = at - stop.time
-            step = max(1, int(min(margin_s / interval_s / 2, (number - first) / 4)))
-            number = max([number - step, *(end for end in ends if end < number)])
-        return False
-
-    async def _earliest_commit(self, lineage: Lineage, start: int) -> float | None:
-        """Return the lowest Unix time of a commit from an offset to the end of its file.
-
-        A damaged file has none, so that it does not prevent a restore that stops before it.
-        """
-        size = self._segment_bytes
-        name = lineage.file_at(start - start % size, size)
-        with tempfile.TemporaryDirectory(dir=self.repository.directory) as directory:
-            file = Path(directory, name)
-            if not await self.repository.fetch(self.stanza, self.segments[name], file):
-                return None
-            command = (self.programs / "pg_waldump", f"--start={format_lsn(start)}", file)
-            text = (await execute("sh", "-c", _EARLIEST_COMMIT, *command)).strip()
-        return datetime.fromisoformat(f"{text}Z").timestamp() if text else None
 
     def _is_usable(self, name: str) -> bool:
         return name in self.segments and name not in self._damaged
@@ -417,7 +371,7 @@ class Catalog:
             lineage = along or await self._continuation(timeline_of(name), stop)
             if lineage is None or lineage.timeline_at(stop - 1) != timeline_of(name):
                 continue
-            if not self._segment_bytes:
+            if not self.segment_bytes:
                 await self._commit_in(name)
             end = await self._first_missing(lineage, start, conflicts, known)
             if end >= stop:
@@ -447,7 +401,7 @@ class Catalog:
         known: dict[tuple[int, int], int],
     ) -> int:
         """`known` collects the results by timeline and start, so that no file is visited twice."""
-        size = self._segment_bytes
+        size = self.segment_bytes
         first = start - start % size
 
         def search() -> int:
@@ -463,7 +417,7 @@ class Catalog:
         return end
 
     async def _last_commit(self, lineage: Lineage, start: int, end: int) -> Commit | None:
-        size = self._segment_bytes
+        size = self.segment_bytes
         for offset in range(end - size, start - size, -size):
             if commit := await self._commit_in(lineage.file_at(offset, size)):
                 return commit if commit.offset >= start else None
@@ -477,7 +431,7 @@ class Catalog:
                 if not await self.repository.fetch(self.stanza, stored, file):
                     self._damaged.add(name)
                     raise _DamagedFileError
-                self._segment_bytes = self._segment_bytes or (await run_blocking(file.stat)).st_size
+                self.segment_bytes = self.segment_bytes or (await run_blocking(file.stat)).st_size
                 line = await execute("sh", "-c", _LAST_COMMIT, self.programs / "pg_waldump", file)
             if len(self._commits) > _COMMITS_MAX:
                 self._commits.clear()

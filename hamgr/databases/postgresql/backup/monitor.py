@@ -18,6 +18,7 @@ from hamgr.databases.postgresql import archive_state as keys
 from hamgr.databases.postgresql import segments
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, ignore_advice, merge_periods
+from hamgr.databases.postgresql.backup.commit_order import CommitOrder
 from hamgr.databases.postgresql.backup.expiry import CLOCK_REMEDY
 from hamgr.databases.postgresql.backup.tablespaces import TablespaceWatch
 from hamgr.databases.postgresql.configuration import ServerFiles
@@ -42,6 +43,8 @@ ARCHIVE_WAIT_S = 20.0
 FULL_LISTING_S = 900.0
 REPLICA_WAIT_S = 20.0
 """How long a new timeline is not archived while another promotion could reuse its number."""
+RECORD_ORDER_S = 5.0
+"""How long a round reads commit times. The next rounds read the remaining files."""
 _POLL_S = 0.1
 _HAS_DATA = (
     f"SELECT 1 FROM pg_database WHERE oid >= {FIRST_USER_OID} UNION ALL "
@@ -86,6 +89,7 @@ class BackupMonitor(ArchiveMonitor):
     def _reset(self) -> None:
         super()._reset()
         self._catalog: Catalog | None = None
+        self._order: CommitOrder | None = None
         self.tablespaces = TablespaceWatch(self._files.layout.data, self._state)
         self._verified_file = ""
         self._listed_at = 0.0
@@ -162,6 +166,22 @@ class BackupMonitor(ArchiveMonitor):
         if error:
             self._error = error
             self._verified_file = ""
+        for chain in chains:
+            if chain.lineage == primary.lineage and chain.end >= archived:
+                await self._record_order(catalog, chain)
+                break  # The oldest chain has the files of the others.
+
+    async def _record_order(self, catalog: Catalog, chain: Chain) -> None:
+        if self._order is None or self._order.catalog is not catalog:
+            self._order = CommitOrder(catalog, self._layout.wal)
+        try:
+            await self._order.record(chain, RECORD_ORDER_S)
+        except (ServerError, OSError) as error:
+            log.warning(
+                "cannot record the order of the commits, so a restore can take longer: %s; check "
+                "the repository",
+                error,
+            )
 
     async def _describe_foreign(
         self, session: PostgresqlSession, catalog: Catalog, primary: Primary

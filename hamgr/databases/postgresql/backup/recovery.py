@@ -23,6 +23,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
 from hamgr.databases.postgresql import volumes
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, Commit
+from hamgr.databases.postgresql.backup.commit_order import CommitOrder
 from hamgr.databases.postgresql.configuration import ServerFiles, parameter_lines
 from hamgr.databases.postgresql.layout import read_parameter
 from hamgr.databases.postgresql.pgbackrest.repository import (
@@ -147,6 +148,7 @@ class BackupRecovery:
                 return
             end = Lineage.read(data / WAL, first.timeline).starts[-1]
             if self._stopped_at is not None:
+                progress("checking the times of later commits")
                 await self._refuse_early_stop(Commit(self._stopped_at, end))
             if not first.has_invalid_database:
                 return
@@ -294,7 +296,7 @@ class BackupRecovery:
 
         PostgreSQL stops at the first time beyond the target, and so omits earlier ones that follow.
         """
-        if await self.catalog.has_earlier_commit(self.chain, stop):
+        if await CommitOrder(self.catalog).has_earlier_commit(self.chain, stop):
             raise ServerError(
                 f"the recovery stopped too early, at a commit dated {format_time(int(stop.time))} "
                 "by a clock that was then set back; choose `latest`, or a time before the clock "
