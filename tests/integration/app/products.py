@@ -33,7 +33,7 @@ class Product(ABC):
     """The argument of `hamgr app install`."""
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl", "glusterfs-client"),
-        "nginx-light",
+        *("nginx-light", "rsync"),
         *("e2fsprogs", "redis-server", "pgbackrest", "zstd", "restic"),
     )
     """The Debian packages of the nodes' image. Each other set needs another image."""
@@ -311,7 +311,7 @@ class Odoo(Product):
     profile = "odoo"
     packages = (
         *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
-        *("pgbackrest", "zstd", "restic", "nginx-light"),
+        *("pgbackrest", "zstd", "restic", "nginx-light", "rsync"),
         *odoo_cache.DEPENDENCIES,
     )
     options = "--set settings.workers=2"
@@ -455,7 +455,7 @@ class Wordpress(Product):
     profile = "wordpress"
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
-        "nginx-light",
+        *("nginx-light", "rsync"),
         "restic",
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
     )
