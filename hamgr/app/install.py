@@ -8,6 +8,7 @@ the database keeps running, so that the operator can examine it and repeat the c
 """
 
 from collections.abc import Iterator
+from typing import Any, ClassVar
 
 from msgspec import Struct
 
@@ -85,8 +86,8 @@ class InstallApp(AppProcedure, frozen=True):
     """Installs an application whose table is in the applied configuration."""
 
     name = "app install"
-    step_list = InstallSteps
-    state_type = InstallState
+    step_list: ClassVar[type[StepList[Any, Any]]] = InstallSteps
+    state_type: ClassVar[type[Struct]] = InstallState
     enables_alerts: bool = False
     """The stored secrets have receivers of alerts, which the configuration does not name yet."""
 

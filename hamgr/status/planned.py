@@ -23,7 +23,7 @@ from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import Health, Problem, RequirementState
 from hamgr.status.probes import subject_of
-from hamgr.status.restarts import Choice, needs_agent_restart
+from hamgr.status.restarts import RestartChoice, needs_agent_restart
 
 REBOOT_S = 300.0
 """The time in which a node must return after an orderly shutdown."""
@@ -198,7 +198,7 @@ def _restarts(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
     count = sum(TARGET_STEP.format(index) in results for index in range(len(results)))
     chosen = results.get(TARGET_STEP.format(count - 1), "")
     try:
-        target, groups = json.decode(chosen, type=Choice)
+        target, groups = json.decode(chosen, type=RestartChoice)
     except MsgspecError:  # No target has been chosen yet, or none is left.
         return
     yield Work(

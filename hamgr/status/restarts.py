@@ -34,7 +34,7 @@ class Pending(NamedTuple):
         return f"{self.name} on {self.node}"
 
 
-class Choice(NamedTuple):
+class RestartChoice(NamedTuple):
     """The next target of a rolling restart, as the operation's checkpoint stores it."""
 
     target: Pending

@@ -31,8 +31,8 @@ from hamgr.status.codes import Trait
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, ProblemCode
 from hamgr.status.restarts import (
-    Choice,
     Pending,
+    RestartChoice,
     databases_of,
     exclusion,
     interrupted_groups,
@@ -89,7 +89,7 @@ class RestartPending(Procedure, frozen=True):
             run.step("searching for replaced files", lambda: time.sleep(restarts.NOTICE_S + 1))
         done: list[str] = []
         while chosen := run.remember(TARGET_STEP.format(len(done)), partial(self._choose, run)):
-            target, groups = json.decode(chosen, type=Choice)
+            target, groups = json.decode(chosen, type=RestartChoice)
             if str(target) in done:
                 raise OperationError(f"{target} still uses an old {target.found.file}")
             run.remember(f"{target}: restart", partial(_restart, run, target, groups))
@@ -133,8 +133,8 @@ class RestartPending(Procedure, frozen=True):
         return sorted(wanted, key=rank)
 
     def _choose(self, run: OperationAttempt) -> str:
-        """Wait for a decision. Return the `Choice` as JSON for the checkpoint, or "" to end."""
-        decision: Choice | Waiting | Postponed = Postponed()
+        """Wait for a decision. Return the `RestartChoice` as JSON for the checkpoint, or "" to end."""
+        decision: RestartChoice | Waiting | Postponed = Postponed()
 
         def obstacle(inputs: StatusInputs) -> str:
             nonlocal decision
@@ -142,9 +142,9 @@ class RestartPending(Procedure, frozen=True):
             return decision.reason if isinstance(decision, Waiting) else ""
 
         run.require(obstacle)
-        return json.encode(decision).decode() if isinstance(decision, Choice) else ""
+        return json.encode(decision).decode() if isinstance(decision, RestartChoice) else ""
 
-    def _decide(self, inputs: StatusInputs) -> Choice | Waiting | Postponed:
+    def _decide(self, inputs: StatusInputs) -> RestartChoice | Waiting | Postponed:
         if self._postponement(inputs):
             return Postponed()
         if reason := _installation(inputs) or _missing_reports(inputs):
@@ -158,7 +158,7 @@ class RestartPending(Procedure, frozen=True):
             return Postponed()
         if obstacle:
             return Waiting(obstacle)
-        return Choice(target, interrupted_groups(inputs, target))
+        return RestartChoice(target, interrupted_groups(inputs, target))
 
     def _work_in_progress(self, inputs: StatusInputs, target: Pending) -> str:
         """Return the job or schema change that an automatic restart would abort, or ""."""
