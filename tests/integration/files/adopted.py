@@ -1,0 +1,44 @@
+"""The small application with backups, adopted from a single server that has many files."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.integration.app.adoption import Adoption
+from tests.integration.app.harness import INSTALL_S, App, formed_cluster
+from tests.integration.app.products import Notes
+from tests.integration.app.single_servers import PASSWORD, SingleNotes
+from tests.integration.install.nodes import STORAGE
+
+REPOSITORY = STORAGE / "backups"
+MOUNT = "/srv/hamgr/crm"
+BRICK = "/var/lib/hamgr-files/srv-hamgr-crm/brick"
+UPLOADS = f"{MOUNT}/uploads"
+BRICK_UPLOADS = f"{BRICK}/uploads"
+OLD_FILES = {f"old/{number % 20}/{number}": b"%07d\n" % number * 500 for number in range(2000)}
+"""The contents of the single server's files, by their paths below the uploads."""
+
+
+@contextmanager
+def notes() -> Iterator[App]:
+    """Yield the application. A kept site that has it already is used as it is."""
+    with formed_cluster(Notes()) as cluster:
+        cluster.app.password = PASSWORD
+        if not cluster.site.nodes[0].file(BRICK_UPLOADS).exists():
+            _adopt(cluster.app)
+        yield cluster.app
+
+
+def _adopt(app: App) -> None:
+    node = app.cluster.site.nodes[0]
+    old = SingleNotes()
+    adoption = Adoption(app, old)
+    adoption.start_single_server()
+    for name, content in OLD_FILES.items():
+        file = node.file(old.files) / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(content)
+    node.run(f"chown -R www-data: {old.files}; mkdir -p {REPOSITORY}")
+    node.flush()
+    with adoption.judged():
+        output = node.run(adoption.command(f"--backup {REPOSITORY}"), INSTALL_S)
+        print(output)  # noqa: T201 - pytest shows this only for a failed test

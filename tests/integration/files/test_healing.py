@@ -1,0 +1,22 @@
+"""A copy receives the writes that it has missed."""
+
+import pytest
+
+from tests.integration.files.loopback import running_volume
+from tests.integration.install.nodes import wait_for
+
+pytestmark = pytest.mark.affected
+
+
+def test_copy_is_healed_after_a_crash() -> None:
+    with running_volume() as (n1, n2, n3):
+        n3.kill("brick")
+        n3.silence()
+        n1.run(f"printf missed >{n1.volume.path}/a")
+        assert (n2.mount / "a").read_text() == "missed"
+        assert not n3.contents()
+        wait_for(n1.backlog, "the record of the missed write")
+        n3.reconnect()
+        n3.start("brick")
+        n1.start("heal")
+        wait_for(lambda: n3.contents() == {"a": b"missed"}, "the healing")
