@@ -190,6 +190,23 @@ class Application:
         directories = self.profile.directory.items() if self.backup else ()
         return [name for name, each in directories if each.backup]
 
+    @property
+    def cache_paths(self) -> dict[str, Path]:
+        """The place of each cache's link. It is below `files` if it is in a shared directory."""
+        paths = {}
+        for name, cache in self.profile.cache.items():
+            path = paths[name] = Path(self.files, cache.path)
+            for parent, directory in self.profile.directory.items():
+                if directory.path and path.is_relative_to(directory.path):
+                    paths[name] = Path(self.files, parent, path.relative_to(directory.path))
+        return paths
+
+    @property
+    def shared_caches(self) -> list[str]:
+        """The caches in shared directories, relative to `files`, such as "data/cache"."""
+        paths = (path for path in self.cache_paths.values() if path.is_relative_to(self.files))
+        return [str(path.relative_to(self.files)) for path in paths]
+
     def group(self, suffix: str) -> GroupName:
         """Return the name of the group with one of GROUP_SUFFIXES, or of a check."""
         return f"{self.name}-{suffix}"

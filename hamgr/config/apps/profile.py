@@ -25,6 +25,7 @@ SESSIONS = "sessions"
 """The shared directory in which PHP keeps its sessions, if the profile has it."""
 VARIABLE = re.compile(r"\{\{ *([\w.-]+) *\}\}")
 _URL_PATH = Pattern(r"/[!-~]*", 'a path such as "/health"')
+_CACHE_PATH = Pattern(r"/?\w[\w.@+-]*(/\.?\w[\w.@+-]*)+", 'a plain path such as "data/cache"')
 
 
 class HttpEvidence(Struct, frozen=True, kw_only=True):
@@ -90,7 +91,7 @@ class ProfileService(ProfileProcess, frozen=True, kw_only=True):
 
 
 class ProfileServer(ProfileService, frozen=True, kw_only=True):
-    """A process on every node. The server `web` gets the requests that no other has a route for."""
+    """A process on each active node. The server `web` gets the requests that match no route."""
 
     document_root: str = ""
     """Instead of `command`: a directory of PHP files, which hamgr serves with Apache. It neither
@@ -145,6 +146,16 @@ class ProfileDirectory(Struct, frozen=True, kw_only=True):
     directory that lacks it."""
     optional: bool = False
     """Use the directory only if an adopted installation has it. `{{uses.NAME}}` tells that."""
+
+
+class ProfileCache(Struct, frozen=True, kw_only=True):
+    """A directory whose files the application can generate again. It needs `single_server`."""
+
+    path: Annotated[str, Meta(examples=['"data/cache"']), _CACHE_PATH]
+    """Where the application expects it: an absolute path, or one relative to `{{files}}`. hamgr
+    puts a link to the node's own disk there."""
+    public: bool = False
+    """Whether Apache may send its files to browsers, as for generated style sheets."""
 
 
 class ProfileAdoption(Struct, frozen=True, kw_only=True):
@@ -234,6 +245,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     health: HttpEvidence
     """A request that needs no login, and succeeds only if the application can read its database. A
     server that fails it gets no users while another one passes."""
+    single_server: bool = False
+    """Run the servers and schedulers on [one node at a time](#one-active-server)."""
     database: ProfileDatabase = ProfileDatabase()
     """See [Database](#database)."""
     workers: ProfileWorkers | None = None
@@ -246,6 +259,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """See [Scheduler](#scheduler)."""
     directory: dict[str, ProfileDirectory] = field(default_factory=dict)
     """See [Directory](#directory)."""
+    cache: dict[str, ProfileCache] = field(default_factory=dict)
+    """See [Cache](#cache)."""
     commands: ProfileCommands = ProfileCommands()
     """See [Commands](#commands)."""
     proxy: ProfileProxy = ProfileProxy()
