@@ -3,7 +3,6 @@
 import time
 from datetime import UTC, datetime
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 from msgspec import convert, json, to_builtins
 from msgspec.structs import replace
@@ -57,7 +56,7 @@ class OperatedSite:
         self.requests, self.runs, self.reports = [], [], {}
         self.cluster.amend_status = self._amend
         monkeypatch.setattr(agent, "run", self.command)
-        monkeypatch.setattr(agent, "configuration", lambda _: Mock(applied=self.record))
+        monkeypatch.setattr(agent, "configuration", self._configuration)
         for module in (releases, setup):
             monkeypatch.setattr(module, "check_server", lambda *_: self.health_error())
         monkeypatch.setattr("hamgr.app.steps.RETRY_S", 0)
@@ -115,6 +114,9 @@ class OperatedSite:
         has_failed = tasks.ORDER_OPTION in call.arguments and self._run_order(call).error
         self.runs.append(replace(run, state=RunState.FAILED if has_failed else RunState.SUCCEEDED))
         return JobReply(run=run)
+
+    def _configuration(self, run_dir):
+        return SimpleNamespace(applied=self.record, own=self.record, refused="")
 
     def _run_order(self, call):
         order = self.checkpoint.task
