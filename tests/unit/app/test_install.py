@@ -82,7 +82,8 @@ class Site(OperatedSite):
             self.is_old_serving = isinstance(request, tasks.ResumeOldInstallation)
 
     def command(self, run_dir, command, *rest):
-        if command["do"] == "apply" and not (self.is_old_serving or command["config"].serial):
+        is_new = command["do"] == "apply" and command["config"].revision > self.record.revision
+        if is_new and not self.is_old_serving:
             self.at_commit(command["config"])
         return super().command(run_dir, command, *rest)
 
