@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, Commit
-from hamgr.databases.postgresql.pgbackrest.repository import ProgramError, execute
+from hamgr.databases.postgresql.pgbackrest.repository import PgbackrestError, execute
 from hamgr.databases.postgresql.programs import format_lsn, parse_lsn
 from hamgr.databases.postgresql.timelines import Lineage, timeline_of
 from hamgr.model.retention import is_future
@@ -63,7 +63,7 @@ class CommitOrder:
         Times before the backup are ignored: a clock that was once far behind must not make the
         whole history unusable.
         """
-        with suppress(ProgramError):  # A restore must work without the record.
+        with suppress(PgbackrestError):  # A restore must work without the record.
             await self._load()
         size = self.catalog.segment_bytes
         offset = stop.offset - stop.offset % size
