@@ -133,7 +133,7 @@ class RestartPending(Procedure, frozen=True):
         return sorted(wanted, key=rank)
 
     def _choose(self, run: OperationAttempt) -> str:
-        """Wait for a decision. Return the `RestartChoice` as JSON for the checkpoint, or "" to end."""
+        """Wait for a decision. Return the `RestartChoice` as JSON, or "" to end."""
         decision: RestartChoice | Waiting | Postponed = Postponed()
 
         def obstacle(inputs: StatusInputs) -> str:
