@@ -108,6 +108,7 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
 
 def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
+    volumes.description_file(Path(volume.run_dir), volume.path).unlink(missing_ok=True)
     for unit in map(volume.unit, ("mount", "heal", "brick")):
         if (dropin.DIRECTORY / unit).exists():
             systemctl.run("stop", unit)
@@ -229,6 +230,8 @@ def _start_brick(volume: Volume) -> None:
 
 def _install(volume: Volume) -> None:
     """Write the volume files and units, and let the running processes follow them."""
+    description = volumes.description_file(Path(volume.run_dir), volume.path)
+    _write(description, msgspec.json.encode(volume).decode())
     _write(volume.run_file("brick.vol"), volumes.brick_volfile(volume))
     _write(volume.run_file("mount.vol"), volumes.mount_volfile(volume))
     _write(volume.run_file("heal.vol"), volumes.heal_volfile(volume))

@@ -61,6 +61,11 @@ def unit_name(path: str, role: str) -> str:
     return f"hamgr-files-{role}-{_volume_name(path)}.service"
 
 
+def description_file(run_dir: Path, path: str) -> Path:
+    """Return the file from which other programs read the `Volume` that is mounted at `path`."""
+    return run_dir / f"{_volume_name(path)}.volume"
+
+
 class Volume(Struct, frozen=True, kw_only=True):
     """A replicated directory as one node sees it."""
 
@@ -189,7 +194,8 @@ def units(volume: Volume) -> dict[str, str]:
     }
 
 
-def _replicas(volume: Volume, nodes: tuple[NodeName, ...], options: dict[str, object]) -> str:
+def client_volfile(volume: Volume, node: NodeName) -> str:
+    """Return the volume file of a connection to one brick."""
     common = _transport(volume) | {
         "remote-port": volume.port,
         "remote-subvolume": volume.name + ".brick",
@@ -200,11 +206,13 @@ def _replicas(volume: Volume, nodes: tuple[NodeName, ...], options: dict[str, ob
         # Seconds for which access stalls when a node fails. The default is 42.
         "ping-timeout": 5,
     }
+    remote = {"remote-host": volume.addresses[node]}
+    return _translator(client_name(node), "protocol/client", common | remote)
+
+
+def _replicas(volume: Volume, nodes: tuple[NodeName, ...], options: dict[str, object]) -> str:
     names = [client_name(node) for node in nodes]
-    clients = (
-        _translator(name, "protocol/client", common | {"remote-host": volume.addresses[node]})
-        for name, node in zip(names, nodes, strict=True)
-    )
+    clients = (client_volfile(volume, node) for node in nodes)
     options = options | {
         "afr-pending-xattr": ",".join(names),
         "granular-entry-heal": "on",

@@ -1,0 +1,213 @@
+"""The program that asks the bricks whether the local copy has missed a write (see `local_copy`).
+
+Usage: python brick_client.py OWN_VOLFILE OTHER_VOLFILE...
+
+Each file connects to one brick, and has the name under which the others mark that brick. Status 0
+means that the copy is current; otherwise the standard error says why it may not be. This is a
+program of its own because calls of libgfapi cannot be interrupted, and its threads never end.
+"""
+
+import ctypes
+import errno
+import os
+import queue
+import sys
+import threading
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+_CONNECT_S = 10.0
+_LAST_CONNECT_S = 1.0
+"""How long the third brick is awaited. The answer is safe without it."""
+_PASSES_MAX = 8
+_ID_BYTES = 16
+_MARK_BYTES = 12
+_NAME_OFFSET = 19
+"""The position of `d_name` in `struct dirent64`, on all architectures."""
+_DELETED = (errno.ENOENT, errno.ESTALE)
+
+
+class BacklogEntry(NamedTuple):
+    """A file or directory of which some copy has missed a change."""
+
+    id: uuid.UUID
+    is_directory: bool
+    is_marked: bool
+    """The copy in question is one of those."""
+
+
+class MarkSource(Protocol):
+    """A brick that answers."""
+
+    name: str
+
+    def backlog(self, copy: str) -> Iterator[BacklogEntry]:
+        """Yield the entries of the brick's index, with their marks for a copy. Raises OSError."""
+
+
+def currency_obstacle(own: MarkSource, others: Sequence[MarkSource]) -> str:
+    """Return why `own` may lack a write that was acknowledged before the call, or ""."""
+    if not others:
+        return "no other copy answers"
+    # A single other copy must itself be current: a new disk has lost its predecessor's marks.
+    if len(others) == 1 and _has_marked(own, others[0].name):
+        return f"only {others[0].name} answers, which has missed writes"
+    for other in others:
+        if _has_marked(other, own.name):
+            return f"{other.name} has writes that {own.name} has missed"
+    return ""
+
+
+def _has_marked(brick: MarkSource, copy: str) -> bool:
+    """Read the index until a pass finds no new directory.
+
+    Healing a directory moves its mark to its entries. If that happens between the listing and the
+    reading of the mark, a single pass sees no mark at all.
+    """
+    known: set[uuid.UUID] = set()
+    for _ in range(_PASSES_MAX):
+        count = len(known)
+        for entry in brick.backlog(copy):
+            if entry.is_marked:
+                return True
+            if entry.is_directory:
+                known.add(entry.id)
+        if len(known) == count:
+            return False
+    return True
+
+
+class BrickClient:
+    """A connection to one brick. The methods raise OSError."""
+
+    def __init__(self, volfile: Path) -> None:
+        self.name = volfile.name
+        self._library = ctypes.CDLL("libgfapi.so.0", use_errno=True)
+        self._volume = self._pointer("glfs_new", self.name.encode())
+        self._number("glfs_set_volfile", self._volume, bytes(volfile))
+        self._number("glfs_set_logging", self._volume, os.devnull.encode(), 0)
+        self._index = ctypes.create_string_buffer(_ID_BYTES)
+
+    def connect(self) -> None:
+        """Wait for the brick, and learn the ID under which it shows its index as a directory."""
+        self._number("glfs_init", self._volume)
+        key = b"glusterfs.xattrop_index_gfid"
+        size = c_size_t(_ID_BYTES)
+        self._number("glfs_getxattr", self._volume, b"/", key, self._index, size, kind=c_ssize_t)
+
+    def backlog(self, copy: str) -> Iterator[BacklogEntry]:
+        """See `MarkSource`."""
+        for name in self._index_names():
+            if name.startswith((".", "xattrop-")):
+                continue
+            file = uuid.UUID(name)
+            try:
+                with self._opened(file.bytes) as handle:
+                    entry = BacklogEntry(
+                        file, self._is_directory(handle), self._is_marked(handle, copy)
+                    )
+            except OSError as error:
+                if error.errno not in _DELETED:
+                    raise
+            else:
+                yield entry
+
+    def _index_names(self) -> Iterator[str]:
+        with self._opened(self._index.raw) as handle:
+            listing = self._pointer("glfs_h_opendir", self._volume, handle)
+            entry = ctypes.create_string_buffer(_NAME_OFFSET + 512)
+            found = c_void_p()
+            while True:
+                self._number("glfs_readdir_r", listing, entry, ctypes.byref(found))
+                if not found:
+                    break
+                yield ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET).decode()
+            self._number("glfs_closedir", listing)
+
+    def _is_directory(self, handle: c_void_p) -> bool:
+        """Try to open it, because the layout of `struct stat` depends on the architecture."""
+        try:
+            self._number("glfs_closedir", self._pointer("glfs_h_opendir", self._volume, handle))
+        except NotADirectoryError:
+            return False
+        return True
+
+    def _is_marked(self, handle: c_void_p, copy: str) -> bool:
+        mark = ctypes.create_string_buffer(_MARK_BYTES)
+        key = f"trusted.afr.{copy}".encode()
+        size = c_size_t(_MARK_BYTES)
+        try:
+            self._number("glfs_h_getxattrs", self._volume, handle, key, mark, size)
+        except OSError as error:
+            if error.errno != errno.ENODATA:
+                raise
+        return any(mark.raw)
+
+    @contextmanager
+    def _opened(self, file: bytes) -> Iterator[c_void_p]:
+        handle = self._pointer("glfs_h_create_from_handle", self._volume, file, _ID_BYTES, None)
+        try:
+            yield handle
+        finally:
+            self._number("glfs_h_close", handle)
+
+    def _pointer(self, name: str, *arguments: object) -> c_void_p:
+        function = getattr(self._library, name)
+        function.restype = c_void_p
+        if not (result := function(*arguments)):
+            raise self._error()
+        return c_void_p(result)
+
+    def _number(self, name: str, *arguments: object, kind: Any = c_int) -> None:
+        function = getattr(self._library, name)
+        function.restype = kind
+        if function(*arguments) < 0:
+            raise self._error()
+
+    def _error(self) -> OSError:
+        return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), self.name)
+
+
+def _answering(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickClient]:
+    """Connect in parallel, so that a node without power costs little time."""
+    results = queue.Queue[BrickClient | None]()
+
+    def connect(brick: BrickClient) -> None:
+        try:
+            brick.connect()
+            results.put(brick)
+        except OSError:
+            results.put(None)
+
+    for each in (own, *others):
+        threading.Thread(target=connect, args=[each], daemon=True).start()
+    found: list[BrickClient] = []
+    with suppress(queue.Empty):
+        for _ in (own, *others):
+            suffices = own in found and len(found) > 1
+            if brick := results.get(timeout=_LAST_CONNECT_S if suffices else _CONNECT_S):
+                found.append(brick)
+    return found
+
+
+def _ask(volfiles: Sequence[str]) -> str:
+    try:
+        own, *others = (BrickClient(Path(each)) for each in volfiles)
+        answering = _answering(own, others)
+        # Require the local brick to run: until it starts, the others may not have marked what it
+        # has lost by a return to a snapshot (see `copies`).
+        if own not in answering:
+            return f"{own.name} does not run"
+        return currency_obstacle(own, [each for each in others if each in answering])
+    except OSError as error:
+        return f"the copies cannot be asked: {error}"
+
+
+if __name__ == "__main__":
+    obstacle = _ask(sys.argv[1:])
+    os.write(sys.stderr.fileno(), obstacle.encode())
+    os._exit(1 if obstacle else 0)  # The library's threads could crash during an ordinary exit.
