@@ -98,6 +98,8 @@ BUGS = {
     "one_round_behind_dropped": "copies",
     "started_unmarked": "copies",
     "round_while_stopped": "copies",
+    "seeded_from_outdated": "copies",
+    "partial_seed_started": "copies",
 }
 SLOW_BUGS = {
     "old_primary_followed",

@@ -82,9 +82,22 @@ def _mirrors(context: TaskContext) -> list[Mirror]:
     owner = pwd.getpwnam(app.user)
     token = context.secrets.value("copy")
     return [
-        Mirror(Path(path), Path(app.files, name), owner, token)
+        Mirror(
+            Path(path),
+            Path(app.files, name),
+            owner,
+            token,
+            is_replicated=app.has_replicated_files,
+            excluded=_caches_in(app, name),
+        )
         for name, path in app.adoption.directories.items()
+        if name not in app.shared_caches
     ]
+
+
+def _caches_in(app: Application, name: str) -> list[str]:
+    caches = map(Path, app.shared_caches)
+    return [str(each.relative_to(name)) for each in caches if each.is_relative_to(name)]
 
 
 def _copy(mirrors: list[Mirror], context: TaskContext) -> None:

@@ -9,24 +9,23 @@ import pwd
 import shutil
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
 
+from hamgr.app.node.bulk_fill import brick_entry, entry_items, fill_directory
+from hamgr.app.node.manifest import Manifest, ManifestEntry
+from hamgr.app.node.manifest import scan as scan
 from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError
-from hamgr.files import directory_of
+from hamgr.drivers.replicated_directory.brick_format import TreeItem, sync_file_system
+from hamgr.drivers.replicated_directory.bulk import FILES_MIN
+from hamgr.drivers.replicated_directory.local_copy import OutdatedCopy, current_files
 
+_CATCH_UP_S = 30
 _RECENT_NS = 2 * 10**9
 """A file that has changed so recently can change again without getting another modification time,
 so the next pass copies it again."""
-
-
-class _Entry(NamedTuple):
-    kind: int
-    size: int = 0
-    modified_ns: int = 0
 
 
 class Mirror:
@@ -36,16 +35,33 @@ class Mirror:
     the files that it has reached without following another user's link.
     """
 
-    def __init__(self, source: Path, target: Path, owner: pwd.struct_passwd, token: str) -> None:
-        """`token` is the same in all attempts of one adoption, and in no other."""
+    def __init__(
+        self,
+        source: Path,
+        target: Path,
+        owner: pwd.struct_passwd,
+        token: str,
+        *,
+        is_replicated: bool = False,
+        excluded: Collection[str] = (),
+    ) -> None:
+        """`token` is the same in all attempts of one adoption, and in no other.
+
+        With `is_replicated`, the parent of `target` is the mount point of a replicated directory.
+        The relative paths `excluded` are neither copied nor removed.
+        """
         self._claim = target.with_name(f".{target.name}.copy-{token}")
         self._source = source
         self._target = target
         self._owner = owner
-        self._copied: dict[str, _Entry] = {}
+        self._is_replicated = is_replicated
+        self._excluded = excluded
+        self._manifest = Manifest()
+        self._is_target_known = False
+        self._began_ns = 0
 
     def update(self, *, is_final: bool = False, progress: ProgressSink | None = None) -> None:
-        """Copy what has changed. Raises AppError or OSError.
+        """Copy what has changed. Raises AppError, OSError, or sqlite3.Error if /var/tmp is full.
 
         Unless `is_final` is set, a file that disappears meanwhile is left to the next pass.
         """
@@ -53,63 +69,112 @@ class Mirror:
         # Refuse directories that contain each other: updating the copy would delete originals.
         if Path(os.path.commonpath(paths)) in paths:
             raise AppError(f"{self._source} overlaps its copy {self._target}", "move it elsewhere")
-        if not self._copied:
-            with as_user(self._owner):
-                self._target.mkdir(exist_ok=True)
-                if not self._claim.exists() and os.listdir(self._target):
-                    raise AppError(f"{self._target} has files that no copy has made", "move them")
-                self._claim.touch()
-                self._copied = {name: _entry(each) for name, each in scan(self._target)}
-        began = time.time_ns()
-        found = dict(scan(self._source))
-        if not found and any(each.kind == stat.S_IFREG for each in self._copied.values()):
+        is_empty = not self._is_target_known and self._claim_target()
+        self._began_ns = time.time_ns()
+        count = self._manifest.set_originals(scan(self._source, self._excluded))
+        is_large = self._is_replicated and count >= FILES_MIN
+        if not self._is_target_known:
+            if not (is_empty and is_large and self._fill(count, progress)):
+                self._read_target(is_large)
+            self._is_target_known = True
+        if not count and self._manifest.has_copied_files():
             raise AppError(
                 f"{self._source} is empty now", f"mount it, or else empty {self._target}"
             )
-        with as_user(self._owner):
-            # Go in reverse order, so that a directory is emptied before it is removed.
-            for name in sorted(self._copied, reverse=True):
-                if name not in found or _entry(found[name]) != self._copied[name]:
-                    is_directory = self._copied.pop(name).kind == stat.S_IFDIR
-                    with suppress(FileNotFoundError):
-                        (shutil.rmtree if is_directory else os.unlink)(self._target / name)
-        missing = [each for each in found if each not in self._copied]
+        self._remove_outdated()
         meter = TaskMeter(progress, "files")
-        for done, name in enumerate(missing):
-            meter.update(done, len(missing))
+        total, missing = self._manifest.missing()
+        for done, entry in enumerate(missing):
+            meter.update(done, total)
             with suppress(*() if is_final else [FileNotFoundError]):
-                self._copy(name, found[name])
-                entry = _entry(found[name])
-                is_recent = abs(began - entry.modified_ns) < _RECENT_NS
-                self._copied[name] = entry._replace(size=-1) if is_recent else entry
+                self._copy(entry)
+                self._note_copy(entry)
         meter.finish()
 
-    def _copy(self, name: str, status: os.stat_result) -> None:
-        source = self._source / name
-        target = self._target / name
-        if stat.S_ISDIR(status.st_mode):
+    def _claim_target(self) -> bool:
+        """Return whether the target is empty, after making sure that it has no foreign files."""
+        with as_user(self._owner):
+            self._target.mkdir(exist_ok=True)
+            with os.scandir(self._target) as children:
+                is_empty = not any(children)
+            if not (is_empty or self._claim.exists()):
+                raise AppError(f"{self._target} has files that no copy has made", "move them")
+            self._claim.touch()
+        return is_empty
+
+    def _read_target(self, is_large: bool) -> None:
+        """Note what earlier attempts have copied, and what the new servers have changed since."""
+        if is_large:
+            current = current_files(self._target.parent, _CATCH_UP_S)
+            with suppress(OutdatedCopy):
+                if current.is_local:
+                    local = current.directory / self._target.name
+                    self._manifest.set_copies(scan(local, self._excluded))
+                    current.verify()
+                    return
+        with as_user(self._owner):
+            self._manifest.set_copies(scan(self._target, self._excluded))
+
+    def _fill(self, count: int, progress: ProgressSink | None) -> bool:
+        """Try to copy everything in bulk, and return whether that has succeeded."""
+        return fill_directory(self._target.parent, self._target, self._items(), count, progress)
+
+    def _items(self) -> Iterator[TreeItem]:
+        top = ManifestEntry.of(self._target.name, self._target.lstat())
+        yield brick_entry(top, self._owner, is_top=True)
+        _, missing = self._manifest.missing()
+        directories = [""]
+        for entry in missing:
+            # A scan can meet a directory twice if it is renamed and returns. Leave its late entries
+            # to `_copy`, because here they would end up in the directory that precedes them.
+            parent = os.path.dirname(entry.path)
+            if parent not in directories:
+                continue
+            del directories[directories.index(parent) + 1 :]
+            if entry.kind == stat.S_IFDIR:
+                directories.append(entry.path)
+            with suppress(FileNotFoundError):
+                yield from entry_items(self._source, entry, self._owner, self._link_text)
+                self._note_copy(entry)
+        sync_file_system(self._source)  # For the same reason as in `_copy`.
+
+    def _note_copy(self, entry: ManifestEntry) -> None:
+        is_recent = abs(self._began_ns - entry.modified_ns) < _RECENT_NS
+        is_uncertain = is_recent and entry.kind != stat.S_IFDIR
+        self._manifest.add_copy(entry._replace(size=-1) if is_uncertain else entry)
+
+    def _remove_outdated(self) -> None:
+        for entry in self._manifest.outdated():
+            is_directory = entry.kind == stat.S_IFDIR
+            if is_directory and any(each.startswith(f"{entry.path}/") for each in self._excluded):
+                continue
+            with as_user(self._owner), suppress(FileNotFoundError):
+                (shutil.rmtree if is_directory else os.unlink)(self._target / entry.path)
+            self._manifest.remove_copy(entry)
+
+    def _copy(self, entry: ManifestEntry) -> None:
+        target = self._target / entry.path
+        if entry.kind == stat.S_IFDIR:
             with as_user(self._owner):
-                target.mkdir(status.st_mode & 0o777 | 0o700, exist_ok=True)
+                target.mkdir(entry.permissions, exist_ok=True)
             return
-        if stat.S_ISLNK(status.st_mode):
-            text = self._link_text(source)
+        if entry.kind == stat.S_IFLNK:
+            text = self._link_text(self._source / entry.path)
             with as_user(self._owner):
                 target.unlink(missing_ok=True)
                 target.symlink_to(text)
         else:
-            with open(os.open(source, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
-                if not os.path.samestat(status, os.fstat(reader.fileno())):
-                    raise FileNotFoundError(f"{source} has been replaced during the copy")
+            with entry.opened(self._source) as reader:
                 # Flush the original. A power cut could otherwise leave it empty, and the next pass
                 # would then empty its copy too.
                 os.fsync(reader.fileno())
                 with as_user(self._owner), open(target, "wb") as writer:
-                    os.fchmod(writer.fileno(), status.st_mode & 0o777 | 0o600)
+                    os.fchmod(writer.fileno(), entry.permissions)
                     shutil.copyfileobj(reader, writer, 1 << 20)
         # Set the modification time last. An interrupted copy then has a different time from its
         # original, so the next pass repeats it.
         with as_user(self._owner):
-            os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+            os.utime(target, ns=(entry.modified_ns, entry.modified_ns), follow_symlinks=False)
 
     def _link_text(self, link: Path) -> str:
         path = os.path.realpath(link)
@@ -138,27 +203,3 @@ def as_user(owner: pwd.struct_passwd) -> Iterator[None]:
         os.setegid(group)
         if not user:
             os.setgroups(groups)
-
-
-def _entry(status: os.stat_result) -> _Entry:
-    kind = stat.S_IFMT(status.st_mode)
-    if kind == stat.S_IFDIR:
-        return _Entry(kind)
-    return _Entry(kind, status.st_size if kind == stat.S_IFREG else 0, status.st_mtime_ns)
-
-
-def scan(root: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the files, links and directories by relative path, each directory before its own."""
-
-    def fail(error: OSError) -> None:
-        if not (isinstance(error, FileNotFoundError) and root.exists()):
-            raise error
-
-    with directory_of(root / "*") as top:
-        for parent, directories, others, descriptor in os.fwalk(dir_fd=top, onerror=fail):
-            prefix = f"{parent}/".removeprefix("./")
-            for name in (*directories, *others):
-                with suppress(FileNotFoundError):
-                    status = os.lstat(name, dir_fd=descriptor)
-                    if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
-                        yield prefix + name, status

@@ -38,6 +38,8 @@ class Copy(Struct, frozen=True, kw_only=True):
     """The IDs of the other copies."""
     dropped: tuple[str, ...] = ()
     """The IDs of former copies. Nothing has recorded what they have missed since."""
+    offers_seed: str = ""
+    """The ID of a recorded copy that lacks so many files that it should be seeded (see `bulk`)."""
 
 
 class CopyReport(Struct, frozen=True, kw_only=True):
@@ -169,6 +171,12 @@ def join_obstacle(own: Copy, volume: Volume, reports: Reports) -> str:
         if is_former and not any(each.has_joined for each in others.values()):
             return f"only {node} has the files; make it one of the group's first three nodes"
     return ""
+
+
+def is_seed_offered(own: Copy, volume: Volume, reports: Reports) -> bool:
+    """Return whether both other copies offer a seed, and so can serve the users during it."""
+    offers = [each.offers_seed for each in other_copies(volume, reports).values()]
+    return offers == [own.id, own.id]
 
 
 def owners(own: Copy | None, volume: Volume, reports: Reports) -> dict[NodeName, int]:

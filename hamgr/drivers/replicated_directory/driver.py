@@ -112,6 +112,9 @@ class _Directory:
     """Identifies this agent's request for marks."""
     markings: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     """The work for each current request of another node."""
+    transfers: tuple[int, ...] = ()
+    """The value of `DiskState.transfers` when `serving` began."""
+    serving: asyncio.Task[None] | None = None
 
 
 class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
@@ -285,13 +288,14 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         )
         self._answer_requests(directory, volume, reports)
         has_joined = outcome.copy and outcome.copy.has_joined and volume.node in volume.hosts
+        needs_marks = has_joined and not (outcome.is_running or outcome.is_seeding)
         report = CopyReport(
             copy=outcome.copy,
             hosts=hosts,
             has_backlog=directory.has_backlog,
             rounds=directory.rounds,
             reached=tuple(node for node, is_up in directory.connected.items() if is_up),
-            request=directory.token if has_joined and not outcome.is_running else "",
+            request=directory.token if needs_marks else "",
             answered=tuple(token for token, task in directory.markings.items() if task.done()),
         )
         value = None if request.removes else msgspec.json.encode(report).decode()
@@ -326,6 +330,24 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         # Set no timeout: the command reads the time of every file, however many there are.
         if not (result := await self._run_repair(request, file, timeout_s=math.inf)).ok:
             log.warning("cannot list the changes of %s: %s", request.volume.path, result.reason)
+
+    def _notice_transfers(self, directory: _Directory, state: DiskState) -> None:
+        """Begin to serve the transfers if they have changed since the last time."""
+        is_idle = directory.serving is None or directory.serving.done()
+        if is_idle and state.transfers not in ((), directory.transfers):
+            directory.transfers = state.transfers
+            directory.serving = self._spawn(self._serve_transfers(self._volume(directory.service)))
+
+    async def _serve_transfers(self, volume: Volume) -> None:
+        """Run `bulk.serve`. A failure is only logged, because the files then take the slow way."""
+        result = await self._run_repair(
+            RepairRequest(volume=volume, serves_transfers=True),
+            volume.run_file("transfer.json"),
+            f"--unit={volume.unit('transfer')}",
+            timeout_s=math.inf,
+        )
+        if not result.ok:
+            log.info("a transfer of files in %s has ended early: %s", volume.path, result.reason)
 
     def _reports(self, service: Service) -> dict[NodeName, CopyReport]:
         """Return the reports of the group's other nodes that are online."""
@@ -375,7 +397,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             directory.outcome = msgspec.json.decode(file.read_bytes(), type=RepairOutcome)
             directory.rounds = directory.rounds or directory.outcome.rounds
             directory.error = ""
-            if not directory.outcome.refusal:
+            if not (directory.outcome.refusal or directory.outcome.is_seeding):
                 directory.repeat_at = time.monotonic() + _REPEAT_S
 
     async def _run_repair(
@@ -421,6 +443,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 is_due &= directory.outcome.is_running
                 state = await self._check_disk(volume, rounds if is_due else None)
                 directory.has_backlog = state.has_backlog
+                self._notice_transfers(directory, state)
                 if is_due and state.is_written:
                     directory.rounds = rounds
                     round_at = time.monotonic() + ROUND_S

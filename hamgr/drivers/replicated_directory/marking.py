@@ -28,7 +28,7 @@ _COUNTERS = struct.Struct("!3I")
 
 def mark_empty(volume: Volume, node: NodeName) -> None:
     """Record in the local brick that a node lacks all files, as `replace-brick` would."""
-    with _mounted(volume, "empty", volumes.marking_volfile(volume, node)) as mount:
+    with mounted(volume, "empty", volumes.marking_volfile(volume, node)) as mount:
         _mark_directory(mount, node)
 
 
@@ -38,7 +38,7 @@ def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
     The node's brick must be stopped, and the other two must run. Raises OSError.
     """
     (third,) = {*volume.hosts} - {volume.node, node}
-    with _mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
+    with mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
         for handle, is_directory in _changed(volume, since - _MARGIN_S):
             try:
                 # Skip a file whose changes the third copy is marked as lacking; that copy judges
@@ -57,6 +57,14 @@ def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
                 # Ignore only the errors which mean that the file has just been deleted.
                 if error.errno not in (errno.ENOENT, errno.ESTALE):
                     raise
+
+
+def has_marks(volume: Volume, node: NodeName) -> bool:
+    """Return whether the local brick has recorded that a node lacks anything. Raises OSError."""
+    handles = volume.directory / "brick/.glusterfs"
+    with os.scandir(volume.directory / "indices/xattrop") as index:
+        names = (entry.name for entry in index)
+        return any(any(_marks(handles / name[:2] / name[2:4] / name, node)) for name in names)
 
 
 def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
@@ -78,7 +86,10 @@ def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
 
 def _marks(handle: Path, node: NodeName) -> tuple[int, ...]:
     with suppress(OSError):
-        return _COUNTERS.unpack(os.getxattr(handle, f"trusted.afr.{volumes.client_name(node)}"))
+        name = f"trusted.afr.{volumes.client_name(node)}"
+        # Follow only a directory's handle. That of a user's symbolic link has a second name.
+        is_directory = handle.lstat().st_nlink == 1
+        return _COUNTERS.unpack(os.getxattr(handle, name, follow_symlinks=is_directory))
     return (0, 0, 0)
 
 
@@ -97,7 +108,8 @@ def _mark_file(path: Path) -> None:
 
 
 @contextmanager
-def _mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
+def mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
+    """Mount the volume file `text` for the block, and yield the mount point. Raises OSError."""
     volfile = volume.run_file(f"{name}.vol")
     mount = volume.run_file(name)
     volfile.write_text(text)

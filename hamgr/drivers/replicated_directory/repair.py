@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr import files, systemctl
-from hamgr.drivers.replicated_directory import copies
+from hamgr.drivers.replicated_directory import brick_format, bulk, copies, seeding
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports, Rounds
 from hamgr.drivers.replicated_directory.marking import mark_changes, mark_empty, run
@@ -42,6 +42,8 @@ class RepairRequest(Struct, frozen=True, kw_only=True):
     """Leave a stopped brick stopped, because other nodes can still mark what it may lack."""
     marks: tuple[NodeName, int] | None = None
     """Only mark what has changed since this Unix time as missing on this node."""
+    serves_transfers: bool = False
+    """Only do the copy's part in the transfers of `bulk`."""
 
 
 class RepairOutcome(Struct, frozen=True, kw_only=True):
@@ -52,6 +54,8 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
     """The stored rounds. Only the agent changes them."""
     is_running: bool = False
     """The local brick has been started."""
+    is_seeding: bool = False
+    """The program `seeding` is going to start the brick, which needs no further marks."""
     may_mount: bool = False
     refusal: str = ""
     """Why the node cannot use the directory until the administrator acts."""
@@ -82,8 +86,11 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
                 f"user {volume.user} has the ID {account.pw_uid} on {volume.node} and {owner} on "
                 f"{node}; give it one ID on all nodes with `usermod --uid`, and chown its files"
             )
+    is_seeding = is_host and seeding.is_unfinished(volume)
     awaits_marks = awaits_marks and is_host and bool(own and own.has_joined) and _is_stopped(volume)
-    if awaits_marks:
+    if is_seeding:
+        warning = seeding.progress(volume)
+    elif awaits_marks:
         warning = f"the copy on {volume.node} starts when the others have listed their changes"
     elif own is not None and is_host:
         own = _record(volume, reports, own)
@@ -91,15 +98,17 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
             warning = refusal or copies.join_obstacle(own, volume, reports)
             if not warning:
                 os.chown(volume.directory / "brick", account.pw_uid, account.pw_gid)
-                own = _save(volume, replace(own, has_joined=True))
-                _start_brick(volume)
+                own, is_seeding = _join(volume, reports, own)
+                warning = seeding.progress(volume) if is_seeding else ""
     elif volume.node not in volume.hosts:
+        seeding.stop(volume)
         systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
     exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
     return RepairOutcome(
         copy=own,
         rounds=rounds,
         is_running=not _is_stopped(volume),
+        is_seeding=is_seeding,
         may_mount=exists and not refusal,
         refusal=refusal,
         warning=warning,
@@ -109,6 +118,7 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
 def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     volumes.description_file(Path(volume.run_dir), volume.path).unlink(missing_ok=True)
+    seeding.stop(volume)
     for unit in map(volume.unit, ("mount", "heal", "brick")):
         if (dropin.DIRECTORY / unit).exists():
             systemctl.run("stop", unit)
@@ -186,7 +196,8 @@ def _prepare_copy(
     brick = volume.directory / "brick"
     if own is not None:
         own = copies.with_dropped(own, rounds, volume, reports)
-    if own is None or own.id in own.dropped:
+    if own is None or own.id in own.dropped or seeding.is_interrupted(volume):
+        seeding.stop(volume)
         if (dropin.DIRECTORY / volume.unit("brick")).exists():
             systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
         if own is not None:
@@ -194,6 +205,7 @@ def _prepare_copy(
         elif brick.exists() and {*os.listdir(brick)} - {".glusterfs"}:
             raise OSError(f"{brick} has files, but no {_STATE}; move that directory away")
         files.make_directory(volume.directory)
+        seeding.discard(volume)
         # With this attribute, which new files inherit, the kernel flushes every change at once.
         run("chattr", "+S", str(volume.directory))
         for directory in (volume.directory / "indices", brick, (brick / _STATE).parent):
@@ -215,8 +227,21 @@ def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
     for node, identity in copies.unrecorded(own, volume, reports).items():
         if own.has_joined:
             mark_empty(volume, node)
+            if brick_format.has_entries(volume.directory / "brick", bulk.FILES_MIN):
+                own = replace(own, offers_seed=identity)
         own = _save(volume, replace(own, recorded=own.recorded | {node: identity}))
     return own
+
+
+def _join(volume: Volume, reports: Reports, own: Copy) -> tuple[Copy, bool]:
+    """Return the copy after it has joined, and whether it is being seeded."""
+    is_seeding = copies.is_seed_offered(own, volume, reports) and seeding.prepare(volume)
+    own = _save(volume, replace(own, has_joined=True))
+    if is_seeding:
+        seeding.start(volume)
+    else:
+        _start_brick(volume)
+    return own, is_seeding
 
 
 def _is_stopped(volume: Volume) -> bool:
@@ -263,6 +288,8 @@ def main(file: Path) -> None:
         outcome = RepairOutcome()
         if request.removes:
             remove(request.volume)
+        elif request.serves_transfers:
+            bulk.serve(request.volume)
         elif request.marks:
             mark_changes(request.volume, *request.marks)
         else:

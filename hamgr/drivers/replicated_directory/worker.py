@@ -15,7 +15,7 @@ from msgspec import Struct, json
 from hamgr import files
 from hamgr.adapters.process import syscalls
 from hamgr.adapters.process.worker_server import Handler, run_blocking
-from hamgr.drivers.replicated_directory.volume import ROUNDS, client_name
+from hamgr.drivers.replicated_directory.volume import FILL, INCOMING, ROUNDS, SEED, client_name
 from hamgr.model.types import NodeName
 
 HANDLER = f"{__name__}:DirectoryHandler"
@@ -37,6 +37,8 @@ class DiskState(Struct, frozen=True, kw_only=True):
     is_written: bool
     has_backlog: bool
     """The index names a file that another copy lacks."""
+    transfers: tuple[int, ...] = ()
+    """The change times, in nanoseconds, of the directories that `bulk.serve` has to look at."""
 
 
 class ListConnections(Struct, frozen=True, tag=True):
@@ -82,7 +84,27 @@ def _check_disk(request: CheckDisk) -> DiskState:
         is_written = True
     with suppress(OSError), os.scandir(directory / "indices/xattrop") as index:
         has_backlog = any(not entry.name.startswith((".", "xattrop-")) for entry in index)
-    return DiskState(is_written=is_written, has_backlog=has_backlog)
+    return DiskState(
+        is_written=is_written, has_backlog=has_backlog, transfers=_transfers(directory)
+    )
+
+
+def _transfers(directory: Path) -> tuple[int, ...]:
+    times = []
+    with suppress(OSError):
+        times.append((directory / INCOMING).lstat().st_ctime_ns)
+    with suppress(OSError), ExitStack() as stack:
+        brick = os.open(directory / "brick", os.O_PATH)
+        stack.callback(os.close, brick)
+        # Look as the brick's owner, because the agent's root cannot override permissions.
+        former = syscalls.set_file_system_user(os.fstat(brick).st_uid)
+        stack.callback(syscalls.set_file_system_user, former)
+        for name in (FILL, SEED):
+            with suppress(FileNotFoundError):
+                status = os.lstat(name, dir_fd=brick)
+                if status.st_uid == 0:
+                    times.append(status.st_ctime_ns)
+    return tuple(times)
 
 
 def _flush_sector(file: Path) -> None:

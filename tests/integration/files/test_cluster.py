@@ -6,12 +6,14 @@ The tests share one cluster, and each leaves it healthy. To keep it between runs
     HAMGR_SITE=SITE pytest tests/integration/files/test_cluster.py
 """
 
+import os
 from collections.abc import Iterator
 
 import pytest
 
 from tests.integration.app.harness import App
 from tests.integration.files import adopted
+from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
@@ -35,3 +37,21 @@ def test_each_copy_has_the_adopted_files(app: App) -> None:
         uploads = node.file(adopted.BRICK_UPLOADS)
         for name, content in adopted.OLD_FILES.items():
             assert (uploads / name).read_bytes() == content
+
+
+def is_written_in_bulk(node: Node) -> bool:
+    """GlusterFS notes the path in each file that it creates or heals, and hamgr does not."""
+    names = os.listxattr(node.file(adopted.BRICK_UPLOADS) / "old/19/1999")
+    return not any(name.startswith("trusted.gfid2path") for name in names)
+
+
+def test_adoption_and_empty_disk_fill_the_copies_in_bulk(app: App) -> None:
+    nodes = app.cluster.site.nodes
+    assert all(map(is_written_in_bulk, nodes))
+    node = nodes[2]
+    node.run("systemctl stop hamgr; systemctl stop 'hamgr-files-*'", 300)
+    node.run(f"rm -r {os.path.dirname(adopted.BRICK)}; systemctl start hamgr", 300)
+    wait_for(node.file(adopted.BRICK_UPLOADS).exists, "the new copy", 300)
+    app.cluster.wait_healthy()
+    assert is_written_in_bulk(node)
+    test_each_copy_has_the_adopted_files(app)

@@ -75,6 +75,7 @@ class Nodes:
         self.patch.setattr(volume, "DATA", self.directory / node)
         addresses = dict.fromkeys(self.group, "")
         own = volume.Volume(path="/f", user="", port=0, node=node, addresses=addresses, run_dir="")
+        own = msgspec.structs.replace(own, run_dir=str(self.directory))
         others = (each for each in self.group if each not in node + offline)
         reports = {each: self.reports.get(each, CopyReport()) for each in others}
         outcome = repair.repair(own, reports, awaits_marks)
@@ -210,6 +211,41 @@ def test_two_empty_nodes_wait_for_the_one_with_the_files(nodes):
     assert not nodes.step("b", offline="a").may_mount
     nodes.settle()
     assert (nodes.started, nodes.marks) == ({*"abc"}, {"ab", "ac"})
+
+
+@pytest.fixture
+def seeds(nodes):
+    """The nodes of a large volume on which the program `seeding` runs."""
+    running = set()
+    nodes.patch.setattr(repair.brick_format, "has_entries", lambda *_: True)
+    nodes.patch.setattr(repair.seeding, "start", lambda own: running.add(own.node))
+    nodes.patch.setattr(repair.seeding, "is_running", lambda own: own.node in running)
+    nodes.settle()
+    assert not running
+    return running
+
+
+@pytest.mark.parametrize("is_rebooted", [False, True])
+def test_interrupted_seed_never_counts_as_a_copy(nodes, seeds, is_rebooted):
+    nodes.erase("c")
+    nodes.settle()
+    assert seeds == {"c"} and "c" not in nodes.started and nodes.step("c").is_seeding
+    partial = nodes.directory / "c/f/brick/partial"
+    partial.touch()
+    seeds.clear()
+    nodes.marks.clear()
+    if is_rebooted:
+        (nodes.directory / "f.seeded").unlink()
+    nodes.settle()
+    assert not partial.exists() and nodes.marks == {"ac", "bc"}
+    assert ("c" in seeds, "c" in nodes.started) == (is_rebooted, not is_rebooted)
+
+
+def test_volume_without_a_majority_does_not_wait_for_a_seed(nodes, seeds):
+    for node in "bc":
+        nodes.erase(node)
+    nodes.settle()
+    assert not seeds and nodes.started == {*"abc"}
 
 
 def test_new_copy_waits_for_every_mount(nodes):

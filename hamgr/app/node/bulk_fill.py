@@ -1,0 +1,86 @@
+"""Copies a local tree to all copies of a replicated directory at once (see the driver's `bulk`)."""
+
+import os
+import pwd
+import stat
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from hamgr.app.node.manifest import ManifestEntry, scan
+from hamgr.app.node.progress import ProgressSink, TaskMeter, show
+from hamgr.config.apps.application import Application
+from hamgr.drivers.replicated_directory import bulk
+from hamgr.drivers.replicated_directory.brick_format import BrickEntry, TreeItem, blocks
+
+
+def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSink | None) -> bool:
+    """Create `target` among the shared files, from a tree that nobody changes. Raises OSError.
+
+    The result is durable, and belongs to the application's user. Returns False if the caller has to
+    copy through the mount: for a small tree, on another file system, or after a failure.
+    """
+    count = sum(1 for _ in scan(source)) if app.has_replicated_files else 0
+    if count < bulk.FILES_MIN:
+        return False
+    owner = pwd.getpwnam(app.user)
+
+    def items() -> Iterator[TreeItem]:
+        yield brick_entry(ManifestEntry.of(target.name, source.stat()), owner, is_top=True)
+        for path, status in scan(source):
+            entry = ManifestEntry.of(path, status)
+            exact = entry._replace(permissions=stat.S_IMODE(status.st_mode))
+            yield from entry_items(source, exact, owner, os.readlink)
+
+    return fill_directory(Path(app.files), target, items(), count, progress)
+
+
+def fill_directory(
+    mount: Path, target: Path, items: Iterable[TreeItem], count: int, progress: ProgressSink | None
+) -> bool:
+    """Run `bulk.fill` with about `count` entries, and return whether it has succeeded."""
+    meter = TaskMeter(progress, "files")
+
+    def measured() -> Iterator[TreeItem]:
+        done = 0
+        for item in items:
+            yield item
+            if isinstance(item, BrickEntry):
+                done += 1
+                meter.update(done, count)
+
+    try:
+        bulk.fill(mount, measured(), target)
+    except OSError as error:
+        show(f"copying the files one by one, because the fast way has failed: {error}")
+        return False
+    finally:
+        meter.finish()
+    return True
+
+
+def brick_entry(
+    entry: ManifestEntry, owner: pwd.struct_passwd, link: str = "", *, is_top: bool = False
+) -> BrickEntry:
+    """Describe the copy of an entry, whose path is relative to the top directory's."""
+    return BrickEntry(
+        depth=0 if is_top else entry.path.count("/") + 1,
+        name=os.fsencode(os.path.basename(entry.path)),
+        mode=entry.kind | entry.permissions,
+        owner=(owner.pw_uid, owner.pw_gid),
+        modified=divmod(entry.modified_ns, 10**9),
+        link=os.fsencode(link),
+    )
+
+
+def entry_items(
+    root: Path, entry: ManifestEntry, owner: pwd.struct_passwd, link_text: Callable[[Path], str]
+) -> Iterator[TreeItem]:
+    """Yield an entry and its content. If it has disappeared, raise FileNotFoundError first."""
+    if entry.kind == stat.S_IFREG:
+        with entry.opened(root) as reader:
+            yield brick_entry(entry, owner)
+            yield from blocks(reader.fileno())
+    elif entry.kind == stat.S_IFLNK:
+        yield brick_entry(entry, owner, link_text(root / entry.path))
+    else:
+        yield brick_entry(entry, owner)

@@ -1,0 +1,285 @@
+"""Reads and writes files in the format in which GlusterFS stores them in a brick.
+
+Each file has an ID in the attribute `trusted.gfid`, which is equal on all copies, and a *handle* in
+`.glusterfs/aa/bb/ID`. A directory's handle is a symbolic link to its parent's handle and its name.
+Any other handle is a hard link. Source: xlators/storage/posix in GlusterFS 10.
+
+All functions need root, and raise OSError.
+"""
+
+import errno
+import fcntl
+import itertools
+import os
+import stat
+import struct
+import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from msgspec import Struct
+
+from hamgr import programs
+from hamgr.programs import Unlimited
+
+ROOT_ID = uuid.UUID(int=1).bytes
+ID_ATTRIBUTE = "trusted.gfid"
+_HANDLES = ".glusterfs"
+_TIMES_ATTRIBUTE = "trusted.glusterfs.mdata"
+_TIMES = struct.Struct("!BQ6q")
+"""Version, flags, and the seconds and nanoseconds of the last change, modification and access."""
+_MARK_PREFIX = "trusted.afr."
+_BLOCK_BYTES = 1 << 20
+_HANDLES_PER_DIRECTORY = 1000
+# See ioctl_iflags(2).
+_GET_FLAGS = 0x80086601
+_SET_FLAGS = 0x40086602
+_SYNCHRONOUS = 0x8
+
+
+class BrickEntry(Struct, frozen=True, kw_only=True, array_like=True):
+    """A file of any type. Its directory is the latest entry whose `depth` is one less."""
+
+    depth: int
+    name: bytes
+    mode: int
+    owner: tuple[int, int]
+    modified: tuple[int, int]
+    """Seconds and nanoseconds."""
+    link: bytes = b""
+    device: int = 0
+    attributes: dict[str, bytes] = {}
+
+
+TreeItem = BrickEntry | bytes
+"""A tree is a sequence of entries. Each regular file is followed by the blocks of its content."""
+
+
+def blocks(descriptor: int) -> Iterator[bytes]:
+    """Yield the content of an open file."""
+    return iter(partial(os.read, descriptor, _BLOCK_BYTES), b"")
+
+
+@contextmanager
+def pinned(path: str | Path, flags: int = os.O_DIRECTORY) -> Iterator[Path]:
+    """Yield a path to a file that no rename can redirect. A final symbolic link is not followed."""
+    descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | flags)
+    try:
+        yield Path(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+def with_new_ids(items: Iterable[TreeItem]) -> Iterator[TreeItem]:
+    """Give the entries of an ordinary tree the attributes that GlusterFS would."""
+    numbers = itertools.count()
+    prefix = b""
+    for item in items:
+        if isinstance(item, BrickEntry):
+            # Let many handles share a directory. Each change of a brick waits for the disk, and
+            # `StagedTree.place` can then add them with one rename.
+            if next(numbers) % _HANDLES_PER_DIRECTORY == 0:
+                prefix = os.urandom(2)
+            item.attributes[ID_ATTRIBUTE] = prefix + uuid.uuid4().bytes[2:]
+            item.attributes[_TIMES_ATTRIBUTE] = _TIMES.pack(1, 0, *item.modified * 3)
+        yield item
+
+
+def read_brick(brick: Path, skipped: tuple[str, ...]) -> Iterator[TreeItem]:
+    """Yield the tree of a brick that is in use, without its marks.
+
+    An entry that is created, renamed or deleted meanwhile can be missing or appear twice. `skipped`
+    has the prefixes of names to leave out of the top directory.
+    """
+    return _read_directory(brick, 0, (_HANDLES, *skipped))
+
+
+def _read_directory(directory: Path, depth: int, skipped: tuple[str, ...]) -> Iterator[TreeItem]:
+    with os.scandir(directory) as children:
+        for child in children:
+            if not child.name.startswith(skipped):
+                with suppress(FileNotFoundError), pinned(child.path, 0) as path:
+                    yield from _read_entry(path, child.name, depth)
+
+
+def _read_entry(path: Path, name: str, depth: int) -> Iterator[TreeItem]:
+    attributes = _read_attributes(path)
+    if ID_ATTRIBUTE not in attributes:  # The brick is just creating the file.
+        return
+    status = path.stat()
+    is_link = stat.S_ISLNK(status.st_mode)
+    yield BrickEntry(
+        depth=depth,
+        name=os.fsencode(name),
+        mode=status.st_mode,
+        owner=(status.st_uid, status.st_gid),
+        modified=divmod(status.st_mtime_ns, 10**9),
+        link=os.readlink(b"", dir_fd=int(path.name)) if is_link else b"",
+        device=status.st_rdev,
+        attributes=attributes,
+    )
+    if stat.S_ISDIR(status.st_mode):
+        yield from _read_directory(path, depth + 1, ())
+    elif stat.S_ISREG(status.st_mode):
+        descriptor = os.open(path, os.O_NOATIME)
+        try:
+            yield from blocks(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+def _read_attributes(path: Path) -> dict[str, bytes]:
+    attributes = {}
+    for name in os.listxattr(path):
+        try:
+            if not name.startswith(_MARK_PREFIX):
+                attributes[name] = os.getxattr(path, name)
+        except OSError as error:
+            if error.errno != errno.ENODATA:  # A rename removes an attribute.
+                raise
+    return attributes
+
+
+def has_entries(brick: Path, count: int) -> bool:
+    """Return whether a brick has at least `count` files and directories. It reads no more."""
+    handles = (brick / _HANDLES).glob("??/??/*")
+    return any(itertools.islice(handles, count, count + 1))
+
+
+def sync_file_system(path: Path) -> None:
+    """Flush a whole file system, which is far faster than flushing many files one by one."""
+    result = programs.run(("sync", "--file-system", path), limit_s=Unlimited.GROWS_WITH_DATA)
+    if not result.ok:
+        raise OSError(result.reason)
+
+
+class StagedTree:
+    """A tree with its handles, in an empty directory beside the brick that only root can enter."""
+
+    def __init__(self, directory: Path, parent_id: bytes) -> None:
+        """`parent_id` is the ID of the brick's directory that is to get the entries of depth 0."""
+        self._directory = directory
+        self._tree = directory / "tree"
+        self._handles = directory / "handles"
+        self._parent_id = parent_id
+        self._unfinished: list[tuple[bytes, BrickEntry]] = []
+        """The latest entry and the directories above it, with their paths."""
+
+    def write(self, items: Iterable[TreeItem]) -> None:
+        """Write all files without waiting for the disk, and then flush them at once."""
+        _set_synchronous(self._directory, is_set=False)
+        self._tree.mkdir()
+        self._handles.mkdir()
+        is_created = False
+        for item in items:
+            if isinstance(item, BrickEntry):
+                self._finish(item.depth)
+                has_parent = item.depth == len(self._unfinished)
+                is_created = has_parent and self._create(item)
+            elif is_created:
+                _append(self._unfinished[-1][0], item)
+        self._finish(0)
+        # Set the attribute last: with it, even the removal of an incomplete tree would be slow.
+        _make_synchronous(self._tree)
+        for directory in itertools.chain(self._handles.glob("*"), self._handles.glob("*/*")):
+            _set_synchronous(directory, is_set=True)
+        sync_file_system(self._directory)
+
+    def place(self, brick: Path, parent: Path) -> None:
+        """Move the tree into a brick's empty directory `parent`, which no client may be using."""
+        if os.listdir(parent) not in ([], [_HANDLES]):
+            raise OSError(f"{brick} already has files in the place of the new ones")
+        _merge(self._handles, brick / _HANDLES)
+        _merge(self._tree, parent)
+        sync_file_system(brick)
+
+    def _create(self, entry: BrickEntry) -> bool:
+        """Create an entry. Return False if its content is to be skipped."""
+        parent = bytes(self._tree)
+        parent_id = self._parent_id
+        if self._unfinished:
+            parent, above = self._unfinished[-1]
+            if not stat.S_ISDIR(above.mode):
+                raise NotADirectoryError("the received tree is out of order")
+            parent_id = above.attributes[ID_ATTRIBUTE]
+        path = os.path.join(parent, entry.name)
+        handle = os.path.join(bytes(self._handles), _handle(entry.attributes[ID_ATTRIBUTE]))
+        # A rename during the reading can repeat a name or a directory. Keep the first, because a
+        # brick can hold neither twice. The rename has left marks, so healing corrects the place.
+        if os.path.lexists(path):
+            return False
+        if os.path.lexists(handle):
+            if not stat.S_ISDIR(entry.mode):
+                os.link(handle, path, follow_symlinks=False)
+            return False
+        os.makedirs(os.path.dirname(handle), 0o700, exist_ok=True)
+        if stat.S_ISDIR(entry.mode):
+            os.mkdir(path)
+            os.symlink(os.path.join(b"../..", _handle(parent_id), entry.name), handle)
+        else:
+            if stat.S_ISLNK(entry.mode):
+                os.symlink(entry.link, path)
+            else:
+                os.mknod(path, entry.mode, entry.device)
+            os.link(path, handle, follow_symlinks=False)
+        self._unfinished.append((path, entry))
+        return True
+
+    def _finish(self, depth: int) -> None:
+        """Set the metadata of the entries from `depth` on, whose content is complete."""
+        while len(self._unfinished) > depth:
+            path, entry = self._unfinished.pop()
+            os.lchown(path, *entry.owner)
+            if not stat.S_ISLNK(entry.mode):
+                os.chmod(path, stat.S_IMODE(entry.mode))
+            for name, value in entry.attributes.items():
+                os.setxattr(path, name, value, follow_symlinks=False)
+            seconds, nanoseconds = entry.modified
+            modified_ns = seconds * 10**9 + nanoseconds
+            os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)
+
+
+def _handle(identity: bytes) -> bytes:
+    text = str(uuid.UUID(bytes=identity))
+    return f"{text[:2]}/{text[2:4]}/{text}".encode()
+
+
+def _append(path: bytes, block: bytes) -> None:
+    with open(path, "ab") as file:
+        if block == bytes(len(block)):  # Keep a sparse file from filling the disk.
+            file.truncate(file.tell() + len(block))
+        else:
+            file.write(block)
+
+
+def _make_synchronous(directory: Path | str) -> None:
+    with os.scandir(directory) as children:
+        for child in children:
+            is_directory = child.is_dir(follow_symlinks=False)
+            if is_directory:
+                _make_synchronous(child.path)
+            if is_directory or child.is_file(follow_symlinks=False):
+                _set_synchronous(child.path, is_set=True)
+
+
+def _set_synchronous(path: Path | str, *, is_set: bool) -> None:
+    """Do what `chattr +S` or `chattr -S` does. Acknowledged writes are durable only with it."""
+    descriptor = os.open(path, os.O_NOFOLLOW)
+    try:
+        (flags,) = struct.unpack("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
+        flags = flags | _SYNCHRONOUS if is_set else flags & ~_SYNCHRONOUS
+        fcntl.ioctl(descriptor, _SET_FLAGS, struct.pack("I", flags))
+    finally:
+        os.close(descriptor)
+
+
+def _merge(source: Path, target: Path) -> None:
+    """Move the entries. Existing directories stay, because a running brick keeps them open."""
+    with os.scandir(source) as children:
+        for child in children:
+            if os.path.lexists(target / child.name):
+                _merge(Path(child), target / child.name)
+            else:
+                os.rename(child, target / child.name)
