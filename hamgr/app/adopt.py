@@ -3,23 +3,29 @@
 The command has examined the old installation, and stored what it has found (`drafts.adoption`).
 The old installation keeps serving while hamgr copies its data and tries the new servers.
 
+The configuration has a *stage*, which decides what runs: the database (RESTARTING), its replicas
+and the shared files (COPYING), the servers on the other nodes (TESTING), and everything (RUNNING).
+
 The commit is the revision with the stage RUNNING. Before it, any failure returns the users to the
 old installation, whose database server stays under hamgr. After it, users can have uploaded files
 to the new installation, so the old one never starts again.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from msgspec import Struct
 
 from hamgr.app import tasks
 from hamgr.app.install import InstallApp, InstallState, InstallSteps
 from hamgr.app.steps import Step, StepList
-from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING
+from hamgr.config.apps.application import GROUP_SUFFIXES
+from hamgr.config.apps.table import ADOPTING, COPYING, RESTARTING, RUNNING, TESTING
+from hamgr.model.errors import HamgrError
 
 
 class AdoptState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of an adoption. Its facts outlast it, and so are in `StoredAdoption`."""
+    """The checkpoint of an adoption. It is empty: the facts are in `StoredAdoption`."""
 
 
 class AdoptSteps(StepList["AdoptApp", AdoptState]):
@@ -31,7 +37,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "restarting the database under hamgr; users wait for it",
             self.take_database,
-            undo=[self.resume_old],
+            undo=[self.alert_if_down, self.resume_old],
         )
         yield Step("setting up the nodes and replicating the database", self.replicate_database)
         yield Step("copying the files", self.copy_files)
@@ -40,10 +46,10 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "switching over; users wait for the last files and the new proxy",
             self.stop_old,
-            undo=[self.resume_old],
+            undo=[self.alert_if_down, self.resume_old],
         )
         yield Step("opening the new installation", self.open_new, commit=self.is_new_open)
-        yield Step("starting the servers", install.start_servers)
+        yield Step("starting the servers", self.await_new)
         yield Step("verifying the result", install.verify)
 
     def take_database(self) -> None:
@@ -58,7 +64,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
     def resume_old(self) -> None:
         """Start the old units, which the cutover or a restart of their database has stopped."""
         setup = self.cluster.setup
-        if setup.settled_stage() in (RESTARTING, COPYING, TESTING):
+        if setup.settled_stage() in ADOPTING:
             # Wait without a limit. If the operation ended while the old server is switched off,
             # nothing would allow its units to start again when it returns.
             setup.await_old_server()
@@ -96,6 +102,28 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Return whether `open_new` has stored its revision. If not, it never will."""
         return self.cluster.setup.settled_stage() == RUNNING
 
+    def await_new(self) -> None:
+        """Wait until the new installation serves the users, who no longer have the old one."""
+        try:
+            self.cluster.setup.enter_stage(RUNNING)
+            self.cluster.setup.await_groups(*GROUP_SUFFIXES)
+        except HamgrError:
+            self._allow_alerts()
+            raise
+
+    def alert_if_down(self) -> None:
+        """Allow alerts if the database is down, because `resume_old` may then never succeed."""
+        if self.cluster.setup.stage() in ADOPTING and not self.cluster.database.has_primary():
+            self._allow_alerts()
+
+    def _allow_alerts(self) -> None:
+        """Stop treating outages as planned, and enable the receivers before `verify` would."""
+        self.cluster.setup.announce(in_use=GROUP_SUFFIXES)
+        if self.request.enables_alerts:
+            # Ignore a failure, which must not end the attempts to serve the users again.
+            with suppress(HamgrError):
+                self.cluster.setup.enable_alerts()
+
     def after_success(self) -> str:
         """Say what has become of the old installation."""
         return "the old installation is disabled, and its files are kept"
@@ -103,6 +131,13 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
     def after_undo(self) -> str:
         """Say who serves the users."""
         return "the old installation has the users; remove the cause, and repeat the command"
+
+    def if_unfinished(self) -> str:
+        """Warn of an outage, and name both ways to end it."""
+        return (
+            "users may have no service; see `hamgr status`, remove the cause, and repeat the "
+            "command; before the cutover, you can also give up as docs/how-to/application.md says"
+        )
 
 
 class AdoptApp(InstallApp, frozen=True):
