@@ -15,12 +15,14 @@ from hamgr.admin.operations.execution import (
 )
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.client import agent
+from hamgr.model.errors import Finding
 from hamgr.model.operation import Operation, OperationState
 from hamgr.model.records import BEGIN_WITHIN_S
 from hamgr.status.inputs import StatusInputs
 
 CHECK_S = 2.0
 """How long a check is repeated, because a busy node can miss one request for its status."""
+_CAUSE_CHARS = 300
 
 
 def execute(run_dir: Path, name: str, known: Sequence[type[Procedure]]) -> None:
@@ -54,8 +56,11 @@ def _outcome(
         remainder = procedure.undo(run)
     except OperationError as error:
         state = OperationState.FAILED
-        remainder = f"it could not be undone: {error}"
-    return state, "; ".join(filter(None, (run.checkpoint.failure, remainder)))
+        remainder = f"it could not be undone: {Finding(error.cause[:_CAUSE_CHARS], error.remedy)}"
+    # Shorten the failure, which can quote a program's output. The result's length is limited, and
+    # its end says in which state the data is and what to do.
+    room = max(_CAUSE_CHARS, DETAIL_LENGTH_MAX - len(f"; {remainder}"))
+    return state, "; ".join(filter(None, (run.checkpoint.failure[:room], remainder)))
 
 
 def _procedure(operation: Operation, known: Sequence[type[Procedure]]) -> Procedure:
