@@ -3,6 +3,9 @@
 Both are first restored beside the present data, while users are served. The application then stays
 stopped until both have been replaced (rule 34.6). The files go first, because they can be put back
 if the database cannot be replaced. Replacing the database is the commit.
+
+A *member* is one of the database's servers. The *origin* identifies its data, and changes with each
+restore, so a new origin shows that the commit has been made.
 """
 
 from collections.abc import Callable, Iterator
@@ -75,7 +78,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
                 self.cluster.nodes.call(tasks.DiscardStagedFiles())
 
     def stop(self) -> None:
-        """Stop the application. If the restore stays unfinished, it cannot simply be started."""
+        """Stop the application. After an unfinished restore, `hamgr app start` needs --force."""
         self.cluster.downtime.begin(self.request.command)
 
     def resume(self) -> None:
@@ -99,10 +102,12 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """Put the replaced files back."""
         if self.state.may_have_new_files:
             self.cluster.nodes.call(tasks.ReturnFiles(self._files))
+            self.state.file_notes = None
 
     def replace_database(self) -> None:
         """Promote the restored database, and wait until a replica has copied it."""
         self._on_primary(self._replace_database)
+        self.state.has_new_database = True
 
     def _replace_database(self, member: RestoreDatabase) -> None:
         self.state.replica_warning = self.cluster.database.install(member)
@@ -179,15 +184,20 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         return "the data has not changed"
 
     def if_unfinished(self) -> str:
-        """Say why the application may be stopped."""
+        """Say whether the data is restored, or else why the application may be stopped."""
+        state = self.state
+        if state.has_new_database and (self.request.database_only or state.file_notes is not None):
+            return f"the data is restored, so do not repeat the command; {START_REMEDY}"
+        notes = f"; {state.file_notes}" if state.file_notes else ""
         return (
             f"{self.request.app} stays stopped while its database and files may be of different "
-            "times; see `hamgr status`, and repeat the command if it says so"
+            f"times; see `hamgr status`, and repeat the command if it says so{notes}"
         )
 
 
+START_REMEDY = "see `hamgr status`, and run `hamgr app start --force` if the application is stopped"
 FAILOVERS_MAX = 2
-"""A restore that crashes its server would otherwise go from member to member without an end."""
+"""Limits the failovers that a restore follows, because it may itself be crashing each primary."""
 
 
 class RestoreState(Struct, forbid_unknown_fields=True):
@@ -203,6 +213,8 @@ class RestoreState(Struct, forbid_unknown_fields=True):
     failovers: int = 0
     former_origin: Ballot | None = None
     """Identifies the database's data before the restore. Each restore gives it a new origin."""
+    has_new_database: bool = False
+    """The restored database has committed, so a failover cannot bring the former one back."""
     may_have_new_files: bool = False
     file_notes: str | None = None
     """The result of `ReplaceFiles`, or None until that has finished."""

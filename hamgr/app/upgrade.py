@@ -3,6 +3,9 @@
 With a migration, users get the maintenance page from before the restore point until the new version
 has passed its check, so going back until then loses nothing (rule 34.6). Letting them in is the
 commit. Without a migration, the nodes change one at a time, and the data stays as it is.
+
+A *release* is an entry in the configuration with the commands that install and revert a version.
+Each node runs these by itself when the entry is added or withdrawn.
 """
 
 import time
@@ -14,7 +17,7 @@ from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.procedure import started_group
 from hamgr.app import tasks
 from hamgr.app.cluster import checks
-from hamgr.app.restore import RestoreApp, RestoreState, RestoreSteps
+from hamgr.app.restore import START_REMEDY, RestoreApp, RestoreState, RestoreSteps
 from hamgr.app.steps import AppProcedure, Step, StepList, at_once
 from hamgr.config.apps.table import StoredRelease
 from hamgr.model.types import NodeName
@@ -238,6 +241,13 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
     def after_undo(self) -> str:
         """Say that nothing is lost."""
         return "nothing has changed"
+
+    def if_unfinished(self) -> str:
+        """Warn that a second downgrade would undo an older upgrade, and discard more data."""
+        if self.state.is_withdrawn:
+            return f"the upgrade is undone, so do not repeat the command; {START_REMEDY}"
+        command = f"hamgr app downgrade --revision {self.request.number}"
+        return f"see `hamgr status`, remove the cause, and run `{command}`"
 
 
 OVERHEAD_S = 15

@@ -1,0 +1,60 @@
+"""What the operator learns of a procedure that can neither finish nor be undone."""
+
+import pytest
+
+from hamgr.admin.operations import worker
+from hamgr.admin.operations.execution import DETAIL_LENGTH_MAX, OperationError
+from hamgr.app.adopt import AdoptApp
+from hamgr.app.cluster.actions import AppCluster
+from hamgr.procedures import PROCEDURES
+from tests.unit.app.test_interruptions import Attempt, Trial
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.fixture(autouse=True)
+def _model(monkeypatch):
+    monkeypatch.setattr(AppCluster, "of", lambda run, app: run._trial.cluster)
+
+
+def result_of(trial):
+    return worker._outcome(Attempt(trial), trial.operation(), PROCEDURES)[1][:DETAIL_LENGTH_MAX]
+
+
+def fail(*_):
+    raise OperationError("a long cause " * 100)
+
+
+@pytest.mark.parametrize("broken", ["db", "proxy"])
+def test_adoption_that_leaves_users_unserved_sends_alerts(broken):
+    trial = Trial("adopt", {})
+    trial.procedure = AdoptApp("crm", enables_alerts=True)
+    trial.site.has_primary = broken != "db"
+    watched, enabled = [], []
+    setup = trial.cluster.setup
+    setup.await_groups = lambda *groups: broken in groups and fail()
+    setup.announce = lambda in_use, **_: watched.append(in_use)
+    setup.enable_alerts = lambda: enabled.append(True)
+    result_of(trial)
+    assert enabled
+    assert broken in watched[-1]
+
+
+def test_restore_that_cannot_return_the_files_stays_stopped_and_names_them():
+    trial = Trial("restore", {})
+
+    def install(_):
+        trial.site.has_primary = False
+        fail()
+
+    trial.cluster.database.install = install
+    trial.cluster.nodes.call = lambda *_: "/kept/files" if trial.site.has_primary else fail()
+    assert "/kept/files" in result_of(trial)
+    assert trial.site.order.until
+
+
+@pytest.mark.parametrize("scenario", ["restore", "downgrade"])
+def test_failed_start_does_not_advise_replacing_the_data_again(scenario):
+    trial = Trial(scenario, {})
+    trial.cluster.downtime.end = fail
+    assert "do not repeat" in result_of(trial)
