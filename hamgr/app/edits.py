@@ -46,7 +46,7 @@ def with_stage(text: str, name: str, stage: str) -> str:
 
 
 def with_alerts(text: str) -> str:
-    """Return a valid configuration that sends alerts to ALERTS_FILE, unless it names a file."""
+    """Return the configuration with `alerts.urls_file` set to ALERTS_FILE, if it was unset."""
     config = _parsed(text)
     if config.alerts.urls_file:
         return text

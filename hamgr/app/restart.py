@@ -41,7 +41,7 @@ class RestartApp(Procedure, frozen=True):
         return " ".join(RestartGroup(group).check(inputs) for group in groups)
 
     def run(self, run: OperationAttempt) -> str:
-        """Restart the groups. However the operation ends, the leader ends its stop orders."""
+        """Restart the groups. The stops are temporary, so a failure leaves no group stopped."""
         results = [CloneRestart(f"{self.app}-app").run(run)]
         if groups := self._single_groups(run.inputs()):
             stop_groups(run, groups, scope=groups[0], temporary=True)

@@ -43,7 +43,7 @@ def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def versions(inputs: StatusInputs, app: str) -> list[str]:
-    """Return the distinct versions on the nodes that have followed the latest revision."""
+    """Return the application's distinct versions, except on nodes that have yet to change it."""
     return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
 
 

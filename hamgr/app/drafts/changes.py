@@ -246,7 +246,7 @@ class AppChanges:
             return self.check_release(name, structs.replace(release, settings={}))
         return rehearse(self._client(), diff).adoption
 
-    # ---- The changes
+    # ---- Methods that store a new revision
 
     def store(self, draft: AppDraft) -> None:
         """Apply a draft that has passed `check`. Its stage stays, so nothing starts yet."""

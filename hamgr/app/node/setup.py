@@ -85,8 +85,8 @@ class NodeFiles:
             content = file.text.encode()
             found = _file_hash(path)
             if found not in ("", _hash(content), self.manifest.hashes.get(name)):
-                # Leave an edited file alone, and report it. The receivers of alerts are the
-                # exception: the operator may edit them.
+                # Never overwrite an edited file. Report the edit as a problem, except in the file
+                # of the receivers of alerts, which the operator may edit.
                 if Path(name).parent != WEB_DIRECTORY:
                     yield _edited(name, file)
                 continue
@@ -333,7 +333,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
     if app.old_server and database and database not in disabled:
         # Ignore the result: `disable` fails if an earlier run has masked the unit.
         systemctl.attempt("disable", database)
-        # Masking prevents the next start, and leaves the old server running.
+        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop it:
+        # the old installation uses its server until hamgr restarts that.
         systemctl.run("mask", database)
         disabled.append(database)
     for unit in app.replaced_units if is_free else ():

@@ -46,7 +46,8 @@ def choose_point(
     if not accepts_version:
         _require_version(app, repository.version(target))
     if target is not None and not point.is_enclosed:
-        # Take a backup first: the files that were uploaded just before the target are in none yet.
+        # No backup follows the target. Take one now, or the restore would lack the files that were
+        # uploaded between the last backup and the target.
         with suppress(AgentError):
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
