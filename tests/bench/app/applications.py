@@ -66,11 +66,10 @@ class Application(ABC):
 
     @abstractmethod
     def page(self, browser: Browser) -> Request:
-        """Return the request with which a user who has logged in lists PAGE_RECORDS records."""
+        """Return the request with which a user who has logged in lists PAGE_RECORDS records.
 
-    @abstractmethod
-    def count_records(self, page: bytes) -> int:
-        """Return the number of records in the answer to `page`."""
+        The answer is a JSON array. An error must have another status than 200.
+        """
 
 
 class Odoo(Application):
@@ -145,15 +144,16 @@ class Odoo(Application):
     def page(self, browser: Browser) -> Request:
         fields = ["name", "contact_name", "email_from", "user_id", "stage_id", "expected_revenue"]
         keywords = {"fields": fields, "limit": PAGE_RECORDS}
-        call = {"model": "crm.lead", "method": "search_read", "args": [], "kwargs": keywords}
-        return Request(
-            "/web/dataset/call_kw/crm.lead/search_read",
-            json.dumps({"params": call}).encode(),
-            {"Content-Type": "application/json"},
-        )
-
-    def count_records(self, page: bytes) -> int:
-        return len(json.loads(page).get("result", []))
+        # /web/dataset reports errors with status 200, which h2load would count as successes.
+        # /json/2 does not, but it accepts a session's cookie only with these headers.
+        headers = {
+            "Content-Type": "application/json",
+            "Sec-Fetch-Dest": "document",
+            "Sec-Fetch-Mode": "navigate",
+            "Sec-Fetch-Site": "same-origin",
+            "Sec-Fetch-User": "?1",
+        }
+        return Request("/json/2/crm.lead/search_read", json.dumps(keywords).encode(), headers)
 
 
 class Wordpress(Application):
@@ -207,9 +207,6 @@ class Wordpress(Application):
         nonce = browser.request("/wp-admin/admin-ajax.php?action=rest-nonce").decode()
         path = f"/?rest_route=/wp/v2/posts&status=draft&per_page={PAGE_RECORDS}"
         return Request(path, headers={"X-WP-Nonce": nonce})
-
-    def count_records(self, page: bytes) -> int:
-        return len(json.loads(page))
 
 
 APPLICATIONS: dict[str, Application] = {"odoo": Odoo(), "wordpress": Wordpress()}

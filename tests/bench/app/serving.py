@@ -81,12 +81,12 @@ def _actions(system: Server) -> dict[str, Callable[[], object]]:
 
 
 def _reader(system: Server, cookie: str) -> User:
-    """Log in and verify the page, because an application can report an error with status 200."""
+    """Log in and verify the page, because h2load sees only its status."""
     user = system.log_in()
     if cookie:
         user.browser.cookies[cookie] = "1"
     page = user.read_page()
-    assert system.application.count_records(page) == PAGE_RECORDS, f"wrong page: {page[:200]!r}"
+    assert len(json.loads(page)) == PAGE_RECORDS, f"wrong page: {page[:200]!r}"
     return user
 
 
