@@ -46,7 +46,7 @@ configuration() {
 install_services() {
     require postgresql
     [[ $EXAMPLE == crm && ! -e /opt/tryton/web/node_modules/tryton-sao ]] || return 0
-    require haproxy pgbouncer npm python3-venv
+    require haproxy nginx pgbouncer npm python3-venv
     python3 -m venv /opt/tryton
     /opt/tryton/bin/pip install -q \
         'trytond-sale-opportunity==8.0.*' 'psycopg[binary,pool]==3.*' 'gunicorn==27.*'

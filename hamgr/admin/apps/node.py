@@ -330,6 +330,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
         # Masking prevents the next start, and leaves the old server running.
         _run("systemctl", "mask", database)
         disabled.append(database)
+    for unit in prerequisites.unused_units(app):
+        _run("systemctl", "disable", "--now", unit)
     for unit in app.replaced_units if is_free else ():
         if unit not in disabled and output("systemctl", "cat", unit).returncode == 0:
             _run("systemctl", "disable", "--now", unit)

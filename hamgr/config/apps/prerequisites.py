@@ -16,6 +16,8 @@ from hamgr.drivers.replicated_directory.volume import unit_name
 
 TIMEOUT_S = 30
 MARIADB_UNIT = "mariadb.service"
+_NGINX_UNIT = "nginx.service"
+_NGINX_PORT = 80
 _USER_OBJECTS = """
 SELECT count(*) FROM (SELECT oid FROM pg_database UNION ALL SELECT oid FROM pg_authid
     UNION ALL SELECT oid FROM pg_class UNION ALL SELECT oid FROM pg_proc
@@ -139,7 +141,7 @@ def packages(app: Application) -> list[str]:
 
 def _programs(app: Application) -> Iterator[tuple[str, str]]:
     """Yield the package and a program of each server that hamgr runs for the application."""
-    yield "haproxy", "haproxy"
+    yield from (("haproxy", "haproxy"), ("nginx", "nginx"))
     if app.product == POSTGRESQL:
         version = app.state.database_version
         package = f"postgresql-{version}" if version else "postgresql"
@@ -212,6 +214,22 @@ def _why_occupied(app: Application, path: str) -> str:
     return ""
 
 
+def unused_units(app: Application) -> list[str]:
+    """Return Debian's unit of NGINX if it would take the proxy's port only for its welcome page.
+
+    The package, which the proxy's buffer needs, enables that unit. Any change to its configuration
+    means that the administrator uses it.
+    """
+    is_enabled = os.path.lexists(f"/etc/systemd/system/multi-user.target.wants/{_NGINX_UNIT}")
+    if not is_enabled or _NGINX_PORT not in app.public_ports:
+        return []
+    sites = glob.glob("/etc/nginx/sites-enabled/*") + glob.glob("/etc/nginx/conf.d/*.conf")
+    if [*map(os.path.realpath, sites)] != ["/etc/nginx/sites-available/default"]:
+        return []
+    changes = output("dpkg", "--verify", "nginx-common")
+    return [] if changes.returncode or "/etc/" in changes.stdout else [_NGINX_UNIT]
+
+
 def occupied_ports(app: Application, own: Collection[int], node: str = "") -> Iterator[str]:
     """Yield the application's ports on which another program listens, except the `own` ones."""
     wanted = {*app.internal_ports, *app.public_ports} - {*own}
@@ -225,6 +243,7 @@ def occupied_ports(app: Application, own: Collection[int], node: str = "") -> It
             found[int(port)] = unit if unit.endswith(".service") else ""
     replaced = [*app.replaced_units, *(app.adoption.units if node == app.old_server else ())]
     replaced.append(unit_name(app.files, "brick"))  # It outlasts `hamgr app remove` by seconds.
+    replaced += unused_units(app)
     if app.old_server:
         database = f"postgresql@{app.state.database_version}-{app.adoption.cluster}.service"
         replaced.append(database if app.product == POSTGRESQL else MARIADB_UNIT)

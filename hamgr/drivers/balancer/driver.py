@@ -33,6 +33,7 @@ from hamgr.drivers.balancer.messages import (
     Hold,
     SharedQueue,
     Update,
+    buffer_unit,
 )
 from hamgr.drivers.balancer.pool import BackendGroupState, candidates, replica_lags
 from hamgr.drivers.balancer.provider import ProviderError
@@ -65,7 +66,7 @@ from hamgr.drivers.settings import (
 from hamgr.drivers.units.definition import Profile, missing_systemd, validate_limits
 from hamgr.drivers.units.driver import MONITOR_SHARE, UnitDriver, worker_stop_time_s
 from hamgr.model.effects import RunService
-from hamgr.model.types import SECOND, Duration, NodeName, ObservedState, ServiceAction
+from hamgr.model.types import SECOND, Duration, GroupName, NodeName, ObservedState, ServiceAction
 from hamgr.options.issues import Issues
 from hamgr.options.values import TimeSpan
 from hamgr.ports import ServiceDetails
@@ -487,6 +488,12 @@ class HaproxyDriver(ProxyDriver[HaproxySettings]):
             return offer
         ports = (settings.queue_port,)
         return replace(offer, private_ports=ports, other_ports=offer.other_ports + ports)
+
+    def service_control_groups(self, group: GroupName, service: str) -> list[str]:
+        """Include the buffer, which a restart of the proxy also restarts."""
+        own = super().service_control_groups(group, service)
+        has_buffer = own and self.services[group, service].settings.max_requests
+        return [*own, *map(buffer_unit, own)] if has_buffer else own
 
     def _shared_queue(self, service: ServiceConfig[HaproxySettings]) -> SharedQueue:
         """Choose the node of the VIP if possible, so that its users depend on no further proxy."""

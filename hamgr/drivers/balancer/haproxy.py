@@ -5,6 +5,7 @@ Source: HAProxy 2.6 Configuration Manual, and Management Guide, section 9.
 
 import csv
 import grp
+import resource
 import signal
 import socket
 import time
@@ -13,10 +14,19 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from hamgr.adapters.net.port_owner import tcp_connections
-from hamgr.drivers.balancer.haproxy_queue import SERVER_VARIABLE, HaproxyQueue, QueueStage, Sections
+from hamgr.drivers.balancer.body_buffer import BodyBuffer, storage_problem
+from hamgr.drivers.balancer.haproxy_queue import (
+    BUFFER_SERVER,
+    SERVER_VARIABLE,
+    HaproxyQueue,
+    QueueStage,
+    Sections,
+)
 from hamgr.drivers.balancer.haproxy_requests import RequestReceiver, log_lines
-from hamgr.drivers.balancer.messages import BalancerSetup
+from hamgr.drivers.balancer.messages import BalancerSetup, buffer_unit
 from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool, candidates
 from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.proxy import (
@@ -77,6 +87,14 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         """The backends that are not up while another one is. A new process would use them before
         its first check, so they begin in maintenance and join again."""
         self._receiver: RequestReceiver | None = None
+        unit = setup.unit and replace(
+            setup.unit,
+            name=buffer_unit(setup.unit.name),
+            kind="buffer",
+            cgroup=buffer_unit(setup.unit.cgroup),
+            settings_hash="",
+        )
+        self.buffer = BodyBuffer(self.directory, self.directory / QueueStage.ADMISSION, unit)
 
     @property
     def _socket(self) -> str:
@@ -97,6 +115,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             directory=self.directory,
             user=self.settings.user or self.default_user,
             peers=self.setup.queue.peers,
+            # The worker's unit and the proxy's have the same limit, which a container can lower.
+            open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
         )
 
     def render(self, pool: Pool) -> str:
@@ -115,7 +135,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             f"log /dev/log daemon {'info' if settings.logs_connections else 'notice'}",
             f"stats socket {self._socket} mode 600 level admin expose-fd listeners",
         ]
-        if self._queue:  # Few requests are in all stages, so a container's file limit can suffice.
+        if self._queue:  # It fits the users' connections to a container's lower file limit.
             header.append("no strict-limits")
         if settings.is_local_proxy:
             header.append(f"lua-load {self._wait_script()}")
@@ -286,14 +306,27 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             self._receive_requests()
         super().start(pool)
 
+    def configure(self, pool: Pool) -> None:
+        """Also restart a failed buffer."""
+        if self._queue:
+            self.buffer.keep_running(self.user())
+        super().configure(pool)
+
+    def problems(self) -> list[str]:
+        """Report that requests bypass the buffer."""
+        return [problem] if self._queue and (problem := self.buffer.problem()) else []
+
     def stop(self, grace_s: float) -> None:
-        """Let the queue empty first, because a stopping HAProxy closes the stages behind it."""
+        """Empty the buffer and the queue first, because a stopping HAProxy closes its stages."""
         deadline = time.monotonic() + grace_s
         if grace_s and (queue := self._queue):
             with suppress(ProviderError):
                 self._command(f"disable frontend {queue.name(QueueStage.USERS)}")
-                wait_until(lambda: not self._queued(), grace_s / 2)
+                entry = queue.name(QueueStage.ENTRY)
+                self._command(f"set server {entry}/{BUFFER_SERVER} state maint")
+                wait_until(lambda: not (self.buffer.is_in_use() or self._queued()), grace_s / 2)
         super().stop(max(0.0, deadline - time.monotonic()))
+        self.buffer.stop()
 
     def serves_other_proxies(self) -> bool:
         """Return whether another node's proxy has a request in this node's queue."""
@@ -301,7 +334,9 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         return bool(port) and any(tcp_connections((port,)))
 
     def launch(self) -> None:
-        """Start HAProxy."""
+        """Start any buffer, and HAProxy."""
+        if self._queue:
+            self.buffer.keep_running(self.user())
         first = self.command(*self._arguments(takes_over=False))
         self.run_job(jobs.start(self.unit, first, self.command(*self._arguments(takes_over=True))))
 
@@ -350,6 +385,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if commands and self.settings.sticky_sessions:
             commands.append(f"enable dynamic-cookie backend {self._backend}")  # For new servers.
         commands += self._queue_changes()
+        commands += self._buffer_changes()
         errors = []
         for command in commands:
             answer = self._command(command)
@@ -378,6 +414,19 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             is_waiting = node in shared.unreachable and row["scur"] != "0"
             if is_waiting and not accepts_connection(shared.peers[node], self.settings.queue_port):
                 yield f"shutdown sessions server {users}/{node}"
+
+    def _buffer_changes(self) -> Iterator[str]:
+        """Record the buffer's health, and yield the command that bypasses it on a full disk."""
+        if (queue := self._queue) is None:
+            return
+        entry = queue.name(QueueStage.ENTRY)
+        for row in self._statistics(entry):
+            if row["svname"] != BUFFER_SERVER:
+                continue
+            self.buffer.record_check(has_failed=row["status"].startswith("DOWN"))
+            is_full = bool(storage_problem())
+            if is_full != row["status"].startswith("MAINT"):
+                yield f"set server {entry}/{BUFFER_SERVER} state {'maint' if is_full else 'ready'}"
 
     def _changes(self, backend: Backend, row: Row | None, can_wait: bool) -> Iterator[str]:
         """Yield the commands that bring one server into its desired state.

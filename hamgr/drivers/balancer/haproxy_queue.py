@@ -3,11 +3,12 @@
 HAProxy limits and queues requests only in front of a server. Each limit is therefore a stage whose
 servers are the next stage, reached through a Unix socket of the same process:
 
-    users -> entry -> [uploads -> bodies] -> clients -> total -> pool -> the application's servers
+    users -> entry -> [buffer] -> admission -> clients -> total -> pool -> the servers
 
 `users` receives a request's headers and small body, so a client that stalls there occupies nothing.
 The `users` of all nodes pass their requests to the `entry` of one node, which makes the limits hold
-for the whole cluster. Without that node, each uses its own.
+for the whole cluster. Without that node, each uses its own. `entry` sends them through the buffer
+(see `body_buffer`) while that works. `admission` answers those that cannot wait any longer.
 
 The stages with limits work in TCP mode, with one connection for each request. If the user
 gives up, they drop a waiting request, but count a running one until the server has answered. In
@@ -23,6 +24,7 @@ from enum import StrEnum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr.drivers.balancer import body_buffer
 from hamgr.drivers.balancer.settings import HaproxySettings, format_endpoint
 from hamgr.model.traffic import BUSY_HEADER
 from hamgr.model.types import MILLISECOND, SECOND, NodeName
@@ -32,23 +34,26 @@ Sections = dict[str, list[str]]
 
 SERVER_VARIABLE = "txn.hamgr_server"
 """In `users`, the name of the application's server that has answered."""
+BUFFER_SERVER = "buffer"
+"""The name of the buffer among the servers of `entry`."""
 _SERVER_HEADER = "X-Hamgr-Server"
 _UNAVAILABLE_HEADER = "X-Hamgr-Unavailable"
-_UPLOAD_HEADER = "X-Hamgr-Upload"
+_CLIENT_HEADER = "X-Hamgr-Client"
+"""Carries the address through NGINX, whose HTTP module cannot send the PROXY protocol."""
 _INTERRUPTED = 425
-"""The status by which `entry` asks `users` to repeat a request whose server was lost. With 502,
+"""The status by which a stage asks `users` to repeat a request whose server was lost. With 502,
 `users` would also multiply the attempts that `pool` has made for a request that crashes servers."""
 _CHECK_PATH = "/.hamgr-queue"
-_UPLOAD_BYTES = 12_000
-"""A larger request may not fit into HAProxy's buffer of 16 kB, and can then stall in a worker."""
-_DOWNLOAD_BYTES = 8_000_000
-"""The kernel's buffers take about half of this, and an application's scripts must be smaller."""
+_SPARE_FILES = 400
+"""For HAProxy's listeners, checks and threads."""
 _CLIENT_BUCKETS = 251
 """Clients whose addresses have the same remainder share their limit."""
-_UPLOAD_BUCKETS = 61
 _BUSY_PAGE = (
     "<!DOCTYPE html><html lang=en><title>No answer</title><h1>No answer</h1>"
     "<p>This application could not answer your request. Please try again in a minute."
+)
+_RETRY_REPLY = (
+    f'content-type text/html string "{_BUSY_PAGE}" hdr Retry-After 30 hdr Cache-Control no-store'
 )
 
 
@@ -57,10 +62,7 @@ class QueueStage(StrEnum):
 
     USERS = auto()
     ENTRY = auto()
-    UPLOADS = auto()
-    """The large requests of each client."""
-    BODIES = auto()
-    """The large requests of all clients."""
+    ADMISSION = auto()
     CLIENTS = auto()
     TOTAL = auto()
     POOL = auto()
@@ -72,16 +74,6 @@ def client_limit(capacity: int) -> int:
     return max(1, capacity - reserve)
 
 
-def client_transfer_limit(capacity: int) -> int:
-    """Return how many of them may transfer large bodies in one direction for one address."""
-    return max(1, capacity // 2)
-
-
-def transfer_limit(capacity: int) -> int:
-    """Return the same for all addresses together."""
-    return max(1, capacity * 2 // 3)
-
-
 class _Limit(NamedTuple):
     stage: QueueStage
     next_stage: QueueStage
@@ -90,8 +82,6 @@ class _Limit(NamedTuple):
 
 
 _LIMITS = (
-    _Limit(QueueStage.UPLOADS, QueueStage.BODIES, _UPLOAD_BUCKETS, client_transfer_limit),
-    _Limit(QueueStage.BODIES, QueueStage.CLIENTS, 1, transfer_limit),
     _Limit(QueueStage.CLIENTS, QueueStage.TOTAL, _CLIENT_BUCKETS, client_limit),
     _Limit(QueueStage.TOTAL, QueueStage.POOL, 1, lambda capacity: capacity),
 )
@@ -109,6 +99,17 @@ class HaproxyQueue:
     user: str
     peers: Mapping[NodeName, str]
     """The addresses of the other nodes that share the queue."""
+    open_files: int
+    """The number of file descriptors that HAProxy may have."""
+
+    @property
+    def connections(self) -> int:
+        """The limit for the users' connections. A request has two descriptors in each stage.
+
+        Without free descriptors, requests would fail between the stages, even after a long wait.
+        """
+        possible = (self.open_files - _SPARE_FILES) // (2 * len(QueueStage))
+        return min(self.settings.max_connections, possible)
 
     def name(self, stage: QueueStage) -> str:
         """Return the name of a stage's section."""
@@ -120,13 +121,13 @@ class HaproxyQueue:
         return f"{self.pool}:routes"
 
     def worker_queues(self) -> list[str]:
-        """Return the backends whose queues show a lack of workers. Stalled uploads do not."""
+        """Return the backends whose queues show a lack of workers."""
         stages = (self.name(QueueStage.CLIENTS), self.name(QueueStage.TOTAL))
         return [f"{stage}-{count}" for stage in stages for count in range(1, self.server_count + 1)]
 
     def users_lines(self, route_conditions: Iterable[str]) -> Iterator[str]:
         """Yield the end of the users' listener, which follows the operator's directives."""
-        yield from self._body_lines()
+        yield "http-request wait-for-body time 20s"
         yield f"http-response deny deny_status 503 if {{ res.hdr({_UNAVAILABLE_HEADER}) -m found }}"
         yield f"http-after-response set-var({SERVER_VARIABLE}) res.hdr({_SERVER_HEADER})"
         yield f"http-after-response del-header {_SERVER_HEADER}"
@@ -152,17 +153,10 @@ class HaproxyQueue:
         settings = self.settings
         table = self.name(QueueStage.ENTRY)  # The directives may define the listener's own table.
         untrusted = f" if !{settings.trusted_condition}" if settings.trusted_proxies else ""
-        yield f"maxconn {settings.max_connections}"
+        yield f"maxconn {self.connections}"
         yield f"tcp-request connection track-sc2 src,ipmask(32,64) table {table}{untrusted}"
-        limit = settings.max_connections // 2
+        limit = self.connections // 2
         yield f"tcp-request connection reject if {{ sc2_conn_cur gt {limit} }}"
-
-    def _body_lines(self) -> Iterator[str]:
-        yield "http-request wait-for-body time 20s"
-        yield "http-request set-var(req.hamgr_head) req.hdrs,length"
-        yield f"http-request del-header {_UPLOAD_HEADER}"
-        is_large = f"{{ req.body_len,add(req.hamgr_head) gt {_UPLOAD_BYTES} }}"
-        yield f"http-request set-header {_UPLOAD_HEADER} 1 if {is_large}"
 
     def pool_lines(self) -> Iterator[str]:
         """Yield what the backends with the application's servers need in addition."""
@@ -172,7 +166,7 @@ class HaproxyQueue:
     def sections(self) -> Sections:
         """Return the stages between the users' listener and the backend `pool`."""
         sections = {f"listen {self.name(QueueStage.ENTRY)}": [*self._entry_lines()]}
-        sections[f"backend {self.pool}:downloads"] = [self._table()]
+        sections[f"listen {self.name(QueueStage.ADMISSION)}"] = [*self._admission_lines()]
         for limit in _LIMITS:
             sections |= self._limit_sections(limit)
         sections[f"frontend {self.name(QueueStage.POOL)}"] = [
@@ -194,49 +188,50 @@ class HaproxyQueue:
         yield from ("mode http", f"monitor-uri {_CHECK_PATH}")
         yield f"monitor fail if {{ nbsrv({self.pool}) eq 0 }}"
         yield from self._forwarding_lines()
-        yield "http-request set-src src,ipmask(32,64)"  # One IPv6 client has a whole subnet.
-        yield from self._download_lines()
+        # One IPv6 client has a whole subnet.
+        yield f"http-request set-header {_CLIENT_HEADER} %[src,ipmask(32,64)]"
+        # A status 502 that no server has sent means that the buffer has lost the request.
+        yield f"http-error status 502 {_RETRY_REPLY}"
+        is_lost = f"{{ status 502 }} !{{ res.hdr({_SERVER_HEADER}) -m found }}"
+        yield f"http-response deny deny_status 502 if {is_lost}"
+        yield f"http-after-response set-status {_INTERRUPTED} if {is_lost}"
+        yield f"use_backend {self.pool} if {{ stopping }}"
+        yield from ("balance first", "retries 3", "option redispatch 1")
+        yield from (f"option httpchk GET {_CHECK_PATH}", "timeout check 2s")
+        yield (
+            f"server {BUFFER_SERVER} unix@{self.directory / body_buffer.SOCKET} "
+            f"maxconn {body_buffer.REQUESTS_MAX} check inter 1s fall 2 rise 1"
+        )
+        yield f"server bypass unix@{self.directory / QueueStage.ADMISSION}"
+
+    def _admission_lines(self) -> Iterator[str]:
+        yield from self._listening_lines(QueueStage.ADMISSION)
+        yield from ("mode http", f"monitor-uri {_CHECK_PATH}")
+        yield from self._forwarding_lines()
+        # The PROXY protocol passes the source on only if the destination is an IP address too.
+        yield f"http-request set-src req.hdr_ip({_CLIENT_HEADER})"
+        yield "http-request set-dst src"
+        yield f"http-request del-header {_CLIENT_HEADER}"
+        is_stream = "{ res.hdr(content-type) -i -m beg text/event-stream }"
+        yield f"http-response set-header X-Accel-Buffering no if {is_stream}"
+        # If waiting requests could take all connections, further users would not even get a page.
+        is_full = f"{{ fe_conn gt {self.connections * 3 // 4} }}"
+        yield f"http-request return status 503 {_RETRY_REPLY} hdr {BUSY_HEADER} 1 if {is_full}"
         # A TCP stage can refuse a request only by closing its connection, which gives status 502
         # here. A server that dies has the same effect, and only the waiting time tells them apart.
         yield "http-request set-var(txn.hamgr_began) date(0,ms)"
-        yield (
-            f'http-error status 502 content-type text/html string "{_BUSY_PAGE}" '
-            f"hdr Retry-After 30 hdr Cache-Control no-store hdr {BUSY_HEADER} 1"
-        )
+        yield f"http-error status 502 {_RETRY_REPLY} hdr {BUSY_HEADER} 1"
         is_early = f"{{ date(0,ms),sub(txn.hamgr_began) lt {self._queue_ms * 9 // 10} }}"
         is_own = f"{{ res.hdr({BUSY_HEADER}) -m found }}"
         yield f"http-after-response set-status 503 if {is_own}"
         yield f"http-after-response set-status {_INTERRUPTED} if {is_own} {is_early}"
         yield f"http-after-response del-header {BUSY_HEADER} if {is_early}"
-        # One client's stalled uploads must not make the status say that workers are lacking.
-        yield f"http-request set-var(txn.hamgr_upload) req.hdr_cnt({_UPLOAD_HEADER})"
-        yield f"http-after-response del-header {BUSY_HEADER} if {{ var(txn.hamgr_upload) -m bool }}"
         yield f"use_backend {self.pool} if {{ stopping }}"
-        yield f"use-server {QueueStage.UPLOADS} if {{ req.hdr({_UPLOAD_HEADER}) -m found }}"
-        yield f"server {QueueStage.UPLOADS} {self._target(QueueStage.UPLOADS)} weight 0"
         yield f"server {QueueStage.CLIENTS} {self._target(QueueStage.CLIENTS)}"
 
     def _table(self) -> str:
         clients = 4 * self.settings.max_connections
         return f"stick-table type ipv6 size {clients} expire 10s store conn_cur"
-
-    def _download_lines(self) -> Iterator[str]:
-        """Yield the rules that keep slow downloads from occupying all workers.
-
-        Only the response shows its size. It has a worker by then, so it is refused and not queued.
-        """
-        is_large = f"{{ method GET }} {{ res.hdr_val(content-length) gt {_DOWNLOAD_BYTES} }}"
-        yield f"http-response track-sc0 src table {self.pool}:downloads if {is_large}"
-        yield f"http-response track-sc1 ipv6(::1) table {self.pool}:downloads if {is_large}"
-        refusal = (
-            "http-response return status 429 hdr Retry-After 30 content-type text/plain "
-            'string "Too many large downloads are running. Please try again in a minute."'
-        )
-        for count in range(1, self.server_count + 1):
-            capacity = count * self.settings.max_requests
-            applies = f"{{ nbsrv({self.pool}) eq {count} }}"
-            yield f"{refusal} if {applies} {{ sc0_conn_cur gt {client_transfer_limit(capacity)} }}"
-            yield f"{refusal} if {applies} {{ sc1_conn_cur gt {transfer_limit(capacity)} }}"
 
     def _limit_sections(self, limit: _Limit) -> Sections:
         """Return a stage with one backend for each number of servers that can be up."""
@@ -270,7 +265,8 @@ class HaproxyQueue:
         yield f"timeout server {self._patience_ms}ms"
 
     def _listening_lines(self, stage: QueueStage) -> Iterator[str]:
-        yield f"bind unix@{self.directory / stage} accept-proxy user {self.user} mode 600"
+        protocol = "" if stage is QueueStage.ADMISSION else " accept-proxy"
+        yield f"bind unix@{self.directory / stage}{protocol} user {self.user} mode 600"
         yield f"timeout client {self._patience_ms}ms"
 
     def _target(self, stage: QueueStage) -> str:

@@ -6,7 +6,6 @@ datagram, and drops it if the worker does not read, so logging never delays a re
 Source: HAProxy 2.6 Configuration Manual, sections 8.2.6, 8.4 and 8.5.
 """
 
-import os
 import re
 import socket
 import threading
@@ -17,6 +16,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from hamgr.drivers.balancer.access_log import AccessLog
+from hamgr.drivers.balancer.proxy import give_to_group
 from hamgr.drivers.balancer.request_meter import FinishedRequest, RequestMeter, RequestOutcome
 from hamgr.drivers.balancer.settings import HaproxySettings
 from hamgr.model.traffic import BUSY_HEADER, OWN_AGENT, ProxyTraffic
@@ -71,13 +71,7 @@ class RequestReceiver:
         """Let only this group send, so that no application can forge records. Raises OSError."""
         if group == self._group:
             return
-        # Without CAP_CHOWN, a file's owner can give it only to one of its own groups.
-        own = os.getgroups()
-        os.setgroups([*own, group])
-        try:
-            os.chown(self._path, -1, group)
-        finally:
-            os.setgroups(own)
+        give_to_group(self._path, group)
         self._group = group
 
     def _receive(self) -> None:

@@ -1,5 +1,6 @@
 """The messages between a balancer driver and its worker process."""
 
+import re
 from typing import Any
 
 from msgspec import Struct
@@ -14,6 +15,11 @@ POOL_FILE = "pool.json"
 """The file in `BalancerSetup.directory` that exists while the service is started."""
 OBSERVATION_TTL_S = 5.0
 """The age at which a worker considers the status missing, because its agent may be frozen."""
+
+
+def buffer_unit(proxy_unit: str) -> str:
+    """Return the name or control group of the buffer's unit, given that of its proxy's unit."""
+    return re.sub(r"\.service$", ":buffer.service", proxy_unit)
 
 
 class SharedQueue(Struct, frozen=True, kw_only=True):

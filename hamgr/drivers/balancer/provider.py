@@ -86,6 +86,10 @@ class Provider(ABC, Generic[SettingsT]):
         """
         return None
 
+    def problems(self) -> list[str]:
+        """Return messages about faults with which the balancer still serves its clients."""
+        return []
+
     def configure(self, pool: Pool) -> None:  # noqa: B027
         """Apply changed settings. After an error, the balancer keeps its former settings."""
 

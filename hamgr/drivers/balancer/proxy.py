@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import logging
+import os
 import pwd
 import re
 import shutil
@@ -329,10 +330,7 @@ class ProxyProvider(Provider[SettingsT]):
 
     def command(self, *arguments: str | Path) -> list[str]:
         """Return a command line of the proxy's program."""
-        path = shutil.which(self.program) or shutil.which(self.program, path="/usr/sbin")
-        if path is None:
-            raise ProviderError(f"{self.program} is not installed; install its package")
-        return [path, *map(str, arguments)]
+        return [find_program(self.program), *map(str, arguments)]
 
     def run(self, *arguments: str | Path, in_unit: bool = False) -> None:
         """Run the proxy's program until it exits. `in_unit` selects the unit's control group."""
@@ -351,6 +349,25 @@ class ProxyProvider(Provider[SettingsT]):
             matches = ("-t", self.program, "_TRANSPORT=stdout")  # The access log uses syslog.
             _, output = _run([*jobs.journal_command(self.unit, began), *matches])
             raise ProviderError(output or str(error)) from None
+
+
+def find_program(name: str) -> str:
+    """Return the path of a program. Raises ProviderError."""
+    path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    if path is None:
+        raise ProviderError(f"{name} is not installed; install its package")
+    return path
+
+
+def give_to_group(path: Path, group: int) -> None:
+    """Change the group of a file that the worker owns. Raises OSError."""
+    # Without CAP_CHOWN, a file's owner can give it only to one of its own groups.
+    own = os.getgroups()
+    os.setgroups([*own, group])
+    try:
+        os.chown(path, -1, group)
+    finally:
+        os.setgroups(own)
 
 
 def _run(argv: Sequence[str]) -> tuple[int, str]:

@@ -162,6 +162,7 @@ class BalancerReconciler:
                     provider.configure(self._checked(pool))
             except (ProviderError, OSError) as error:
                 problems.append(f"the former settings remain in use: {error}")
+            problems += provider.problems()
             self._report_problems(problems, has_failed=bool(failure))
 
     def drain(self, request: Drain, cancelled: threading.Event) -> int:

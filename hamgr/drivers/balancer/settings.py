@@ -191,7 +191,8 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     max_requests: Annotated[int, Range(0)] = 0
     """How many requests each backend works on at once. Further ones wait in a
     [queue](../how-to/overload.md), except those of `routes`. 0 means no limit. With a limit,
-    `directives` apply to the clients' side, and not to the backends."""
+    `directives` apply to the clients' side, and not to the backends, and the nodes need `nginx`,
+    which buffers slow transfers."""
     queue_timeout: TimeSpan | None = None
     """Time for which a request waits at a limit before it gets status 503. The default is four
     fifths of `response_timeout`, and at most 4 minutes."""

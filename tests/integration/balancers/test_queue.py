@@ -1,6 +1,11 @@
-"""HAProxy's queue, with a real proxy in front of three servers that have two workers each."""
+"""HAProxy's queue and its buffer, in front of three servers that have two workers each."""
 
+import os
+import resource
+import shutil
+import signal
 import socket
+import subprocess
 import tempfile
 import threading
 from collections import Counter
@@ -13,6 +18,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from hamgr.drivers.balancer import body_buffer
 from hamgr.drivers.balancer.haproxy import Haproxy
 from hamgr.drivers.balancer.messages import BalancerSetup, SharedQueue
 from hamgr.drivers.balancer.pool import DesiredUse, candidates
@@ -31,6 +37,12 @@ CAPACITY = WORKERS * len(NODES)
 ADDRESSES = [f"127.0.1.{number}" for number in range(1, 21)]
 OFFICE, VISITOR = ADDRESSES[:2]
 LARGE = 20_000_000
+STREAMS = {
+    "/events": b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\nfirst\n",
+    "/chunks": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n6\r\nfirst\n\r\n",
+    "/socket": b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n",
+}
+"""The beginnings of responses that then wait for a line from the client, and repeat it."""
 
 
 class Application:
@@ -64,6 +76,11 @@ class Application:
         stack.callback(self.proceed.set)
 
     def _serve(self, request: BaseHTTPRequestHandler) -> None:
+        self.headers = request.headers
+        if request.path in STREAMS:
+            request.wfile.write(STREAMS[request.path])
+            request.wfile.write(request.rfile.readline())
+            return
         node = request.connection.getsockname()[0]
         with self._lock:
             self.paths.append(request.path)
@@ -74,6 +91,8 @@ class Application:
             self.proceed.wait()
         with self._lock:
             self.running[node] -= 1
+        if request.path == "/crash":
+            return
         body = bytes(LARGE) if request.path in ("/large", "/stream") else body
         request.send_response(200)
         if request.path != "/stream":
@@ -116,11 +135,27 @@ class Proxy:
         own = next(address for node, address in NODES.items() if node not in setup.queue.peers)
         text = self.haproxy.render(self.pool).replace("bind 0.0.0.0:", f"bind {own}:")
         self.haproxy.config_file.write_text(text)
-        command = self.haproxy.command("-f", self.haproxy.config_file)
+        self._start_buffer()
+        files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        command = ["prlimit", f"--nofile={files}", "setpriv", "--bounding-set=-sys_resource"]
+        command += self.haproxy.command("-f", self.haproxy.config_file)
         self.process = self._stack.enter_context(process(command))
         wait_until(lambda: accepts_connection("127.0.0.1", self.port), "the proxy")
         wait_until(Path(directory, "api.sock").exists, "the runtime API")
         self.haproxy.apply(self.pool)
+
+    def _start_buffer(self) -> None:
+        user = self.haproxy.user()
+        command = self.haproxy.buffer.prepare(user.pw_gid)
+        self.buffer = self._stack.enter_context(
+            subprocess.Popen(command, user=user.pw_uid, group=user.pw_gid, start_new_session=True)
+        )
+        self._stack.callback(self.kill_buffer)
+        wait_until((self.haproxy.directory / body_buffer.SOCKET).exists, "the buffer")
+
+    def kill_buffer(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self.buffer.pid, signal.SIGKILL)
 
     def send(self, path="/", source=OFFICE, body=None, headers=None) -> HTTPConnection:
         connection = HTTPConnection("127.0.0.1", self.port, 30, (source, 0))
@@ -181,7 +216,17 @@ def test_request_that_waits_too_long_is_told_to_retry(app, body):
     response = proxy.get(body=body)
     assert response.status == 503
     assert response.getheader("Retry-After")
-    assert bool(response.getheader(BUSY_HEADER)) == (body is None)
+    assert response.getheader(BUSY_HEADER)
+
+
+@known_limitation("L339")
+def test_large_uploads_that_wait_too_long_get_status_503(app):
+    proxy = Proxy(app, queue_timeout=SECOND)
+    occupy_workers(app, proxy)
+    uploads = [proxy.send(body=bytes(2_000_000)) for _ in range(20)]
+    responses = [each.getresponse() for each in uploads]
+    assert all(each.getheader("Retry-After") for each in responses)
+    expect({each.status for each in responses} == {503}, "a refused upload gets status 503")
 
 
 def test_abandoned_request_leaves_the_queue_but_keeps_its_worker(app):
@@ -230,13 +275,6 @@ def test_stalled_requests_do_not_block_even_their_own_address(app, place):
     for _ in range(20):
         assert proxy.get(body=b"record").read() == b"record"
     assert len(proxy.get(source=VISITOR, body=bytes(LARGE)).read()) == LARGE
-
-
-def test_stalled_responses_do_not_block_other_addresses(app):
-    proxy = Proxy(app)
-    proxy.stall(b"GET /stream HTTP/1.1\r\nHost: x\r\n\r\n", 50)
-    proxy.wait_queued(50 - (CAPACITY - 1))
-    assert len(proxy.get("/large", VISITOR).read()) == LARGE
 
 
 def test_one_client_cannot_take_all_connections(app):
@@ -316,29 +354,112 @@ def test_only_a_safe_request_is_repeated_after_an_interruption(app):
     assert len(app.paths) == 3
 
 
-def test_slow_downloads_leave_workers_for_pages(app):
+@pytest.mark.parametrize("path", ["/large", "/stream"])
+def test_slow_transfers_of_many_clients_occupy_no_worker(app, path):
     proxy = Proxy(app)
-    of_office = [proxy.get("/large") for _ in range(2 * CAPACITY)]
-    of_others = [proxy.get("/large", source) for source in ADDRESSES[1:]]
-    assert [each.status for each in of_office].count(200) == CAPACITY // 2
-    assert [each.status for each in of_others[:2]] == [200, 429]
-    assert proxy.get().status == 200
-    assert len(of_office[0].read()) == LARGE
-    wait_until(lambda: proxy.get("/large").status == 200, "a further download")
-
-
-def test_slow_uploads_of_many_clients_leave_workers_for_pages(app):
-    proxy = Proxy(app)
-    uploads = [proxy.send("/slow", source, bytes(20_000)) for source in ADDRESSES]
-    app.wait_running(CAPACITY * 2 // 3)
-    assert proxy.get().status == 200
+    sources = ADDRESSES[: CAPACITY + 1]
+    half = bytes(100_000)
+    length = {"Content-Length": str(2 * len(half))}
+    uploads = [proxy.send("/", source, half, length) for source in sources]
+    downloads = [proxy.get(path, source) for source in sources]
+    occupy_workers(app, proxy)
+    assert "/" not in app.paths
     app.proceed.set()
-    assert {each.getresponse().status for each in uploads} == {200}
+    assert {len(each.read()) for each in downloads} == {LARGE}
+    for each in uploads:
+        each.send(half)
+        assert each.getresponse().read() == 2 * half
 
 
-@known_limitation("L322")
-def test_slow_streams_of_several_clients_leave_a_worker(app):
-    proxy = Proxy(app, queue_timeout=SECOND)
-    streams = [proxy.get("/stream", source) for source in ADDRESSES[:CAPACITY]]
-    assert {each.status for each in streams} == {200}
-    expect(proxy.get().status == 200, "a page is served beside slow responses of unknown size")
+@pytest.mark.parametrize("path", ["/events", "/chunks"])
+def test_part_of_a_response_arrives_at_once(app, path):
+    assert Proxy(app).get(path).readline() == b"first\n"
+
+
+def test_connection_can_change_its_protocol(app):
+    stream = Proxy(app).send("/socket", headers={"Connection": "upgrade", "Upgrade": "echo"}).sock
+    assert b" 101 " in stream.recv(1000)
+    assert app.headers["Upgrade"] == "echo"
+    stream.sendall(b"message\n")
+    assert stream.recv(1000) == b"message\n"
+
+
+def test_buffer_leaves_a_request_unchanged(app):
+    path = "/a//b/../%2F%41?c=" + "d" * 9000
+    headers = {"Host": "CRM.example:8443", "api_key": "1", "a.b": "2", "Range": "bytes=0-1"}
+    assert Proxy(app).get(path, headers=headers).status == 200
+    assert app.paths == [path]
+    assert {name: app.headers[name] for name in headers} == headers
+
+
+def test_other_users_cannot_reach_the_buffer(app):
+    proxy = Proxy(app)
+    command = ["test", "-w", str(proxy.haproxy.directory / body_buffer.SOCKET)]
+    assert subprocess.call(command) == 0
+    assert subprocess.call(command, user="nobody", group="nogroup", extra_groups=[]) == 1
+
+
+def test_lost_buffer_is_bypassed_and_only_safe_requests_are_repeated(app):
+    proxy = Proxy(app)
+    page = proxy.send("/slow")
+    form = proxy.send("/slow", body=b"form")
+    app.wait_running(2)
+    proxy.kill_buffer()
+    assert form.getresponse().status == 502
+    assert len(proxy.get(body=bytes(LARGE)).read()) == LARGE
+    app.proceed.set()
+    assert page.getresponse().status == 200
+    assert app.paths.count("/slow") == 3
+
+
+def test_request_that_crashes_servers_is_not_repeated_by_each_stage(app):
+    assert Proxy(app).get("/crash").status == 502
+    assert len(app.paths) == 4
+
+
+@pytest.fixture
+def disk(app, monkeypatch) -> Path:
+    """A file system for the buffer that holds four large bodies, of which one is the reserve."""
+    path = Path(app.stack.enter_context(tempfile.TemporaryDirectory()))
+    subprocess.check_call(["mount", "-t", "tmpfs", "-o", f"size={4 * LARGE}", "tmpfs", path])
+    app.stack.callback(subprocess.check_call, ["umount", "--lazy", path])
+    monkeypatch.setattr(body_buffer, "STORAGE", path)
+    monkeypatch.setattr(body_buffer, "reserve_bytes", lambda: LARGE)
+    return path
+
+
+def test_buffer_is_bypassed_and_reported_while_space_is_short(app, disk):
+    proxy = Proxy(app)
+    (disk / "database").write_bytes(bytes(LARGE * 5 // 2))
+    proxy.haproxy.apply(proxy.pool)
+    assert proxy.haproxy.problems()
+    assert len(proxy.get(body=bytes(2 * LARGE)).read()) == 2 * LARGE
+    (disk / "database").unlink()
+    proxy.haproxy.apply(proxy.pool)
+    assert not proxy.haproxy.problems()
+    proxy.send(body=bytes(LARGE), headers={"Content-Length": str(2 * LARGE)})
+    wait_until(lambda: shutil.disk_usage(disk).used, "a stored body")
+
+
+def test_buffer_frees_the_reserve_without_the_worker(app, disk):
+    proxy = Proxy(app)
+    with suppress(ConnectionError):
+        proxy.send(body=bytes(LARGE * 7 // 2), headers={"Content-Length": str(9 * LARGE)})
+    proxy.buffer.wait(30)
+    wait_until(lambda: not shutil.disk_usage(disk).used, "free space")
+    assert proxy.get().status == 200
+
+
+@pytest.mark.parametrize(("connections", "files"), [(100, 4096), (4000, 1500)])
+def test_requests_beyond_the_limits_of_the_proxy_are_told_to_retry(
+    app, monkeypatch, connections, files
+):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
+    proxy = Proxy(app, max_connections=connections)
+    occupy_workers(app, proxy)
+    requests = [proxy.send("/", each, headers={"Connection": "close"}) for each in 20 * ADDRESSES]
+    refusal = requests.pop().getresponse()
+    assert refusal.status == 503
+    assert refusal.getheader("Retry-After") and refusal.getheader(BUSY_HEADER)
+    app.proceed.set()
+    assert {each.getresponse().status for each in requests} == {200, 503}

@@ -9,12 +9,15 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 
+from hamgr.drivers.balancer.messages import buffer_unit
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.checks.probes import ProbeHandler
 from hamgr.drivers.checks.settings import Probe
+from hamgr.drivers.units.processes import main_process, members, send_signal
 from hamgr.model.traffic import BUSY_HEADER, p95_ms
 from tests.integration.balancers.support import NODES, free_port, running_backends, running_balancer
 from tests.integration.field.support import wait_until
@@ -139,6 +142,37 @@ def test_generated_queue_gives_refusals_and_its_hung_server_a_fault(site):
     traffic = site.traffic(lambda each: each.total.requests == 3)
     assert (traffic.total.refused, traffic.total.faults) == (2, 1)
     assert traffic.is_congested and not traffic.gets_answers
+
+
+def test_hung_buffer_is_bypassed_reported_and_replaced(site):
+    site.start(keys="max_requests = 1")
+    cgroup = buffer_unit(site.balancer.unit.cgroup)
+    send_signal(members(cgroup), signal.SIGSTOP)
+    wait_until(lambda: site.balancer.details.problem, "the problem")
+    assert site.get().status == 200
+    assert site.balancer.act("monitor").ok
+    wait_until(lambda: not site.balancer.details.problem, "a new buffer", 90)
+    assert Path(f"/proc/{main_process(cgroup)}").owner() == "haproxy"
+
+
+def test_upload_in_the_buffer_survives_a_reload_and_delays_a_stop(site):
+    site.start(keys="max_requests = 1")
+    pid_file = site.balancer.directory / "lb@app/pid"
+    former = pid_file.read_text()
+    half = bytes(20_000)
+    with closing(HTTPConnection(site.listen, timeout=60)) as client, ThreadPoolExecutor() as pool:
+        client.request("POST", "/", half, {"Content-Length": str(2 * len(half))})
+        site.balancer.configure(
+            f'listen = "{site.listen}"\nbackends.addresses = ["{site.backend}"]\nmax_requests = 2'
+        )
+        wait_until(lambda: pid_file.exists() and pid_file.read_text() != former, "the reload")
+        stop = pool.submit(site.balancer.act, "stop")
+        with pytest.raises(TimeoutError):
+            stop.result(2)
+        client.send(half)
+        assert client.getresponse().status == 200
+    assert stop.result().ok
+    assert not members(buffer_unit(site.balancer.unit.cgroup))
 
 
 def test_answer_on_a_route_is_no_evidence_about_the_main_server(site):

@@ -62,6 +62,9 @@ def installation(product: Product, options: str) -> Iterator[App]:
         visitors.add_addresses(cluster.site)
         password = cluster.site.directory / f"password-{type(product).__name__}"
         if not password.exists():
+            # This is the state after `apt-get install nginx`. The start fails beside Apache.
+            cluster.site.each(lambda node: node.run("systemctl enable nginx.service"))
+            cluster.site.nodes[0].attempt("systemctl start nginx.service")
             cluster.app.install(f"--set settings.workers={WORKERS} {options}")
             password.write_text(cluster.app.password)
         cluster.app.password = password.read_text()

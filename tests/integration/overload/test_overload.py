@@ -102,7 +102,7 @@ class Cases:
 
     @pytest.mark.parametrize("where", Stall, ids=lambda each: each.name.lower())
     def test_users_work_beside_500_stalled_connections(self, app: App, where: Stall) -> None:
-        # A response that is not read occupies a worker, and so uses the share of its address.
+        # The servers must produce these responses, which uses the share of their address.
         source = ATTACKER if where is Stall.RESPONSE else CLIENT_ADDRESS
         with undisturbed(app), Visitors(app) as attacker:
             attacker.stall(where, source, 500)
