@@ -213,7 +213,9 @@ class HaproxyQueue:
         yield "http-request set-dst src"
         yield f"http-request del-header {_CLIENT_HEADER}"
         is_stream = "{ res.hdr(content-type) -i -m beg text/event-stream }"
-        yield f"http-response set-header X-Accel-Buffering no if {is_stream}"
+        # Requests that entered the buffer before its disk became short must not use up the rest.
+        is_bypassed = f"!{{ srv_is_up({self.name(QueueStage.ENTRY)}/{BUFFER_SERVER}) }}"
+        yield f"http-response set-header X-Accel-Buffering no if {is_stream} || {is_bypassed}"
         # If waiting requests could take all connections, further users would not even get a page.
         is_full = f"{{ fe_conn gt {self.connections * 3 // 4} }}"
         yield f"http-request return status 503 {_RETRY_REPLY} hdr {BUSY_HEADER} 1 if {is_full}"

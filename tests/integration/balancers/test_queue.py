@@ -430,10 +430,15 @@ def disk(app, monkeypatch) -> Path:
 
 def test_buffer_is_bypassed_and_reported_while_space_is_short(app, disk):
     proxy = Proxy(app)
+    occupy_workers(app, proxy)
+    waiting = [proxy.send("/large") for _ in range(3)]
+    proxy.wait_queued(len(waiting))
     (disk / "database").write_bytes(bytes(LARGE * 5 // 2))
     proxy.haproxy.apply(proxy.pool)
     assert proxy.haproxy.problems()
+    app.proceed.set()
     assert len(proxy.get(body=bytes(2 * LARGE)).read()) == 2 * LARGE
+    assert {len(each.getresponse().read()) for each in waiting} == {LARGE}
     (disk / "database").unlink()
     proxy.haproxy.apply(proxy.pool)
     assert not proxy.haproxy.problems()
