@@ -131,6 +131,9 @@ class HaproxyQueue:
         yield f"http-response deny deny_status 503 if {{ res.hdr({_UNAVAILABLE_HEADER}) -m found }}"
         yield f"http-after-response set-var({SERVER_VARIABLE}) res.hdr({_SERVER_HEADER})"
         yield f"http-after-response del-header {_SERVER_HEADER}"
+        # The idle connections of refused users would keep further users from connecting.
+        is_refused = f"{{ res.hdr({BUSY_HEADER}) -m found }}"
+        yield f"http-after-response set-header Connection close if {is_refused}"
         for condition in route_conditions:
             yield f"use_backend {self.routes} if {condition}"
         yield self._bypass()

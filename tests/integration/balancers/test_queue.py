@@ -462,9 +462,9 @@ def test_requests_beyond_the_limits_of_the_proxy_are_told_to_retry(
     monkeypatch.setattr(resource, "getrlimit", lambda _: (files, files))
     proxy = Proxy(app, max_connections=connections)
     occupy_workers(app, proxy)
-    requests = [proxy.send("/", each, headers={"Connection": "close"}) for each in 20 * ADDRESSES]
+    requests = [proxy.send("/", each) for each in 20 * ADDRESSES]
     refusal = requests.pop().getresponse()
-    assert refusal.status == 503
+    assert refusal.status == 503 and refusal.will_close
     assert refusal.getheader("Retry-After") and refusal.getheader(BUSY_HEADER)
     app.proceed.set()
     assert {each.getresponse().status for each in requests} == {200, 503}
