@@ -337,6 +337,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
         # the old installation uses its server until hamgr restarts that.
         systemctl.run("mask", database)
         disabled.append(database)
+    for unit in prerequisites.unused_units(app):
+        systemctl.run("disable", "--now", unit)
     for unit in app.replaced_units if is_free else ():
         if unit not in disabled and systemctl.attempt("cat", unit).ok:
             systemctl.run("disable", "--now", unit)
