@@ -5,7 +5,7 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, RECOVERABLE_UNTIL
 from hamgr.model.jobs import JobStatus, RunState
 from hamgr.model.probes import ExpectedApplication
 from hamgr.ports import DetailValue
@@ -15,7 +15,10 @@ from hamgr.status.jobs import job_rows
 from hamgr.status.model import GroupRow, ProblemCode, Requirement, degraded, met
 
 DELAY_MAX_S = 90.0
-"""By how much the last backup may be older than `files_interval` before that is reported."""
+"""By how much the last backup may be older than the interval before that is reported."""
+GROWTH_MAX = 4
+"""Slow scans may lengthen `files_interval` by this factor before a note becomes a problem."""
+_SLOW_REMEDY = "check the repository and the file system, or raise backup.files_interval"
 _PERIOD = (RECOVERABLE_FROM, RECOVERABLE_UNTIL)
 
 
@@ -36,24 +39,40 @@ def file_backup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
 def _defect(application: ExpectedApplication, job: JobStatus, now: float) -> tuple[str, str] | None:
     """Return a text and its remedy."""
     last = job.last_success
-    interval_s = application.backup_interval_s
+    interval_s = _interval_s(application, job)
     if job.failure:
         return "the last one has failed", "remove the cause, and run `hamgr app backup`"
     if last is None:
         return "the first one is not complete", "wait, or see `hamgr job list`"
     age_s = now - last.started_at
-    is_overdue = abs(age_s) > interval_s + DELAY_MAX_S
-    is_running = any(run.state is RunState.RUNNING for run in job.runs)
-    lacks_period = application.has_saved_files and RECOVERABLE_UNTIL not in last.details
-    if lacks_period or (is_overdue and is_running):
-        remedy = "check the repository and the file system, or raise backup.files_interval"
-        return "one takes longer than half the interval, so files can be missing", remedy
-    text = f"the last one began {format_duration(max(0, age_s))} ago"
-    return (text, "see `hamgr job list`") if is_overdue else None
+    if abs(age_s) > interval_s + DELAY_MAX_S:
+        is_running = any(run.state is RunState.RUNNING for run in job.runs)
+        age = format_duration(max(0, age_s))
+        text = f"the last complete one began {age} ago, and later changes are in no backup"
+        return text, _SLOW_REMEDY if is_running else "see `hamgr job list`"
+    if interval_s > GROWTH_MAX * application.backup_interval_s:
+        return _possible_loss(interval_s), _SLOW_REMEDY
+    if application.has_saved_files and RECOVERABLE_UNTIL not in last.details:
+        return "the next one begins a recoverable period", "wait, or run `hamgr app backup`"
+    return None
+
+
+def _interval_s(application: ExpectedApplication, job: JobStatus) -> float:
+    """Return the configured interval, or the longer one that the scans need."""
+    reported = job.last_success.details.get(FILES_INTERVAL_S, "") if job.last_success else ""
+    return max(application.backup_interval_s, int(reported) if reported.isdecimal() else 0)
+
+
+def _possible_loss(interval_s: float) -> str:
+    return f"scans are slow, so they can lack the changes of the last {format_duration(interval_s)}"
 
 
 def file_backup_notes(inputs: StatusInputs) -> Iterator[str]:
-    """Yield a note for each shared directory that no application's row describes."""
+    """Yield a note for each lengthened interval, and for each shared directory without backups."""
+    for application, job in _jobs(inputs):
+        interval_s = _interval_s(application, job)
+        if application.backup_interval_s < interval_s <= GROWTH_MAX * application.backup_interval_s:
+            yield f"backups of the files of {application.name}: {_possible_loss(interval_s)}"
     for group, service in inputs.expected.unsaved_files:
         yield (
             f"hamgr takes no backups of the files of {group}/{service}; back them up yourself, or "

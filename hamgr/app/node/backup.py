@@ -2,18 +2,22 @@
 
 Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [--order ID]
 
-A snapshot belongs to a recoverable period only if it ends within `files_interval` of the beginning
-of the previous one. Any file that exists for that long in the period is thus in a snapshot.
+The job reads this node's copy of the files if that is current, and otherwise the mount. A snapshot
+continues a recoverable period unless the job has paused for longer than `files_interval` and its
+own work explain. A slow scan thus lengthens the interval, and is never abandoned. Any file that
+exists from the beginning of one snapshot to the end of the next is in one of them.
 """
 
 import errno
 import hashlib
+import math
 import os
 import re
 import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import IO
@@ -35,6 +39,7 @@ from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import bundle, files
 from hamgr.app.node import repository as stored
 from hamgr.app.node.applied import await_mount
+from hamgr.app.node.change_detection import prepare_detection
 from hamgr.app.node.orders import TaskContext, run_order, running_operation
 from hamgr.app.node.progress import ProgressSink, TaskMeter, show
 from hamgr.app.node.repository import (
@@ -48,6 +53,7 @@ from hamgr.app.node.repository import (
     AppRepository,
     SavedConfiguration,
 )
+from hamgr.app.node.snapshot_cache import SnapshotCache
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.app.tasks import ORDER_OPTION, BackUpFiles
 from hamgr.config.apps import prerequisites
@@ -55,9 +61,10 @@ from hamgr.config.apps.application import ALLOW_EMPTY, FILES_JOB, KEY_FILE, REPO
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
+from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, OutdatedCopy, current_files
 from hamgr.files import write_file
 from hamgr.model import retention
-from hamgr.model.database.backups import RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, RECOVERABLE_UNTIL
 from hamgr.model.errors import HamgrError
 from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
 from hamgr.model.types import SECOND
@@ -70,6 +77,8 @@ CREATE = "create"
 HOUR_S = 3600
 REDUNDANT_MAX = 500
 """A removal locks the repository, so the job collects about a day's snapshots for it."""
+CATCH_UP_S = 30
+"""How long a run waits for the local copy to become current, as the mount is far slower."""
 _RECOUNT_SHARE = 0.05
 """A count lists a whole directory, so it waits until this share of its files may have changed."""
 _REPACK = "--max-repack-size=1G"
@@ -83,6 +92,10 @@ _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exe
 """Remounts the shared files so that no link is followed. Otherwise the application could have root
 read any file, by replacing a directory with a link during the scan. The command fails unless the
 file system is mounted."""
+_AS_MOUNT = 'mount -i --bind "$0" "$0" && '
+_WITHOUT_TRUSTED = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", "--")
+"""Hides GlusterFS's `trusted.*` attributes, which a restore must not bring back. restic remains
+root, because the application's user could read the keys from a process of its own."""
 
 
 class BackupOptions(Struct, frozen=True, kw_only=True):
@@ -136,10 +149,12 @@ class _Growth(Struct):
     because the successor has all their files."""
     uncounted: dict[str, int] = {}
     """By directory, if known: the files added, changed or deleted anywhere since its last count."""
+    took_s: float = 0
+    """How long the job has worked from the beginning of `last`."""
 
 
 class AppBackupRun:
-    """One run. The methods raise AppError or OSError."""
+    """One run. The methods raise HamgrError or OSError."""
 
     def __init__(
         self, app: Application, secrets: AppSecrets, progress: ProgressSink | None = None
@@ -153,6 +168,7 @@ class AppBackupRun:
         self._restic = self._repository.restic
         self._interval_s = app.backup.files_interval / SECOND
         self._growth_file = stored.CACHE / app.name / "growth.json"
+        self._cache = SnapshotCache(self._restic, stored.CACHE / app.name / "snapshots.json")
         self._growth = _Growth()
         with suppress(OSError, DecodeError):
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
@@ -164,6 +180,7 @@ class AppBackupRun:
         # The status takes its values from the job's last run, so this run must print them too.
         for line in self._with_shrinkage(lines):
             show(line)
+        self._cache.store(self._repository.snapshots)
         return self._growth.last if self._app.saved_directories else ""
 
     def run(self, saved: SavedConfiguration, options: BackupOptions) -> Iterator[str]:
@@ -192,8 +209,13 @@ class AppBackupRun:
         yield from self._with_shrinkage(lines)
         with suppress(LockedRepository):
             self.remove_obsolete(time.time())
+        if self._app.saved_directories:
+            self._note_duration()
+            self._cache.store(self._repository.snapshots)
 
     def _require_repository(self) -> None:
+        if snapshots := self._cache.take():
+            self._repository.snapshots = snapshots
         try:
             self._repository.require_owner(self._app, self._secrets)
         except MissingRepository as error:
@@ -243,9 +265,7 @@ class AppBackupRun:
         if is_forced or counts != last.counts:
             count = ContentCount(counts=counts, restores=restores, is_accepted=is_accepted)
             content = json.encode(count)
-            command = self._backup(part=COUNTS, content=content.decode())
-            self._restic.run(*command, "--stdin", stdin=content)
-            del self._repository.snapshots
+            self._save_content(self._backup(part=COUNTS, content=content.decode()), content)
         self._store_growth(replace(self._growth, uncounted=uncounted | dict.fromkeys(due, 0)))
 
     def _shrinkage(self) -> Shrinkage | None:
@@ -273,9 +293,19 @@ class AppBackupRun:
         if checksum in (each.value("sum") for each in self._repository.part(CONFIGURATION)[-1:]):
             return
         command = self._backup(part=CONFIGURATION, sum=checksum, version=saved.version)
-        self._restic.run(
-            *command, "--stdin", f"--stdin-filename={CONFIGURATION_FILE}", stdin=content
-        )
+        self._save_content([*command, f"--stdin-filename={CONFIGURATION_FILE}"], content)
+
+    def _save_content(self, command: list[str], content: bytes) -> None:
+        began = time.time()
+        output = self._restic.run(*command, "--stdin", stdin=content)
+        self._note_snapshot(command, began, decoded(output.strip().split("\n")[-1], _Summary))
+
+    def _note_snapshot(self, command: list[str], began: float, summary: _Summary) -> None:
+        """Add a new snapshot to the repository's list, which saves asking restic for that again."""
+        tags = tuple(each.removeprefix("--tag=") for each in command if each.startswith("--tag="))
+        at = datetime.fromtimestamp(began, UTC)
+        snapshot = ResticSnapshot(summary.snapshot_id, at, self._secrets.identity, tags)
+        self._repository.snapshots.append(snapshot)
 
     def _save_files(self, *, allows_empty: bool, is_urgent: bool = False) -> Iterator[str]:
         app = self._app
@@ -290,27 +320,46 @@ class AppBackupRun:
                     f"{app.files}/{name} has become empty",
                     "run `hamgr app restore`, or `hamgr app backup --accept-deletion`",
                 )
-        lines = self._continue_period(used)
-        if not lines:
-            began = time.time()
-            lines = [self._scan(used, since="", timeout_s=None)]
-            # This snapshot continues no recoverable period. If time allows, take a second one at
-            # once, which begins the next period.
-            if not is_urgent and time.time() - began < self._interval_s / 2:
-                del self._repository.snapshots
-                # Report the first snapshot's result: the second's would say that no file is new.
-                lines = [*self._continue_period(used)[:-1], *lines]
-        yield from lines
+        within_s = 0 if is_urgent else CATCH_UP_S
+        result = self._scan(used, within_s)
+        new = self._repository.part(FILES)[-1]
+        # An operation relies on its snapshot, which must therefore have missed no change. Another
+        # run follows a snapshot outside a period with a second one, which begins the next period.
+        if new.value("unchecked") if is_urgent else not new.value("since"):
+            self._scan(used, within_s)
+        yield from self._period_values()
+        yield result  # The second snapshot's result would say that no file is new.
+
+    def _period_values(self) -> Iterator[str]:
+        saved = self._repository.part(FILES)
+        last = saved[-1]
+        if since := last.value("since"):
+            first = next(each for each in saved if each.value("since") == since)
+            yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(first.began))}"
+            yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(last.began))}"
+        # A file that this scan has just missed is safe when the next one has ended.
+        interval_s = 2 * self._growth.took_s
+        if interval_s > self._interval_s:
+            yield f"hamgr-value {FILES_INTERVAL_S}={math.ceil(interval_s)}"
 
     def _last(self) -> ResticSnapshot | None:
         return next(reversed(self._repository.part(FILES)), None)
 
-    def _continue_period(self, used: set[str]) -> list[str]:
-        """Take a snapshot if it can end in time. Return the job's output, or else nothing."""
-        last = self._last()
-        began = time.time()
-        if last is None or not 0 <= began - last.began < self._interval_s:
-            return []
+    def _took_s(self, last: ResticSnapshot) -> float:
+        """Return `_Growth.took_s`. For another node's snapshot, that of its predecessor must do."""
+        is_own = last.id[:8] == self._growth.last
+        return self._growth.took_s if is_own else float(last.value("took") or 0)
+
+    def _note_duration(self) -> None:
+        took_s = time.time() - self._repository.part(FILES)[-1].began
+        self._store_growth(replace(self._growth, took_s=max(0, took_s)))
+
+    def _period(self, last: ResticSnapshot, began: float) -> str:
+        """Return the tag `since` for a scan whose preparation began at a Unix time, or ""."""
+        # Allow for the schedule's wait, and for two scans, because a failover can interrupt one.
+        needed_s = self._interval_s / 2 + 2 * self._took_s(last)
+        if not 0 <= began - last.began < max(self._interval_s, needed_s):
+            return ""
         # End the period if a restore has replaced the files since the last snapshot: the files that
         # were uploaded just before that restore are in no backup. Do so after an undone restore
         # too, because the last snapshot may have read some of its files.
@@ -320,32 +369,50 @@ class AppBackupRun:
             *root.glob(f"{RESTORE_PREFIX}*/{RETURNED}"),
         ]
         if any(last.began <= each.lstat().st_ctime < began + HOUR_S for each in replaced):
-            return []
-        since = last.value("since") or str(int(began))
-        deadline = last.began + self._interval_s
-        try:
-            result = self._scan(used, since, deadline - time.time())
-        except ResticError:
-            if time.time() < deadline:
-                raise
-            return []
-        own = (each.began for each in self._repository.part(FILES) if each.value("since") == since)
-        return [
-            f"hamgr-value {RECOVERABLE_FROM}={format_time(int(next(own, began)))}",
-            f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(began))}",
-            result,
-        ]
+            return ""
+        return last.value("since") or str(int(began))
 
-    def _scan(self, used: set[str], since: str, timeout_s: float | None) -> str:
-        """Take a snapshot, and describe it. `since` identifies its period, and is "" for none."""
-        app = self._app
+    def _scan(self, used: set[str], within_s: float) -> str:
+        """Take a snapshot, and describe it. The local copy gets `within_s` to become current."""
+        due_at = time.time()
+        source = current_files(self._app.files, within_s)
+        if source.obstacle:
+            show(f"reading the files through the mount, because {source.obstacle}")
+        top = source.directory
+        names = [name for name in self._app.saved_directories if os.path.lexists(top / name)]
         last = self._last()
-        command = self._backup(part=FILES, since=since, used=" ".join(sorted(used)))
-        if last:
-            command.append(f"--parent={last.id}")
+        detection = prepare_detection(self._repository.part(FILES), source, names)
+        began = time.time()
+        command = self._backup(
+            part=FILES,
+            since=self._period(last, due_at) if last else "",
+            step=round(began - last.began) if last else 0,
+            took=round(self._took_s(last)) if last else 0,
+            used=" ".join(sorted(used)),
+            source=source.copy_id,
+            unchecked=detection.unchecked,
+        )
+        summary = self._read(source, [*command, *detection.options], names)
+        try:
+            source.verify()
+        except OutdatedCopy:
+            self._restic.run("forget", "--quiet", summary.snapshot_id)
+            raise
+        self._note_snapshot(command, began, summary)
+        self._note_growth(last if detection.parent is last else None, summary)
+        self._note_duration()
+        return (
+            f"saved {summary.total_files_processed} files, of which "
+            f"{summary.files_new + summary.files_changed} are new or changed"
+        )
+
+    def _read(self, source: CurrentFiles, command: list[str], names: list[str]) -> _Summary:
+        top = source.directory
         if self._progress:
             command.remove("--quiet")
-        names = [name for name in app.saved_directories if os.path.lexists(f"{app.files}/{name}")]
+        command += [f"--exclude={top / path}" for path in self._app.shared_caches]
+        script = _AS_MOUNT + _WITHOUT_LINKS if source.is_local else _WITHOUT_LINKS
+        confined = (*_OWN_MOUNTS, "sh", "-c", script, str(top), *_WITHOUT_TRUSTED)
         meter = TaskMeter(self._progress, "bytes")
         with open(os.memfd_create("output"), "w+b") as output:
             with meter.polling(lambda: _saved_bytes(output)):
@@ -353,24 +420,12 @@ class AppBackupRun:
                     *command,
                     "--",
                     *names,
-                    prefix=(
-                        *_STATUS_EACH_SECOND,
-                        *_OWN_MOUNTS,
-                        "sh",
-                        "-c",
-                        _WITHOUT_LINKS,
-                        app.files,
-                    ),
+                    prefix=(*_STATUS_EACH_SECOND, *confined),
                     stdout=output,
-                    timeout_s=timeout_s,
-                    on_error=partial(_refuse_incomplete, app.files),
+                    timeout_s=None,
+                    on_error=partial(_refuse_incomplete, source),
                 )
-            summary = decoded(_last_message(output, "summary"), _Summary)
-        self._note_growth(last, summary)
-        return (
-            f"saved {summary.total_files_processed} files, of which "
-            f"{summary.files_new + summary.files_changed} are new or changed"
-        )
+            return decoded(_last_message(output, "summary"), _Summary)
 
     def _used_directories(self) -> set[str]:
         """Return the directories that are not empty."""
@@ -464,7 +519,7 @@ def _saved_bytes(output: IO[bytes]) -> tuple[int, int]:
     return status.bytes_done, status.total_bytes
 
 
-def _refuse_incomplete(mount: str, line: str) -> None:
+def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
     """Raise before restic completes a snapshot that lacks a file which still exists."""
     if "does not exist, skipping" in line:
         raise AppError("a directory has disappeared during the backup", "check the file system")
@@ -476,9 +531,9 @@ def _refuse_incomplete(mount: str, line: str) -> None:
         return
     # Examine the file to learn the cause, which restic 0.14 omits from some errors.
     try:
-        os.lstat(os.path.join(mount, item))
+        os.lstat(source.directory / item)
     except OSError as error:
-        if error.errno == errno.ENOENT and os.path.ismount(mount):
+        if error.errno == errno.ENOENT and (source.is_local or os.path.ismount(source.directory)):
             return
     # Name the file only in the log: the error appears in the status, and a file name can be a
     # user's data.
@@ -523,7 +578,6 @@ def main(name: str, *arguments: str) -> None:
         if options.order_id:
             run_order(name, FILES_JOB, options.order_id, _execute)
             return
-        os.nice(10)
         text = split_header(load_configuration(Path(files.APPLIED).parent).document).document
         config = parse(text, placeholders=True).config
         app = config.applications.get(name) if config else None

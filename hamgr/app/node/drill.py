@@ -4,11 +4,11 @@ Usage: python -m hamgr.app.node.drill NAME
 """
 
 import filecmp
+import heapq
 import math
 import os
 import pwd
 import random
-import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -20,6 +20,7 @@ from hamgr.app.node import copy as copies
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.database_client import query_as_owner
+from hamgr.app.node.file_walk import walk_files
 from hamgr.app.node.mirror import as_user
 from hamgr.app.node.progress import show
 from hamgr.app.node.repository import FILES, AppRepository
@@ -46,26 +47,24 @@ def drill(copy: AppCopy) -> str:
     for name in app.saved_directories:
         _find_named_file(copy, name)
     with as_user(pwd.getpwnam(app.user)):
-        names = regular_files(copy.files)
-        sample = random.sample(names, min(SAMPLE, len(names)))
+        # Compare with the mount, and not with the local copy that the backup may have read: only
+        # that shows whether the backup has what the application sees.
+        sample = sample_files(copy.files)
         equal = sum(_compare(copy.files / name, Path(app.files, name), target) for name in sample)
-        # Add the estimated time for writing all files to the shared directory, as a real restore
-        # does. That is slower per file than writing this copy.
-        if sample:
-            files_s += _writing_s(copy, sample) * len(names) / len(sample)
     is_started = not copies.obstacle(app)
     start_s = _duration(copy.start) if is_started else 0
     verdict = "passed the health check" if is_started else "cannot be started, as it has a unit"
     return (
         f"a copy of {app.name} as of {format_time(target)} {verdict}; {equal} files compared; a "
-        f"restore would take about {format_duration(max(files_s, database_s) + start_s)}"
+        f"restore would take about {format_duration(max(files_s, database_s) + start_s)} if few "
+        "files differ"
     )
 
 
-def regular_files(directory: Path) -> list[Path]:
-    """Return relative paths. A link is omitted, because its target is not in the backup."""
-    found = (path for path in directory.rglob("*") if not path.is_symlink() and path.is_file())
-    return [path.relative_to(directory) for path in found]
+def sample_files(directory: Path) -> list[Path]:
+    """Return random relative paths. A link is omitted, because its target is not in the backup."""
+    paths = (file.path for file in walk_files(directory))
+    return [Path(path) for path in heapq.nsmallest(SAMPLE, paths, key=lambda _: random.random())]
 
 
 def _find_named_file(copy: AppCopy, directory: str) -> None:
@@ -96,15 +95,6 @@ def _compare(restored: Path, present: Path, target: float) -> bool:
         if present.stat().st_ctime < target:
             raise AppError(f"the backup of {present} has another content", "run `hamgr app backup`")
     return False
-
-
-def _writing_s(copy: AppCopy, sample: list[Path]) -> float:
-    """Return how long the shared directory takes to create as many small files."""
-    (directory := Path(copy.app.files, ".hamgr-drill")).mkdir(0o700, exist_ok=True)
-    try:
-        return _duration(lambda: [(directory / str(n)).write_text("x") for n in range(len(sample))])
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _await_first_backup(config: Config, app: Application) -> None:

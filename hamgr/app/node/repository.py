@@ -261,7 +261,7 @@ class AppRepository:
         return decoded(text, SavedConfiguration)
 
     def periods(self) -> list[Period]:
-        """Return the periods in which each file that existed for `files_interval` is saved."""
+        """Return the periods in which the files were saved without a pause."""
         groups = groupby(self.part(FILES), lambda each: each.value("since"))
         runs = [[*run] for since, run in groups if since]
         return sorted(Period(int(run[0].began), int(run[-1].began)) for run in runs)
@@ -292,7 +292,9 @@ class AppRepository:
         older, base, newer = [None, *files, None][count - 1 : count + 2]
         assert base is not None
         warning = ""
-        if newer and not (base.value("since") and base.value("since") == newer.value("since")):
+        is_late = _interval_s(files[count : count + 2]) > self.app.backup.files_interval / SECOND
+        since = base.value("since")
+        if newer and (is_late or not since or since != newer.value("since")):
             gap = format_period(int(base.began), int(newer.began))
             warning = f"no files were saved from {gap}; those that existed only then are missing"
         if sum(each.start < at < each.end for each in self.periods()) > 1:
@@ -393,6 +395,16 @@ def _written_by_child(thread: int) -> int:
         if written := re.search(r"wchar: (\d+)", Path(f"/proc/{child}/io").read_text()):
             return int(written[1])
     raise ProcessLookupError
+
+
+def _interval_s(following: list[ResticSnapshot]) -> float:
+    """Return the time from a snapshot's beginning to the end of the first of the next two.
+
+    The tag `step` has the seconds since the predecessor began, and `took` how long that one took.
+    """
+    if not following:
+        return 0
+    return float(following[0].value("step") or 0) + float(following[-1].value("took") or 0)
 
 
 def _serial(snapshot: ResticSnapshot) -> int:

@@ -7,6 +7,9 @@ from msgspec import Struct, json
 from hamgr.model.database.state import NO_BALLOT, Ballot
 from hamgr.model.operation import StepProgress
 
+FILES_INTERVAL_S = "files_interval_s"
+"""The job that saves the files reports this value if its scans exceed the configured interval."""
+
 # The details that a primary reports. Times are in ISO 8601.
 RECOVERABLE_FROM = "recoverable_from"
 RECOVERABLE_UNTIL = "recoverable_until"

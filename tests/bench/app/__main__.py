@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from tests.bench.app import targets
 from tests.bench.app.applications import APPLICATIONS
 from tests.bench.app.bench import Bench, Options
 from tests.bench.app.data import SIZES, Size
@@ -37,6 +38,19 @@ def _some_of(
     return names
 
 
+def _measure_fixed(setup: Setup, options: Options, results: Results, file: Path) -> None:
+    """Repeat without files each row whose verdict depends on that."""
+    empty = replace(setup, size=replace(setup.size, files=0, large_file_bytes=0))
+    with closing(Bench(empty, replace(options, has_plain=False))) as bench:
+        for row in results.rows:
+            if row.application == setup.application.name and targets.needs_fixed(row):
+                fixed = RowResult(row.application, row.row)
+                measure(ROWS[row.row], bench, fixed)
+                targets.add_fixed(row, fixed)
+                targets.judge(results.rows)
+                results.write(file)
+
+
 @click.command(help=__doc__, epilog=_ROWS_HELP, context_settings={"show_default": True})
 @click.option("--apps", default="", callback=partial(_some_of, APPLICATIONS), help="Default: all.")
 @click.option("--rows", default="", callback=partial(_some_of, ROWS), help="Default: all.")
@@ -48,6 +62,7 @@ def _some_of(
     "--baseline", default=VERSION_0_4, help="The commit that `idle` compares with, or ''."
 )
 @click.option("--without-plain", is_flag=True, help="Leave the plain server out.")
+@click.option("--without-fixed", is_flag=True, help="Repeat no row without files.")
 @click.option("--seconds", type=click.FloatRange(5), help="The length of each observation or load.")
 @click.option("--keep", default="", metavar="NAME", help="Keep the sites, or use the kept ones.")
 @click.option("--json", "file", default="build/app-bench.json", type=click.Path(path_type=Path))
@@ -61,6 +76,7 @@ def main(
     commit: str,
     baseline: str,
     without_plain: bool,
+    without_fixed: bool,
     seconds: float | None,
     keep: str,
     file: Path,
@@ -93,6 +109,7 @@ def main(
                 try:
                     measure(ROWS[name], bench, result)
                 finally:
+                    targets.judge(results.rows)
                     results.write(file)
 
     try:
@@ -100,7 +117,10 @@ def main(
             for name in apps:
                 application = APPLICATIONS[name]
                 run(Setup(application, Size(), has_backups=False, commit=commit), WITHOUT_DATA)
-                run(Setup(application, size, has_backups=True, commit=commit), WITH_DATA)
+                setup = Setup(application, size, has_backups=True, commit=commit)
+                run(setup, WITH_DATA)
+                if size.on_disk and size.files and not without_fixed:
+                    _measure_fixed(setup, options, results, file)
     finally:
         click.echo(results.table())
     sys.exit(any(each.error for each in results.rows))

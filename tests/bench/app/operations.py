@@ -11,14 +11,13 @@ from tests.bench.app.applications import COMMAND_S
 from tests.bench.app.bench import Bench
 from tests.bench.app.results import Figure
 from tests.bench.app.systems import REPOSITORY, Server, timed
+from tests.bench.app.targets import CHANGED, FULL_RESTORE, UNCHANGED
 from tests.integration.app import users
 from tests.integration.install.nodes import wait_for
 from tests.soak.background import repeating
 
 _RESTIC = f"RESTIC_PASSWORD=benchmark restic --quiet --repo={REPOSITORY}"
 _BACK_UP_FILES = "hamgr job run crm-backup/files"
-_FULL_RESTORE = "restic's restore of all files"
-_UNCHANGED = "Backup of the files, none changed"
 _USERS = 20
 
 
@@ -39,10 +38,10 @@ def backup(bench: Bench) -> Iterator[Figure]:
         commands[plain] = _files_command(plain)
     for system, command in commands.items():
         cluster.wait_for_jobs()
-        yield Figure(system.column, _UNCHANGED, system.time(command))
+        yield Figure(system.column, UNCHANGED, system.time(command))
         cluster.wait_for_jobs()
         system.change_files()
-        yield Figure(system.column, "Backup of the files, 100 changed", system.time(command))
+        yield Figure(system.column, CHANGED, system.time(command))
     title = "Full backup of the database"
     yield Figure("hamgr", title, cluster.time("hamgr database backup --full"))
     if plain:
@@ -173,6 +172,7 @@ def _while_stopped(plain: Server, *commands: str) -> str:
 def _plain_restore(plain: Server) -> Iterator[Figure]:
     checksums = plain.checksums()
     _back_up_files(plain)
+    yield Figure("plain", UNCHANGED, plain.time(_files_command(plain)))
     plain.run(_database_command(plain))
     plain.change_files()
     files = f"{_RESTIC} restore latest --tag=files --target=/; sync --file-system {plain.files}"
@@ -183,7 +183,7 @@ def _plain_restore(plain: Server) -> Iterator[Figure]:
 
 def _plain_upgrade(plain: Server) -> Iterator[Figure]:
     _back_up_files(plain)
-    yield Figure("plain", _UNCHANGED, plain.time(_files_command(plain)))
+    yield Figure("plain", UNCHANGED, plain.time(_files_command(plain)))
     steps = (_files_command(plain), _database_command(plain), plain.application.migrate)
     yield from _watched(plain, "Upgrade", _while_stopped(plain, *steps))
 
@@ -197,4 +197,4 @@ def _plain_restore_of_files(bench: Bench) -> Iterator[Figure]:
             seconds = plain.time(f"{_RESTIC} restore latest --tag=files --target={target}")
         finally:
             plain.run(f"rm -rf {target}")
-        yield Figure("plain", _FULL_RESTORE, seconds)
+        yield Figure("plain", FULL_RESTORE, seconds)

@@ -6,7 +6,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-_COLUMNS = ("plain", "baseline", "hamgr")
+FIXED = "fixed"
+"""The column of hamgr without files."""
+_COLUMNS = ("plain", "baseline", FIXED, "hamgr")
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,9 @@ class Figure:
         if self.column != "hamgr":
             return ""
         if self.at_most is not None:
-            return f"at most {self.at_most:g}: {'met' if self.value <= self.at_most else 'MISSED'}"
+            return (
+                f"at most {self.at_most:.4g}: {'met' if self.value <= self.at_most else 'MISSED'}"
+            )
         if self.at_least is not None:
             is_met = self.value >= self.at_least
             return f"at least {self.at_least:g}: {'met' if is_met else 'MISSED'}"
@@ -54,7 +58,7 @@ class RowResult:
             ratio = f"{own.value / plain.value:.2f}" if own and plain and plain.value else ""
             yield [title, *values, ratio, own.verdict if own else ""]
         if self.error:
-            yield [f"FAILED: {self.error.splitlines()[0][:100]}", "", "", "", "", ""]
+            yield [f"FAILED: {self.error.splitlines()[0][:100]}", *[""] * (len(_COLUMNS) + 2)]
 
 
 @dataclass

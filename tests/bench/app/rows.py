@@ -45,7 +45,8 @@ def measure(row: Row, bench: Bench, result: RowResult) -> None:
             for figure in row(bench):
                 result.figures.append(figure)
                 log(f"{subject}: {figure.column}: {figure.title}: {figure.value:.2f} {figure.unit}")
-        result.figures.append(Figure("hamgr", "hamgr's largest process", max(peaks_mib), "MiB"))
+        largest = Figure("hamgr", "hamgr's largest process", max(peaks_mib), "MiB", at_most=200)
+        result.figures.append(largest)
         result.error = ""
     except Exception as error:  # The other rows are too expensive to lose, whatever the cause.
         result.error = "".join(traceback.format_exception_only(error))

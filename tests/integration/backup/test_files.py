@@ -19,7 +19,7 @@ from hamgr.app.node.backup import CREATE
 from hamgr.app.node.staged_files import StagedFiles
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import ALLOW_EMPTY
-from hamgr.model.database.backups import RECOVERABLE_UNTIL
+from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_UNTIL
 from hamgr.model.operation import StepProgress
 from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
@@ -160,25 +160,29 @@ def test_a_missing_directory_or_repository_is_not_taken_for_the_truth(
     assert len(own.repository().part("files")) == 3
 
 
-@pytest.mark.parametrize("delay", ["start", "scan"])
-def test_a_period_omits_a_file_that_existed_for_an_interval_and_was_not_saved(
-    own: SavedApplication, monkeypatch: pytest.MonkeyPatch, delay: str
-) -> None:
-    write(own, kept="text")
+def test_a_pause_of_the_job_ends_the_period(own: SavedApplication) -> None:
     own.back_up(CREATE)
-    own.interval, file = "10s", own.uploads / "brief"
-    file.write_text("text")
     at = time.time() + 5
-    if delay == "start":
-        time.sleep(10)
-        file.unlink()
-    else:
-        slow = f"if test -e {file}; then sleep 10; rm -f {file}; fi; {backup._WITHOUT_LINKS}"
-        monkeypatch.setattr(backup, "_WITHOUT_LINKS", slow)
+    with clock_ahead(1):
+        own.back_up()
+    source = own.repository()
+    assert source.point(at).warning
+    assert not any(each.start <= at <= each.end for each in source.periods())
+
+
+def test_a_slow_scan_lengthens_the_interval_and_keeps_the_period(own: SavedApplication) -> None:
+    own.back_up(CREATE)
+    own.interval = "10s"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(backup, "_WITHOUT_LINKS", f"sleep 11; {backup._WITHOUT_LINKS}")
+        at = time.time() + 5
+        assert any(FILES_INTERVAL_S in line for line in own.back_up())
     own.back_up()
     source = own.repository()
-    assert source.point(at).warning and "brief" not in restored(own, at)
-    assert not any(each.start <= at <= each.end for each in source.periods())
+    (period,) = source.periods()
+    assert period.start <= at <= period.end
+    assert len(source.part("files")) == 4
+    assert source.point(at).warning
 
 
 def test_a_backup_that_cannot_read_a_file_leaves_no_snapshot(

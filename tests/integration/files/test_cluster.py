@@ -6,6 +6,7 @@ The tests share one cluster, and each leaves it healthy. To keep it between runs
     HAMGR_SITE=SITE pytest tests/integration/files/test_cluster.py
 """
 
+import json
 import os
 from collections.abc import Iterator
 
@@ -30,6 +31,16 @@ def app(adopted_app: App) -> Iterator[App]:
     adopted_app.cluster.wait_healthy()
     yield adopted_app
     print(adopted_app.cluster.journals())  # noqa: T201 - pytest shows this only for a failed test
+
+
+def test_backup_reads_the_copy_of_its_node_also_after_a_move(app: App) -> None:
+    first = app.cluster.site.nodes[0]
+    restic = f"restic -r {adopted.REPOSITORY}/application -p /etc/hamgr/crm-backup.key --no-cache"
+    for before in ("true", "hamgr switchover crm-backup --yes"):
+        first.run(f"{before}; hamgr job run crm-backup/files", 300)
+        copy = json.loads(app.holder("backup").read(f"{adopted.BRICK}/.glusterfs/hamgr.json"))
+        snapshots = json.loads(first.run(f"{restic} snapshots --no-lock --json --tag part=files"))
+        assert f"source={copy['id']}" in snapshots[-1]["tags"]
 
 
 def test_each_copy_has_the_adopted_files(app: App) -> None:

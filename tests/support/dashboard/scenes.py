@@ -115,8 +115,9 @@ class Scene:
     """The fault of a storage system that all members use."""
     backup_error: str = ""
     has_common_period: bool = True
+    files_interval_s: int = 0
     files_age_s: float = 130
-    is_scan_slow: bool = False
+    lacks_files_period: bool = False
     files_error: str = ""
     """The age of an application's last backup of its files, and the failure of the next."""
     requests: tuple[Request, ...] = ()
@@ -246,7 +247,11 @@ class Scene:
             backups.RECOVERABLE_UNTIL: format_time(int(began)),
         }
         run = Run(id=1, node="n2", trigger=Trigger.SCHEDULE, started_at=began, ended_at=began + 3)
-        last = replace(run, state=RunState.SUCCEEDED, details={} if self.is_scan_slow else period)
+        if self.files_interval_s:
+            period[backups.FILES_INTERVAL_S] = str(self.files_interval_s)
+        last = replace(
+            run, state=RunState.SUCCEEDED, details={} if self.lacks_files_period else period
+        )
         failure = replace(run, id=2, state=RunState.FAILED, message=self.files_error)
         for each in self._probes.expected.applications:
             if each.backup_group:

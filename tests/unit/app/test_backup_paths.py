@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from hamgr.app.node import drill
-from hamgr.app.node.drill import regular_files
+from hamgr.app.node.drill import sample_files
 from hamgr.app.node.repository import require_mounted
 from hamgr.app.secrets import AppError
 
@@ -22,7 +22,7 @@ def test_a_directory_of_the_root_file_system_is_no_repository():
 def test_the_drill_does_not_follow_links(tmp_path):
     (tmp_path / "file").touch()
     (tmp_path / "link").symlink_to("/etc/passwd")
-    assert regular_files(tmp_path) == [Path("file")]
+    assert sample_files(tmp_path) == [Path("file")]
 
 
 def test_drill_requires_the_file_of_a_row_even_if_production_lacks_it(tmp_path, monkeypatch):

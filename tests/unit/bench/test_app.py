@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.bench.app import data, idle, load, rows
+from tests.bench.app import data, idle, load, rows, targets
 from tests.bench.app.applications import APPLICATIONS
 from tests.bench.app.bench import Bench
 from tests.bench.app.results import Figure, Results, RowResult
@@ -85,3 +85,14 @@ def test_failed_row_keeps_its_figures(tmp_path: Path) -> None:
     assert "no answer" in written["error"]
     table = (tmp_path / "results.md").read_text()
     assert "2.75" in table and "MISSED" in table and "no answer" in table
+
+
+def test_target_has_the_plain_time_of_the_same_application_and_the_fixed_time() -> None:
+    other = RowResult("other", "restore", figures=[Figure("plain", targets.FULL_RESTORE, 99)])
+    plain = RowResult("crm", "adoption", figures=[Figure("plain", targets.FULL_RESTORE, 10)])
+    own = RowResult("crm", "restore", figures=[Figure("hamgr", "Restore", 50)])
+    targets.judge([other, plain, own])
+    assert targets.needs_fixed(own)
+    targets.add_fixed(own, RowResult("crm", "restore", figures=[Figure("hamgr", "Restore", 35)]))
+    targets.judge([other, plain, own])
+    assert own.figures[0].at_most == 55

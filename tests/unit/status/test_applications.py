@@ -83,7 +83,9 @@ def test_application_is_served_only_with_evidence_and_the_faulty_part_is_named(
     ("faults", "codes"),
     [
         ({"files_age_s": 400}, {"not_recoverable"}),
-        ({"is_scan_slow": True}, {"not_recoverable"}),
+        ({"lacks_files_period": True}, {"not_recoverable"}),
+        ({"files_interval_s": 600, "files_age_s": 700}, {"not_recoverable"}),
+        ({"files_interval_s": 3600}, {"not_recoverable"}),
         ({"files_error": "no space"}, {"not_recoverable", "job_failed"}),
     ],
 )
@@ -92,6 +94,12 @@ def test_files_without_a_recent_backup_raise_the_alert(faults, codes):
     assert {each.code for each in status.problems} == codes and len(by_cause(status.problems)) == 1
     [row] = status.applications
     assert row.text.startswith("served") and unhealthy_parts(row) == {"backups": "degraded"}
+
+
+def test_slow_scans_that_keep_their_longer_interval_are_only_noted():
+    status = observe(files_interval_s=600, files_age_s=500).status
+    assert not status.problems
+    assert len(status.notes) == len(observe().status.notes) + 1
 
 
 @pytest.mark.parametrize(("files_age_s", "age_s"), [(5, 21), (200, 200)])

@@ -328,7 +328,8 @@ def test_overview_shows_an_application_as_one_thing_before_its_problem(http, tmp
 
 
 @pytest.mark.parametrize(
-    "faults", [{}, {"is_scan_slow": True}, {"files_error": "full"}, {"has_common_period": False}]
+    "faults",
+    [{}, {"lacks_files_period": True}, {"files_error": "full"}, {"has_common_period": False}],
 )
 def test_backups_are_green_only_with_a_period_for_database_and_files(faults, http, tmp_path):
     with serve(Scene(document=SCENES["app"].document, **faults), tmp_path) as site:

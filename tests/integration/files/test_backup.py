@@ -1,0 +1,115 @@
+"""Backups of a replicated directory, with the real GlusterFS and restic."""
+
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from hamgr.app.node import backup, change_detection, hard_links, repository
+from hamgr.app.node.backup import CREATE
+from hamgr.config.apps.application import Application
+from hamgr.drivers.replicated_directory import local_copy
+from tests.integration.files.joined import as_joined
+from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
+from tests.support.file_backups import SavedApplication
+
+pytestmark = pytest.mark.timeout(600)
+
+
+class SavedVolume:
+    def __init__(self, nodes: list[LoopbackNode], storage: Path) -> None:
+        self.nodes = nodes
+        self.saved = SavedApplication(Path(PATH), storage)
+        self.uploads = nodes[0].mount / "uploads"
+        self.uploads.mkdir()
+
+    def back_up(self, node: LoopbackNode, *arguments: str) -> int:
+        """Return how many files are new or changed."""
+        with as_joined(node), patch.object(repository, "CACHE", node.home / "cache"):
+            result = self.saved.back_up(*arguments)[-1]
+        return [int(word) for word in result.split() if word.isdigit()][-1]
+
+    def latest(self) -> tuple[str, dict[str, str]]:
+        """Return the source and the files of the last snapshot."""
+        source = self.saved.repository()
+        last = source.part(repository.FILES)[-1]
+        target = Path(tempfile.mkdtemp(dir=self.saved.storage))
+        source.restic.run("restore", "--no-lock", f"--target={target}", last.id)
+        hard_links.separate(source.restic, last.id, target)
+        assert os.listdir(target) == ["uploads"]
+        assert not any(os.listxattr(path) for path in target.rglob("*"))
+        files = [path for path in target.rglob("*") if path.is_file()]
+        assert all(path.stat().st_nlink == 1 for path in files)
+        return last.value("source"), {path.name: path.read_text() for path in files}
+
+
+@pytest.fixture
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SavedVolume]:
+    monkeypatch.setattr(repository, "CACHE", tmp_path / "cache")
+    monkeypatch.setattr(backup, "CATCH_UP_S", 0)
+    with running_volume() as nodes:
+        yield SavedVolume(nodes, tmp_path)
+
+
+def miss_a_write(volume: SavedVolume) -> None:
+    n3 = volume.nodes[2]
+    n3.kill("brick")
+    (volume.uploads / "file").write_text("second")
+    n3.start("brick")
+
+
+@pytest.mark.affected
+def test_copy_that_has_missed_a_write_is_not_saved(volume: SavedVolume) -> None:
+    n3 = volume.nodes[2]
+    (volume.uploads / "file").write_text("first")
+    (volume.uploads / "cache").mkdir()
+    (volume.uploads / "cache/page").touch()
+    with patch.object(Application, "shared_caches", ["uploads/cache"]):
+        volume.back_up(n3, CREATE)
+        miss_a_write(volume)
+        with patch.object(local_copy, "_obstacle", return_value=""):  # The planted defect.
+            volume.back_up(n3)
+        assert volume.latest() == ("n3", {"file": "first"})
+        volume.back_up(n3)
+        assert volume.latest() == ("", {"file": "second"})
+
+
+@pytest.mark.nightly
+def test_snapshot_is_removed_if_its_copy_misses_a_write_meanwhile(volume: SavedVolume) -> None:
+    def outdated_at_once(mount: str, within_s: float) -> local_copy.CurrentFiles:
+        source = local_copy.current_files(mount, within_s)
+        miss_a_write(volume)
+        return source
+
+    with (
+        patch.object(backup, "current_files", outdated_at_once),
+        pytest.raises(local_copy.OutdatedCopy),
+    ):
+        volume.back_up(volume.nodes[2], CREATE)
+    assert not volume.saved.repository().part(repository.FILES)
+
+
+@pytest.mark.nightly
+def test_moved_job_reads_only_changes_and_misses_none(
+    volume: SavedVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write(name: str, text: str) -> None:
+        (volume.uploads / name).write_text(text)
+        os.utime(volume.uploads / name, (1e9, 1e9))
+
+    monkeypatch.setattr(change_detection, "CLOCK_ERROR_S", 0)
+    n1, n2, _ = volume.nodes
+    odd = "odd [*]\\ ,$x \udcff"
+    write("kept", "old")
+    write("changed", "old")
+    os.link(volume.uploads / "kept", volume.uploads / odd)
+    volume.back_up(n1, CREATE)
+    write("changed", "new")
+    volume.back_up(n2)
+    assert volume.latest()[1]["changed"] == "old", "the files have been read again"
+    assert volume.back_up(n2) == 1
+    assert volume.latest() == ("n2", {"kept": "old", odd: "old", "changed": "new"})
+    assert volume.back_up(n1) == 1
