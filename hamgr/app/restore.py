@@ -236,7 +236,7 @@ class RestoreApp(AppProcedure, frozen=True):
     backup: str = ""
     """The label of the database's backup to begin with."""
     snapshot: str = ""
-    """A backup of the files since which no user has been served. Files that equal it are kept."""
+    """A backup of the files since which no user has been served. The files return to it."""
 
     @property
     def command(self) -> str:

@@ -75,7 +75,7 @@ class FileSelection(Struct, frozen=True, kw_only=True):
     needs_later_backup: bool = False
     """Refuse unless a backup follows the target: the present files may not match the database."""
     snapshot: str = ""
-    """A backup since which no user has been served. If the files still equal it, they are kept."""
+    """A backup since which no user has been served. The files return to it."""
 
 
 class CompareVersion(NodeTask[None], frozen=True):

@@ -14,7 +14,7 @@ import shutil
 import stat
 import tempfile
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,7 +28,7 @@ from msgspec import Struct
 from hamgr import programs
 from hamgr.adapters.restic import MissingRepository, Restic, ResticSnapshot, decoded
 from hamgr.app import databases
-from hamgr.app.node.mirror import scan
+from hamgr.app.node import hard_links
 from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import Application
@@ -55,8 +55,8 @@ RETURNED = "returned"
 """In that directory, the emptied `old` gets this name when the replacement has been undone."""
 OPERATION_PREFIX = "operation-"
 """In that directory, an empty file names the operation that has replaced the files."""
-_INCLUDES_MAX = 200
-"""restic compares each file with each pattern, so with more it is faster to restore everything."""
+_INCLUDES_MAX = 500
+"""restic compares each file with each pattern, so with more it is faster to restore directories."""
 
 
 class SavedConfiguration(Struct, frozen=True, kw_only=True):
@@ -101,7 +101,7 @@ class _Change(Struct):
     modifier: str = ""
 
 
-class _Node(Struct):
+class SavedEntry(Struct):
     """A line of `restic ls`. The first one describes the snapshot, and has no path."""
 
     path: str = ""
@@ -109,18 +109,15 @@ class _Node(Struct):
     size: int = 0
     mode: int = 0
     mtime: datetime | None = None
+    ctime: datetime | None = None
 
-    def describes(self, status: os.stat_result) -> bool:
-        if stat.S_ISDIR(status.st_mode):
-            return self.type == "dir"
-        is_file = stat.S_ISREG(status.st_mode)
-        found = ("file", status.st_size) if is_file else ("symlink", 0)
-        return (
-            (self.type, self.size, self.mode & 0o777) == (*found, status.st_mode & 0o777)
-            and self.mtime is not None
-            # Allow for rounding: `self.mtime` has only microseconds.
-            and abs(self.mtime.timestamp() - status.st_mtime) < 1e-5
-        )
+    @property
+    def unix_mode(self) -> int:
+        """The `st_mode` of a file, directory or link. `mode` is Go's `fs.FileMode`."""
+        kinds = {"file": stat.S_IFREG, "dir": stat.S_IFDIR, "symlink": stat.S_IFLNK}
+        flags = {23: stat.S_ISUID, 22: stat.S_ISGID, 20: stat.S_ISVTX}
+        special = sum(flag for bit, flag in flags.items() if self.mode >> bit & 1)
+        return kinds.get(self.type, 0) | special | self.mode & 0o777
 
 
 class _Size(Struct):
@@ -213,15 +210,9 @@ class AppRepository:
         """Return how many files that are not empty a snapshot has in one or more directories."""
         counts = dict.fromkeys(directories, 0)
         paths = (f"/{name}" for name in directories)
-        command = ("ls", "--no-lock", "--json", "--recursive", snapshot, *paths)
-        # The list of a million files has 300 MB, so it is kept out of memory.
-        with tempfile.TemporaryFile(dir="/var/tmp") as listing:
-            self.restic.run(*command, stdout=listing, timeout_s=None)
-            listing.seek(0)
-            for line in listing:
-                node = decoded(line.decode(errors="replace"), _Node)
-                if node.type == "file" and node.size:
-                    counts[node.path.split("/")[1]] += 1
+        for entry in self.entries(snapshot, *paths):
+            if entry.type == "file" and entry.size:
+                counts[entry.path.split("/")[1]] += 1
         return counts
 
     @property
@@ -308,26 +299,33 @@ class AppRepository:
         size = decoded(self.restic.run("stats", "--no-lock", "--json", point.base.id), _Size)
         return size.total_file_count, size.total_size
 
-    def is_unchanged(self, snapshot: str, files: Path) -> bool:
-        """Return whether the saved directories in `files` have exactly a snapshot's entries."""
-        assert self.app is not None
-        lines = self.restic.run("ls", "--no-lock", "--json", snapshot, timeout_s=None)
-        nodes = (decoded(line, _Node) for line in lines.split("\n") if line)
-        saved = {each.path: each for each in nodes if each.path.count("/") > 1}
-        for name in self.app.saved_directories:
-            for path, status in scan(files / name):
-                if not saved.pop(f"/{name}/{path}", _Node()).describes(status):
-                    return False
-        return not saved
+    def entries(self, snapshot: str, *paths: str) -> Iterator[SavedEntry]:
+        """Yield a snapshot's entries, or those below absolute paths."""
+        lines = self._lines("ls", "--no-lock", "--json", "--recursive", snapshot, *paths)
+        entries = (decoded(line, SavedEntry) for line in lines)
+        return (entry for entry in entries if entry.path)
+
+    def _lines(self, *command: str) -> Iterator[str]:
+        # The list of a million files has 300 MB, so it is kept out of memory.
+        with tempfile.TemporaryFile(dir="/var/tmp") as listing:
+            self.restic.run(*command, stdout=listing, timeout_s=None)
+            listing.seek(0)
+            yield from (line.decode(errors="replace") for line in listing if line.strip())
 
     def restore(
-        self, point: RestorePoint, target: Path, progress: ProgressSink | None = None, size: int = 0
+        self,
+        point: RestorePoint,
+        target: Path,
+        progress: ProgressSink | None = None,
+        size: int = 0,
+        paths: Sequence[str] = (),
     ) -> None:
         """Create `target`, with each saved directory in it. All belongs to the application's user.
 
         That user may own the parent. The result also has the files that were deleted shortly before
         the point, or created shortly after it. After a failure, the caller removes `target`.
-        `progress` gets the written share of `size` bytes.
+        `progress` gets the written share of `size` bytes. With `paths` from `covering_paths`, other
+        entries can be missing.
         """
         assert self.app is not None
         owner = pwd.getpwnam(self.app.user)
@@ -335,11 +333,11 @@ class AppRepository:
         with _private_directory(target) as own, ThreadPoolExecutor() as pool:
             if point.base is not None:
                 others = [*filter(None, (point.older, point.newer))]
-                differences = pool.map(partial(self._differences, point.base), others)
+                differences = pool.map(partial(self._differences, paths, point.base), others)
                 thread = threading.get_native_id()
                 meter = TaskMeter(progress, "bytes")
                 with meter.polling(lambda: (_written_by_child(thread), size)):
-                    self._add(point, point.base, own, [])
+                    self._add(point, point.base, own, [*map(_pattern, paths)])
                 for snapshot, patterns in zip(others, differences, strict=True):
                     if patterns:
                         self._add(point, snapshot, own, patterns)
@@ -370,20 +368,41 @@ class AppRepository:
         # that another snapshot has put there.
         fresh = target / ".hamgr-snapshot"
         fresh.mkdir()
-        options = [f"--include={each}" for each in patterns if len(patterns) <= _INCLUDES_MAX]
+        options = [f"--include={each}" for each in patterns]
         command = ("restore", "--no-lock", "--quiet", f"--target={fresh}", *options, snapshot.id)
         self.restic.run(*command, timeout_s=None)
+        hard_links.separate(self.restic, snapshot.id, fresh)
         _merge(fresh, target, is_better)
         shutil.rmtree(fresh)
 
-    def _differences(self, base: ResticSnapshot, other: ResticSnapshot) -> list[str]:
-        """Return a pattern for each file that `other` has added or changed."""
-        lines = self.restic.run("diff", "--no-lock", "--json", base.id, other.id, timeout_s=None)
-        changes = (decoded(line, _Change) for line in lines.split("\n") if line)
-        paths = (each.path for each in changes if each.modifier not in ("", "-"))
-        # Replace unusual characters with the wildcard "?": a name can contain other wildcards, and
-        # bytes that JSON cannot represent.
-        return [re.sub(r"(?a)[^\w/.-]", "?", path) for path in paths if not path.endswith("/")]
+    def _differences(
+        self, paths: Sequence[str], base: ResticSnapshot, other: ResticSnapshot
+    ) -> list[str]:
+        """Return patterns for the files that `other` has added or changed, or else for `paths`."""
+        if not paths:
+            lines = self._lines("diff", "--no-lock", "--json", base.id, other.id)
+            changes = (decoded(line, _Change) for line in lines)
+            changed = (each.path for each in changes if each.modifier not in ("", "-"))
+            paths = covering_paths(path[1:] for path in changed if not path.endswith("/"))
+        return [*map(_pattern, paths)]
+
+
+def covering_paths(paths: Iterable[str]) -> list[str]:
+    """Return relative paths as they are, or their directories if they are too many for restic."""
+    found = set[tuple[str, ...]]()
+    depth = None
+    for path in paths:
+        found.add(tuple(path.split("/")[:depth]))
+        while len(found) > _INCLUDES_MAX:
+            depth = max(map(len, found)) - 1
+            found = {each[:depth] for each in found}
+    return sorted("/".join(each) for each in found)
+
+
+def _pattern(path: str) -> str:
+    # Replace unusual characters with the wildcard "?": a name can contain other wildcards, and
+    # bytes that JSON cannot represent.
+    return "/" + re.sub(r"(?a)[^\w/.-]", "?", path)
 
 
 def _written_by_child(thread: int) -> int:

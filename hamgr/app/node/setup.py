@@ -255,8 +255,9 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
         # Remove the copies that a reboot has left behind. The command uses the name of the copy's
-        # unit, so systemd refuses it for a copy that still runs.
-        _attempt(*systemctl.in_unit(("rm", "-rf", str(copy)), f"--unit={copy.name}.service"))
+        # unit, so systemd refuses it for a copy that still runs. A restore locks its directory.
+        removal = ("flock", "--nonblock", "-E0", str(copy), "rm", "-rf", str(copy))
+        _attempt(*systemctl.in_unit(removal, f"--unit={copy.name}.service"))
     return reports
 
 

@@ -1,40 +1,57 @@
 """The files' part of a restore.
 
-Each task can be repeated after an interruption, and none uses the database. The functions raise
-HamgrError or OSError.
+While users are served, the restore point is written to a local disk and compared with this node's
+copy, and what differs is staged among the shared files. Behind the maintenance page, one scan of
+that copy finds what has changed since. The way back from an upgrade needs only that scan.
+
+Each task can be repeated after an interruption, also on another node, and none uses the database.
+The functions raise HamgrError or OSError.
 """
 
+import fcntl
+import math
 import os
 import pwd
+import secrets
 import shutil
-from contextlib import suppress
+import sqlite3
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from hamgr.app import tasks
+from hamgr.app.node import repository as stored
 from hamgr.app.node import shipped
 from hamgr.app.node.applied import RUN_DIR, await_mount
+from hamgr.app.node.file_changes import EntryChange, copy_entry, opened_below, remove_entry
+from hamgr.app.node.file_comparison import FileComparison
 from hamgr.app.node.mirror import as_user
 from hamgr.app.node.orders import TaskContext
-from hamgr.app.node.progress import ProgressSink, show
-from hamgr.app.node.repository import (
-    OPERATION_PREFIX,
-    RESTORE_PREFIX,
-    RETURNED,
-    AppRepository,
-    RestorePoint,
-)
+from hamgr.app.node.progress import ProgressSink, TaskMeter, show
+from hamgr.app.node.repository import RESTORE_PREFIX, AppRepository, RestorePoint, covering_paths
+from hamgr.app.node.restore_directory import PendingScan, PlanHeader, RestoreDirectory
 from hamgr.app.secrets import AppError
 from hamgr.client import agent, jobs
 from hamgr.client.agent import AgentError
-from hamgr.config.apps.application import FILES_JOB, Application
+from hamgr.config.apps.application import COPIES, FILES_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
-from hamgr.files import directory_of, sync_directory, sync_tree, write_file
+from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, OutdatedCopy, current_files
+from hamgr.files import make_directory, sync_tree
+from hamgr.options.permissions import unsafe_path
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
 
-_NOTE_CHARS_MAX = 300
+CATCH_UP_S = 60.0
+"""How long the local copy may take to become current, before the mount is read instead."""
+
+
+class FilesDoNotFit(AppError):
+    """A disk has no room for restored files. The present ones are unchanged."""
 
 
 def choose_point(
@@ -81,13 +98,7 @@ def restore_files(
 ) -> None:
     """Restore into a new directory, if that leaves the reserve free."""
     _, size = repository.size(point)
-    missing = size + copy_reserve(directory.parent) - shutil.disk_usage(directory.parent).free
-    if missing > 0:
-        raise AppError(
-            f"the files do not fit into {directory.parent}",
-            f"free {format_size(missing)}, for example by deleting the replaced data that `hamgr "
-            "doctor` lists",
-        )
+    _require_room(directory.parent, size)
     repository.restore(point, directory, progress, size)
     app = repository.app
     assert app is not None
@@ -97,130 +108,299 @@ def restore_files(
         shipped.fill(app, directory, name)
 
 
+def _require_room(directory: Path, size: int) -> None:
+    missing = size + copy_reserve(directory) - shutil.disk_usage(directory).free
+    if size and missing > 0:
+        raise FilesDoNotFit(
+            f"the files do not fit into {directory}",
+            f"free {format_size(missing)}, for example by deleting the replaced data that `hamgr "
+            "doctor` lists",
+        )
+
+
 class StagedFiles:
-    """The directory of one restore among the shared files.
+    """The files of one restore."""
 
-    It has the restored directories in `new`, and the replaced ones in `old`. The file `note` shows
-    that `new` was complete. The application can change all of it, so root acts as its user,
-    or follows none of its links.
-    """
-
-    def __init__(self, app: Application, label: str) -> None:
+    def __init__(
+        self,
+        config: Config,
+        app: Application,
+        files: tasks.FileSelection,
+        progress: ProgressSink | None = None,
+    ) -> None:
+        self._config = config
         self._app = app
+        self._files = files
+        self._progress = progress
         self._user = pwd.getpwnam(app.user)
-        self._root = Path(app.files)
-        self._directory = self._root / f"{RESTORE_PREFIX}{label}"
-        self._new = self._directory / "new"
-        self._old = self._directory / "old"
-        self._note = self._directory / "note"
+        path = Path(app.files, f"{RESTORE_PREFIX}{files.label}")
+        self._directory = RestoreDirectory(path, self._user)
 
-    def stage(self, config: Config, files: tasks.FileSelection, progress: ProgressSink) -> None:
-        """Restore the files beside the present ones, unless that has been done."""
-        app = self._app
-        if app.profile.directory and self._note.exists():
-            return
-        if not app.backup and app.profile.directory:
-            raise AppError("hamgr has no backups of the files", "add --database-only to keep them")
-        if not app.backup:
-            return
-        if app.profile.directory and self._is_unchanged(config, files.snapshot):
-            self.discard()
-            with as_user(self._user):
-                self._directory.mkdir(0o700, exist_ok=True)
-                # Stage an empty directory, with which `replace` keeps all present directories.
-                self._new.mkdir()
-                write_file(self._note, b"")
-            return
-        repository, point = choose_point(
-            config, app, files.target, accepts_version=files.accepts_version
+    def stage(self) -> None:
+        """Put what differs beside the present files, unless that has been done."""
+        if self._app.profile.directory:
+            self._plan(is_stopped=bool(self._files.snapshot))
+        elif self._app.backup:
+            self._choose_point()
+
+    def replace(self, operation_id: str) -> str:
+        """Change the files of the stopped application. Return what the operator must know."""
+        if not self._app.profile.directory:
+            self.stage()
+            return ""
+        self._plan(is_stopped=True)
+        self._directory.apply(operation_id, self._progress)
+        shutil.rmtree(_lists_directory(self._app), ignore_errors=True)
+        header = self._directory.header() or PlanHeader()
+        notes = (header.caveat, f"the replaced files are in {self._directory.old}")
+        return "; ".join(filter(None, notes))
+
+    def put_back(self) -> None:
+        """Undo all or a part of `replace`."""
+        self._directory.undo(self._progress)
+
+    @cached_property
+    def _repository(self) -> AppRepository:
+        return AppRepository.open(self._config, self._app)
+
+    def _choose_point(self) -> RestorePoint:
+        files = self._files
+        for snapshot in self._repository.snapshots if files.snapshot else ():
+            if snapshot.id.startswith(files.snapshot):
+                return RestorePoint(snapshot.began, snapshot)
+        _, point = choose_point(
+            self._config, self._app, files.target, accepts_version=files.accepts_version
         )
         if files.needs_later_backup and not point.is_enclosed:
             raise AppError(
                 "an unfinished command may have replaced only a part of the data",
                 f"repeat that, or give a time before {format_time(int(point.saved_at))}",
             )
-        if not app.profile.directory:
+        return point
+
+    def _plan(self, *, is_stopped: bool) -> None:
+        if not self._app.backup:
+            raise AppError("hamgr has no backups of the files", "add --database-only to keep them")
+        if self._directory.has_begun():
             return
-        self.discard()
-        with as_user(self._user):
-            self._directory.mkdir(0o700, exist_ok=True)
-        show("restoring the files")
-        restore_files(repository, point, self._new, progress)
-        with as_user(self._user):
-            # Replace the directories without backups, such as the sessions, with empty ones: an old
-            # session could identify a different user in the restored database.
-            for name in app.profile.directory:
-                (self._new / name).mkdir(exist_ok=True)
-            sync_tree(self._new)
-            write_file(self._note, caveat(point).encode())
+        try:
+            self._continue_plan(is_stopped=is_stopped)
+        except OutdatedCopy:
+            self._continue_plan(is_stopped=is_stopped)
 
-    def _is_unchanged(self, config: Config, snapshot: str) -> bool:
-        """Return whether the present files equal a snapshot, so that they can be kept.
-
-        Writing all files again can take hours, and would end the users' sessions.
-        """
-        if snapshot:
-            with suppress(OSError):
-                return AppRepository.open(config, self._app).is_unchanged(snapshot, self._root)
-        return False
-
-    def replace(self, operation_id: str) -> str:
-        """Put the staged directories into place. Return what the operator must know."""
-        if not self._app.profile.directory:
-            return ""
-        with as_user(self._user):
-            (self._directory / f"{OPERATION_PREFIX}{operation_id}").touch()
-            self._old.mkdir(exist_ok=True)
-            for name in self._app.profile.directory:
-                new = self._new / name
-                present = self._root / name
-                old = self._old / name
-                if os.path.lexists(new):
-                    if not os.path.lexists(old):
-                        # `put_back` recognizes a replaced directory by its entry in `old`, so a
-                        # missing directory needs one too.
-                        with suppress(FileExistsError):
-                            present.mkdir()
-                        present.rename(old)
-                    new.rename(present)
-            for directory in (self._old, self._new, self._root):
-                sync_directory(directory)
-            # The application can have changed the note, which goes into this node's status.
-            with self._note.open(errors="replace") as file:
-                note = " ".join(file.read(_NOTE_CHARS_MAX).split())
-            notes = (note, f"the replaced files are in {self._old}")
-        return "; ".join(filter(None, notes))
-
-    def put_back(self) -> None:
-        """Undo all or a part of `replace`. The restored directories are then staged again."""
-        with as_user(self._user):
-            if not self._old.exists():
+    def _continue_plan(self, *, is_stopped: bool) -> None:
+        header = self._directory.header()
+        if header and not self._directory.is_prepared():
+            header = None
+        if header and not header.pending:
+            return
+        source = current_files(self._app.files, CATCH_UP_S)
+        if header and header.pending and self._can_scan(header.pending, source):
+            if is_stopped:
+                self._complete_plan(header.caveat, header.pending, source)
+            return
+        point = self._choose_point()
+        discard(self._app)
+        # Without a local copy, users would wait for a scan through the network. They do not wait
+        # while whole directories are staged, except on the way back from an upgrade.
+        if source.is_local or source.obstacle or self._files.snapshot:
+            try:
+                self._plan_differences(point, source, is_stopped=is_stopped)
                 return
-            self._new.mkdir(exist_ok=True)
-            for name in self._app.profile.directory:
-                new = self._new / name
-                present = self._root / name
-                old = self._old / name
-                if os.path.lexists(old):
-                    if os.path.lexists(present) and not os.path.lexists(new):
-                        present.rename(new)
-                    old.rename(present)
-            for directory in (self._old, self._new, self._root):
-                sync_directory(directory)
-            # The backup job takes `old` for a finished restore, which excuses a loss of files.
-            self._old.rename(self._directory / RETURNED)
-            sync_directory(self._directory)
+            except FilesDoNotFit as error:
+                discard(self._app)
+                show(f"restoring all files, which is slow, because {error.cause}")
+        else:
+            show("restoring the files")
+        self._plan_whole(point)
 
-    def discard(self) -> None:
-        """Remove what any restore has staged, and keep what it has replaced."""
-        for directory in self._root.glob(f"{RESTORE_PREFIX}*"):
+    def _can_scan(self, pending: PendingScan, source: CurrentFiles) -> bool:
+        lists = _lists_directory(self._app) / pending.lists
+        return pending.copy_id == source.copy_id and lists.exists()
+
+    def _plan_whole(self, point: RestorePoint) -> None:
+        """Stage each directory straight from the repository."""
+        names = self._app.profile.directory
+        changes = [EntryChange(os.fsencode(name), is_staged=True) for name in names]
+        self._directory.prepare(changes)
+        restore_files(self._repository, point, self._directory.new, self._progress)
+        with as_user(self._user):
+            for name in names:
+                (self._directory.new / name).mkdir(exist_ok=True)
+            sync_tree(self._directory.new)
+        self._directory.write_plan(PlanHeader(caveat(point)), changes)
+
+    def _plan_differences(
+        self, point: RestorePoint, source: CurrentFiles, *, is_stopped: bool
+    ) -> None:
+        snapshot = self._files.snapshot
+        pending = PendingScan(
+            lists=secrets.token_hex(8),
+            copy_id=source.copy_id,
+            snapshots=(point.base, point.older, point.newer),
+        )
+        with self._comparison(pending, source) as comparison:
+            if snapshot and point.base and point == RestorePoint(point.base.began, point.base):
+                comparison.load(self._repository.entries(point.base.id))
+                if point.base.value("source") != source.copy_id:
+                    comparison.foreign_since = point.base.began
+                self._stage_changed(comparison, point)
+            else:
+                for name in comparison.directories:
+                    comparison.doubt(name)
+                self._stage_doubtful(comparison, point, [], *self._repository.size(point))
+            # An upgrade that has changed no file need not end the users' sessions.
+            if not snapshot or any(comparison.changes()):
+                self._stage_unsaved(comparison)
+            self._directory.prepare(comparison.changes())
+            # While users are served, the copy may fall behind: the scan finds what it gets later.
+            if is_stopped:
+                source.verify()
+            whole = {EntryChange(name, is_staged=True) for name in comparison.directories}
+            whole.difference_update(comparison.changes())
+            needs_scan = bool(whole) and not is_stopped
+            comparison.lists.commit()
+            header = PlanHeader(caveat(point), pending if needs_scan else None)
+            self._directory.write_plan(header, comparison.changes())
+
+    def _complete_plan(self, note: str, pending: PendingScan, source: CurrentFiles) -> None:
+        target = self._files.target
+        point = RestorePoint(math.inf if target is None else target, *pending.snapshots)
+        self._directory.withdraw_plan()
+        with self._comparison(pending, source) as comparison:
+            self._stage_changed(comparison, point)
+            self._directory.prepare(comparison.changes(only_new=True))
+            source.verify()
+            self._directory.write_plan(PlanHeader(note), comparison.changes())
+
+    def _stage_changed(self, comparison: FileComparison, point: RestorePoint) -> None:
+        show("searching for changed files")
+        comparison.scan()
+        if paths := covering_paths(map(os.fsdecode, comparison.doubtful())):
+            size = sum(comparison.known_bytes(os.fsencode(path)) for path in paths)
+            self._stage_doubtful(comparison, point, paths, 0, size)
+
+    def _stage_doubtful(
+        self,
+        comparison: FileComparison,
+        point: RestorePoint,
+        paths: list[str],
+        entries: int,
+        size: int,
+    ) -> None:
+        """Restore `paths`, or else everything, to the local disk, and stage what differs."""
+        with _scratch(self._app, size) as scratch:
+            show("restoring the files")
+            restored = scratch / "files"
+            self._repository.restore(point, restored, self._progress, size, paths)
+            show("comparing the files")
+            with self._counting(entries) as advance:
+                comparison.compare(restored, advance)
+            self._stage_entries(comparison, restored)
+
+    def _stage_entries(self, comparison: FileComparison, restored: Path) -> None:
+        def sources() -> Iterator[tuple[Path, str]]:
+            for change in comparison.changes(only_new=True):
+                if isinstance(change, EntryChange) and change.is_staged:
+                    yield restored / os.fsdecode(change.path), change.staged_name
+
+        entries = 0
+        size = 0
+        for source, _ in sources():
+            for each in _sizes(source):
+                entries += 1
+                size += each
+        _require_room(Path(self._app.files), size)
+        show("writing the files that differ")
+        with self._directory.opened(b"new") as new, self._counting(entries) as advance:
+            for source, name in sources():
+                remove_entry(new, name)
+                copy_entry(source, new, name, self._user, advance)
+            os.fsync(new)
+
+    def _stage_unsaved(self, comparison: FileComparison) -> None:
+        """Replace the directories without backups, such as the sessions, with empty ones.
+
+        An old session could identify a different user in the restored database.
+        """
+        for name in self._app.profile.directory.keys() - self._app.saved_directories:
+            shipped.fill(self._app, self._directory.new, name)
             with as_user(self._user):
-                (directory / "note").unlink(missing_ok=True)
-            # Remove `new` as root, who owns it until it is complete.
-            with directory_of(directory / "new") as parent:
-                shutil.rmtree("new", ignore_errors=True, dir_fd=parent)
-            with as_user(self._user), suppress(OSError):
-                directory.rmdir()
+                (self._directory.new / name).mkdir(exist_ok=True)
+            comparison.add(EntryChange(os.fsencode(name), is_staged=True))
+
+    @contextmanager
+    def _comparison(self, pending: PendingScan, source: CurrentFiles) -> Iterator[FileComparison]:
+        file = _lists_directory(self._app) / pending.lists
+        make_directory(file.parent)
+        try:
+            with (
+                self._directory.opened(b"new", creates=True),
+                closing(sqlite3.connect(file)) as lists,
+            ):
+                yield FileComparison(
+                    lists=lists,
+                    present=source.directory,
+                    is_local=source.is_local,
+                    directories=[*map(os.fsencode, self._app.saved_directories)],
+                    ignored={*map(os.fsencode, self._app.shared_caches)},
+                    owner=self._user.pw_uid,
+                )
+        except sqlite3.Error as error:
+            raise AppError(f"cannot use {file}: {error}", "check that disk's free space") from None
+
+    @contextmanager
+    def _counting(self, total: int) -> Iterator[Callable[[], None]]:
+        meter = TaskMeter(self._progress, "files")
+        done = count(1)
+        yield lambda: meter.update(next(done), total)
+        meter.finish()
+
+
+def _sizes(path: Path) -> Iterator[int]:
+    """Yield the bytes of an entry, and of each one below it."""
+    status = path.lstat()
+    yield status.st_size
+    if stat.S_ISDIR(status.st_mode):
+        with os.scandir(path) as entries:
+            for entry in entries:
+                yield from _sizes(Path(entry))
+
+
+def _lists_directory(app: Application) -> Path:
+    return stored.CACHE / app.name / "comparison"
+
+
+def _scratch_directory(app: Application) -> Path:
+    parent = app.backup and app.backup.drill_directory
+    return Path(parent or COPIES, app.copy_unit("restore").removesuffix(".service"))
+
+
+@contextmanager
+def _scratch(app: Application, size: int) -> Iterator[Path]:
+    """Yield an empty local directory with room for `size` bytes, which only root can reach."""
+    path = _scratch_directory(app)
+    make_directory(path.parent, 0o711)
+    if problem := unsafe_path(str(path.parent)):
+        raise AppError(f"another user controls {path.parent}: {problem.cause}", problem.remedy)
+    shutil.rmtree(path, ignore_errors=True)
+    _require_room(path.parent, size)
+    path.mkdir(0o700)
+    with opened_below(path) as descriptor:
+        # The node's setup takes a directory without a lock for the remainder of a power cut.
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        try:
+            yield path
+        finally:
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def discard(app: Application) -> None:
+    """Remove what any restore has staged, and keep what it has replaced."""
+    for path in Path(app.files).glob(f"{RESTORE_PREFIX}*"):
+        RestoreDirectory(path, pwd.getpwnam(app.user)).discard()
+    for path in (_lists_directory(app), _scratch_directory(app)):
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> str | None:
@@ -233,13 +413,12 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> str | None:
     await_mount(app)
     match request:
         case tasks.StageFiles(files=files):
-            StagedFiles(app, files.label).stage(context.config, files, context.progress)
+            StagedFiles(context.config, app, files, context.progress).stage()
         case tasks.ReplaceFiles(files=files):
-            staged = StagedFiles(app, files.label)
-            staged.stage(context.config, files, context.progress)
+            staged = StagedFiles(context.config, app, files, context.progress)
             return staged.replace(context.operation_id)
         case tasks.ReturnFiles(files=files):
-            StagedFiles(app, files.label).put_back()
+            StagedFiles(context.config, app, files, context.progress).put_back()
         case tasks.DiscardStagedFiles():
-            StagedFiles(app, label="").discard()
+            discard(app)
     return None

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, redirect_stdout
+from contextlib import contextmanager, redirect_stdout
 from io import StringIO
 from pathlib import Path
 from unittest.mock import Mock
@@ -16,7 +16,8 @@ from msgspec import structs
 from hamgr.adapters.restic import Restic
 from hamgr.app.node import backup, progress, repository
 from hamgr.app.node.backup import CREATE
-from hamgr.app.node.staged_files import StagedFiles
+from hamgr.app.node.file_changes import EntryChange
+from hamgr.app.node.restore_directory import PlanHeader, RestoreDirectory
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import ALLOW_EMPTY
 from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_UNTIL
@@ -210,19 +211,6 @@ def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) 
     assert sorted(own.storage.rglob("*")) == before
 
 
-def test_each_change_since_a_snapshot_is_noticed(own: SavedApplication) -> None:
-    fill = "mkdir d; echo one >d/a; touch empty; ln -s d link"
-    subprocess.run(["sh", "-ec", fill], cwd=own.uploads, check=True)
-    own.back_up(CREATE)
-    snapshot = own.job().save_directories()
-    source, changes = own.repository(), ("echo two >d/a", "rm d/a", "touch b", "chmod 600 d/a")
-    for number, change in enumerate(("true", *changes, "ln -sfn b link")):
-        (files := own.mount / str(number)).mkdir()
-        script = f"cp -a {own.uploads} .; cd uploads; {change}"
-        subprocess.run(["sh", "-ec", script], cwd=files, check=True)
-        assert source.is_unchanged(snapshot, files) == (change == "true"), change
-
-
 @contextmanager
 def clock_ahead(days: int) -> Iterator[None]:
     """libfaketime has no effect on a Go program, so restic is told the time."""
@@ -343,13 +331,15 @@ def test_returned_restore_is_in_no_backup_and_excuses_no_loss(
     before = own.repository().snapshots
     staged = own.mount / f"{repository.RESTORE_PREFIX}1"
     (staged / "new/uploads/restored").mkdir(parents=True)
-    (staged / "note").touch()
-    monkeypatch.setattr("hamgr.app.node.staged_files.as_user", nullcontext)
+    directory = RestoreDirectory(staged, USER)
+    changes = [EntryChange(b"uploads", is_staged=True)]
+    directory.prepare(changes)
+    directory.write_plan(PlanHeader(), changes)
     monkeypatch.setattr(backup, "running_operation", lambda _: Mock(id="7"))
-    StagedFiles(own.app, "1").replace("7")
+    directory.apply("7")
     own.back_up()
     assert own.repository().snapshots == before
-    StagedFiles(own.app, "1").put_back()
+    directory.undo()
     shutil.rmtree(staged / "new")
     shutil.rmtree(own.uploads)
     own.uploads.mkdir()
@@ -364,8 +354,8 @@ def test_backup_and_restore_work_while_they_are_measured(
     own.back_up(CREATE)
     write(own, file="text")
     seen = list[StepProgress | None]()
-    snapshot = backup.AppBackupRun(own.app, own.secrets, seen.append).save_directories()
+    backup.AppBackupRun(own.app, own.secrets, seen.append).save_directories()
     source = own.repository()
     source.restore(source.point(None), own.mount / "copy", seen.append, 4)
-    assert source.is_unchanged(snapshot, own.mount / "copy")
+    assert contents(own.mount / "copy/uploads") == {"file": "text"}
     assert any(seen) and seen[-1] is None

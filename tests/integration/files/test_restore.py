@@ -1,0 +1,141 @@
+"""A restore writes only what differs, with the real GlusterFS and restic."""
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+from hamgr.app.node import file_comparison, repository, staged_files
+from hamgr.app.node.backup import CREATE
+from hamgr.app.node.repository import AppRepository
+from hamgr.app.node.staged_files import FilesDoNotFit, StagedFiles
+from hamgr.app.tasks import FileSelection
+from tests.integration.files.joined import as_joined
+from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
+from tests.support.file_backups import USER, SavedApplication
+from tests.support.file_trees import DAMAGE, FILL, LATE, change, state
+
+pytestmark = pytest.mark.timeout(600)
+
+
+class RestoredVolume:
+    def __init__(self, nodes: list[LoopbackNode], storage: Path) -> None:
+        self.nodes = nodes
+        self.saved = SavedApplication(Path(PATH), storage)
+        self.uploads = nodes[0].mount / "uploads"
+        self.brick = nodes[0].brick
+        self.target: float | None = None
+        self.snapshot = ""
+        change(nodes[0].mount, "mkdir uploads sessions; touch sessions/one")
+        change(self.uploads, f"{FILL} chown -hR {USER.pw_name}: ..")
+        with self.on(0):
+            self.saved.back_up(CREATE)
+        self.wanted = state(self.brick / "uploads")
+        self.inodes = self.unchanged_inodes()
+
+    @contextmanager
+    def on(self, index: int) -> Iterator[StagedFiles]:
+        node = self.nodes[index]
+        files = FileSelection(
+            label="1", target=self.target, accepts_version=True, snapshot=self.snapshot
+        )
+        with (
+            as_joined(node),
+            patch.object(repository, "CACHE", node.home / "cache"),
+            patch.object(staged_files, "COPIES", node.home / "copies"),
+            patch.object(AppRepository, "open", lambda *_: self.saved.repository()),
+        ):
+            yield StagedFiles(Mock(), self.saved.app, files)
+        assert not any(node.home.glob("copies/*"))
+
+    def unchanged_inodes(self) -> list[int]:
+        return [path.stat().st_ino for path in sorted(self.brick.glob("uploads/**/same"))]
+
+    def assert_restored(self) -> None:
+        for node in self.nodes[:3]:
+            assert state(node.brick / "uploads") == self.wanted
+            assert not os.listdir(node.brick / "sessions")
+        assert (self.brick / ".hamgr-restore-1/old/uploads/damaged").read_text() == "DAMAGED\n"
+
+
+@pytest.fixture
+def volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestoredVolume]:
+    # Without these margins, the test's new files are treated like the old ones of a real site.
+    monkeypatch.setattr(file_comparison, "RECENT_S", 0)
+    monkeypatch.setattr(file_comparison, "CLOCK_ERROR_S", 0)
+    with running_volume(count=4) as nodes:
+        yield RestoredVolume(nodes, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "replacing",
+    [pytest.param(0, marks=pytest.mark.affected), pytest.param(1, marks=pytest.mark.nightly)],
+)
+def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing: int) -> None:
+    change(volume.uploads, DAMAGE)
+    with volume.on(0) as files:
+        files.stage()
+    change(volume.uploads, LATE)
+    before = state(volume.brick / "uploads")
+    for index in (replacing, 2):
+        with volume.on(index) as files:
+            files.replace("7")
+        volume.assert_restored()
+    assert volume.unchanged_inodes() == volume.inodes
+    for index in (3, 0):
+        with volume.on(index) as files:
+            files.put_back()
+        assert state(volume.brick / "uploads") == before
+    assert os.listdir(volume.brick / "sessions") == ["one"]
+
+
+@pytest.mark.nightly
+def test_late_change_returns_to_a_time_between_two_backups(volume: RestoredVolume) -> None:
+    change(volume.uploads, "echo newer >later")
+    volume.wanted = state(volume.brick / "uploads")
+    volume.target = time.time()
+    time.sleep(1)  # A snapshot's time is compared in whole seconds.
+    with volume.on(0) as files:
+        volume.saved.back_up()
+        change(volume.uploads, DAMAGE)
+        files.stage()
+        change(volume.uploads, LATE)
+        files.replace("7")
+    volume.assert_restored()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("index", [0, 1, 3])
+def test_way_back_from_an_upgrade_reads_no_unchanged_file(
+    volume: RestoredVolume, index: int
+) -> None:
+    with volume.on(0):
+        volume.snapshot = volume.saved.job().save_directories()
+    change(volume.uploads, DAMAGE + LATE)
+    spy = patch.object(AppRepository, "restore", autospec=True, side_effect=AppRepository.restore)
+    with volume.on(index) as files, spy as restore:
+        files.stage()
+        files.replace("7")
+    volume.assert_restored()
+    assert volume.unchanged_inodes() == volume.inodes
+    [call] = restore.call_args_list
+    assert {"uploads", "uploads/same", "uploads/later"} & {*call.args[-1]} == {"uploads/later"}
+
+
+@pytest.mark.nightly
+def test_full_disk_changes_nothing_and_node_without_a_copy_restores(volume: RestoredVolume) -> None:
+    change(volume.uploads, DAMAGE)
+    before = state(volume.brick / "uploads")
+    no_room = patch.object(staged_files, "copy_reserve", return_value=1 << 60)
+    with volume.on(0) as files, no_room, pytest.raises(FilesDoNotFit):
+        files.replace("7")
+    assert state(volume.brick / "uploads") == before
+    with volume.on(3) as files:
+        files.stage()
+    with volume.on(1) as files:
+        files.replace("7")
+    volume.assert_restored()
