@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.integration.app.backups import moment, restore_command
 from tests.integration.app.harness import App
 from tests.integration.files import adopted
 from tests.integration.install.nodes import Node, wait_for
@@ -66,3 +67,24 @@ def test_adoption_and_empty_disk_fill_the_copies_in_bulk(app: App) -> None:
     app.cluster.wait_healthy()
     assert is_written_in_bulk(node)
     test_each_copy_has_the_adopted_files(app)
+
+
+def test_restore_writes_only_the_files_that_differ(app: App) -> None:
+    nodes = app.cluster.site.nodes
+    damaged, deleted, intact, *_ = adopted.OLD_FILES
+    inode = nodes[0].file(f"{adopted.BRICK_UPLOADS}/{intact}").stat().st_ino
+    nodes[0].run("hamgr job run crm-backup/files", 600)
+    at = moment()
+    nodes[0].run("hamgr job run crm-backup/files", 600)
+    nodes[0].run(f"""cd {adopted.UPLOADS}; rm {deleted}; touch -r {damaged} added
+        printf damage | dd of={damaged} conv=notrunc; touch -r added {damaged}""")
+    print(nodes[0].run(restore_command(at), 900))  # noqa: T201
+    assert nodes[0].file(f"{adopted.BRICK_UPLOADS}/{intact}").stat().st_ino == inode
+    for node in nodes:
+        uploads = node.file(adopted.BRICK_UPLOADS)
+        for name in (damaged, deleted):
+            assert (uploads / name).read_bytes() == adopted.OLD_FILES[name]
+        assert not (uploads / "added").exists()
+        kept = max(node.file(adopted.BRICK).glob(".hamgr-restore-*/old/uploads"))
+        assert (kept / damaged).read_bytes().startswith(b"damage") and (kept / "added").exists()
+    app.log_in().upload(b"after the restore")
