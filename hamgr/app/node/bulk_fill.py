@@ -19,7 +19,9 @@ def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSi
     The result is durable, and belongs to the application's user. Returns False if the caller has to
     copy through the mount: for a small tree, on another file system, or after a failure.
     """
-    count = sum(1 for _ in scan(source)) if app.has_replicated_files else 0
+    if not (app.has_replicated_files and stat.S_ISDIR(source.lstat().st_mode)):
+        return False
+    count = sum(1 for _ in scan(source))
     if count < bulk.FILES_MIN:
         return False
     owner = pwd.getpwnam(app.user)

@@ -91,7 +91,7 @@ class ManifestEntry(NamedTuple):
             yield reader
 
 
-class Manifest:
+class MirrorManifest:
     """The originals and the copies, in a nameless file in /var/tmp. Methods raise sqlite3.Error."""
 
     def __init__(self) -> None:

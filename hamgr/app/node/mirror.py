@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamgr.app.node.bulk_fill import brick_entry, entry_items, fill_directory
-from hamgr.app.node.manifest import Manifest, ManifestEntry
+from hamgr.app.node.manifest import ManifestEntry, MirrorManifest
 from hamgr.app.node.manifest import scan as scan
 from hamgr.app.node.progress import ProgressSink, TaskMeter
 from hamgr.app.secrets import AppError
@@ -56,7 +56,7 @@ class Mirror:
         self._owner = owner
         self._is_replicated = is_replicated
         self._excluded = excluded
-        self._manifest = Manifest()
+        self._manifest = MirrorManifest()
         self._is_target_known = False
         self._began_ns = 0
 

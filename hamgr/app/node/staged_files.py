@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from hamgr.app import tasks
+from hamgr.app.node import bulk_fill, shipped
 from hamgr.app.node import repository as stored
-from hamgr.app.node import shipped
 from hamgr.app.node.applied import RUN_DIR, await_mount
 from hamgr.app.node.file_changes import EntryChange, copy_entry, opened_below, remove_entry
 from hamgr.app.node.file_comparison import FileComparison
@@ -315,7 +315,9 @@ class StagedFiles:
         with self._directory.opened(b"new") as new, self._counting(entries) as advance:
             for source, name in sources():
                 remove_entry(new, name)
-                copy_entry(source, new, name, self._user, advance)
+                target = self._directory.new / name
+                if not bulk_fill.copy_tree(self._app, source, target, self._progress):
+                    copy_entry(source, new, name, self._user, advance)
             os.fsync(new)
 
     def _stage_unsaved(self, comparison: FileComparison) -> None:

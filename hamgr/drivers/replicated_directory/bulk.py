@@ -39,9 +39,12 @@ from hamgr.drivers.replicated_directory.transfer import (
 )
 from hamgr.drivers.replicated_directory.volume import COPIES, FILL, INCOMING, SEED, Volume
 from hamgr.files import directory_of
+from hamgr.waiting import wait_while
 
 FILES_MIN = 500
 """Fewer files pass through the mount in the few seconds that the hosts need to begin a transfer."""
+_CONNECT_S = 20.0
+"""In a new volume, the third brick can start several seconds after the mount."""
 _PLACED = "placed"
 """The directory in a fill's transfer that gets the tree."""
 
@@ -52,6 +55,8 @@ def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
     `items` has one entry of depth 0, with the name of `target`. That may be an empty directory.
     Any node can call this, but only one at a time.
     """
+    if wait_while(lambda: _lacks_copy(mount), _CONNECT_S):
+        raise ConnectionError("a copy of the files is offline")
     with new_transfer(mount / FILL, TransferOrder()) as transfer:
         placed = transfer.directory / _PLACED
         placed.mkdir()
@@ -60,6 +65,11 @@ def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
         transfer.await_phase(TransferPhase.DONE, COPIES)
         with directory_of(target) as parent:
             os.rename(placed / target.name, target.name, dst_dir_fd=parent)
+
+
+def _lacks_copy(mount: Path) -> bool:
+    clients = (mount / ".meta/graphs/active").glob(f"{volumes.client_name('')}*")
+    return any("connected = 0" in (each / "private").read_text().splitlines() for each in clients)
 
 
 def stage_seed(volume: Volume, directory: Path, report: Callable[[int], None]) -> StagedTree:

@@ -4,14 +4,10 @@ import os
 import pwd
 import shutil
 import stat
-import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from msgspec import json
 
 from hamgr.app.node import mirror
 from hamgr.app.node.manifest import scan
@@ -20,26 +16,10 @@ from hamgr.drivers.replicated_directory import brick_format, bulk, marking, tran
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles
 from hamgr.drivers.replicated_directory.volume import FILL, INCOMING, SEED
 from tests.integration.files.loopback import USER, LoopbackNode, running_volume, shell
+from tests.integration.files.transfers import RECEIVE_SEED, SERVE, running
 from tests.integration.install.nodes import wait_for
 
 pytestmark = [pytest.mark.affected, pytest.mark.timeout(600)]
-
-PRELUDE = """
-import sys
-from msgspec import json
-from hamgr.drivers.replicated_directory import bulk, seeding, worker
-from hamgr.waiting import wait_until
-volume = json.decode(sys.argv[1], type=bulk.Volume)
-"""
-SERVE = """
-wait_until(lambda: worker._transfers(volume.directory), 120)
-wait_until(lambda: any(
-    "trusted.hamgr.order" in bulk.os.listxattr(each)
-    for each in volume.directory.glob("brick/.hamgr-*")
-), 120)
-bulk.serve(volume)
-"""
-RECEIVE_SEED = "seeding.prepare(volume); seeding.seed(volume)"
 
 
 @pytest.fixture
@@ -48,25 +28,6 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[LoopbackNode]]:
     monkeypatch.setattr(transfer, "_SEGMENT_BYTES", 10_000)
     with running_volume() as started:
         yield started
-
-
-@contextmanager
-def running(script: str, *nodes: LoopbackNode, waits: bool = True) -> Iterator[None]:
-    """Run on each node what its agent would start in a unit, and wait for that at the end."""
-    children = []
-    try:
-        for node in nodes:
-            with node.entered() as volume:
-                program = (sys.executable, "-c", PRELUDE + script, json.encode(volume).decode())
-                unit = ("unshare", "--mount-proc", "--pid", "--kill-child")
-                children.append(subprocess.Popen((*unit, *program)))
-        yield
-        for child in children if waits else ():
-            child.wait(120)
-    finally:
-        for child in children:
-            child.kill()
-            child.wait()
 
 
 def create_tree(top: Path) -> Path:
@@ -137,6 +98,9 @@ def test_adopted_files_reach_all_copies_without_passing_the_mount(nodes, tmp_pat
     (old / "a/one").write_text("changed")
     shutil.rmtree(old / "b")
     second.update(is_final=True)
+    monkeypatch.setattr(bulk, "_CONNECT_S", 0)
+    with pytest.raises(ConnectionError):
+        bulk.fill(n1.mount, [], n1.mount / "other")
     for top in (old, n1.mount / "data"):
         (top / "c").rename(top / "d/moved")
     heal(nodes)

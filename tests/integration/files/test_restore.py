@@ -14,8 +14,10 @@ from hamgr.app.node.backup import CREATE
 from hamgr.app.node.repository import AppRepository
 from hamgr.app.node.staged_files import FilesDoNotFit, StagedFiles
 from hamgr.app.tasks import FileSelection
+from hamgr.drivers.replicated_directory import bulk
 from tests.integration.files.joined import as_joined
 from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
+from tests.integration.files.transfers import SERVE, running
 from tests.support.file_backups import USER, SavedApplication
 from tests.support.file_trees import DAMAGE, FILL, LATE, change, state
 
@@ -139,3 +141,17 @@ def test_full_disk_changes_nothing_and_node_without_a_copy_restores(volume: Rest
     with volume.on(1) as files:
         files.replace("7")
     volume.assert_restored()
+
+
+@pytest.mark.affected
+def test_lost_site_gets_its_files_in_bulk(
+    volume: RestoredVolume, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(volume.saved.app), "has_replicated_files", True)
+    monkeypatch.setattr(bulk, "FILES_MIN", 1)
+    monkeypatch.delattr(staged_files, "copy_entry")
+    change(volume.nodes[0].mount, "rm -r uploads")
+    with running(SERVE, *volume.nodes[:3]), volume.on(0) as files:
+        files.replace("7")
+    for top in (*(node.brick for node in volume.nodes[:3]), volume.nodes[3].mount):
+        assert state(top / "uploads") == volume.wanted
