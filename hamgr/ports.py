@@ -351,6 +351,10 @@ class ServiceDetails(Struct, frozen=True, kw_only=True):
     """Like `problem`, but the role endpoints still offer the service to clients."""
     archive_error: str = ""
     """Why a database's log is not archived."""
+    disk_shortage: Finding | None = None
+    """The disk of a copy of the files is nearly full. It counts even for a stopped service."""
+    unverified_files: Finding | None = None
+    """The copies of the files differ, or are no longer compared. It counts likewise."""
     has_old_settings: bool = False
     """The server's unit was started with other `UnitDriver.start_settings`. hamgr sets this."""
     observed: ObservedState = ObservedState.UNKNOWN

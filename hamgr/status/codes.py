@@ -67,6 +67,8 @@ class ProblemCode(StrEnum):
     STATE_DISK_FAILED = auto()
     JOURNAL_STALLED = auto()
     FILE_SYSTEM_FULL = auto()
+    DISK_NEARLY_FULL = auto()
+    FILES_UNVERIFIED = auto()
     WEB_UNAVAILABLE = auto()
     ALERTS_FAILING = auto()
     CONFIG_MISMATCH = auto()
@@ -257,6 +259,17 @@ DESCRIPTIONS = {
         "journald has read a message on each node within 10 seconds.",
         "check the disk of /var/log on that node, and run "
         "`systemctl kill --signal=KILL systemd-journald`, which restarts it",
+    ),
+    ProblemCode.DISK_NEARLY_FULL: Description(
+        "Each disk with a copy of a replicated directory has a fifth of its space and inodes free.",
+        "enlarge that disk or delete files, but never inside a copy; `df -h` and `df -i` show what "
+        "is used",
+        Trait.UNRELATED_TO_FAILOVER,
+    ),
+    ProblemCode.FILES_UNVERIFIED: Description(
+        "The copies of a replicated directory are compared regularly, and no difference remains.",
+        "read `journalctl -u 'hamgr-files-check-*'` on that node",
+        Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.FILE_SYSTEM_FULL: Description(
         "Each node has free space in /run, /tmp and /var/log.",

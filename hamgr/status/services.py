@@ -162,6 +162,12 @@ def _is_in_role(group: GroupSpec, view: GroupView, service: ServiceView) -> bool
 def _driver_problems(
     subject: str, name: str, service: ServiceView, details: ServiceDetails
 ) -> Iterator[Problem]:
+    for code, finding in (
+        (ProblemCode.DISK_NEARLY_FULL, details.disk_shortage),
+        (ProblemCode.FILES_UNVERIFIED, details.unverified_files),
+    ):
+        if finding:
+            yield degraded(code, subject, f"{name}: {finding.cause}", finding.remedy)
     if service.state == InstanceState.STOPPED:
         return
     restarts = sum(at > service.cleared_at for at in details.crash_times)

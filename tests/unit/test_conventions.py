@@ -21,6 +21,7 @@ RULES = frozenset(range(1, 37))
 
 STARTED_BY_NAME = frozenset(
     {
+        "hamgr.drivers.replicated_directory.check",
         "hamgr.__main__",
         "hamgr.deadman",
         "hamgr.admin.provision.initial_members",

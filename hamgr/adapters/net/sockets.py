@@ -38,6 +38,8 @@ _OP_JUMP = 1
 """INET_DIAG_BC_JMP."""
 _OP_SOURCE = 7
 """INET_DIAG_BC_S_COND."""
+_OP_DESTINATION = 8
+"""INET_DIAG_BC_D_COND."""
 _FIND = struct.Struct("=4x48xII")
 """The layout of struct inet_diag_req."""
 _DESTROY = struct.Struct("=BBBxI")
@@ -47,6 +49,8 @@ _FAMILY_AT = 16
 """The position of the address family in a reply."""
 _ID = slice(20, 68)
 """The position of struct inet_diag_sockid in a reply."""
+_PORTS = struct.Struct("!HH")
+"""The local and the remote port, with which struct inet_diag_sockid begins."""
 _SOURCE = slice(4, 20)
 """The position of the local address in struct inet_diag_sockid."""
 _INTERFACE = slice(36, 40)
@@ -87,6 +91,18 @@ class SocketDestroyer:
         socket_id = struct.pack("!HH16s16s4x8s", local[1], remote[1], source, target, no_cookie)
         return self._destroy(socket.AF_INET if len(source) == 4 else socket.AF_INET6, socket_id)
 
+    def destroy_with_peer(self, address: str, port: int) -> int:
+        """Destroy the sockets with this remote address that have the port at either end.
+
+        Returns their number. Raises OSError, and ValueError for an invalid address.
+        """
+        found = self._find([ip_address(address).packed], _OP_DESTINATION)
+        return sum(
+            self._destroy(family, socket_id)
+            for family, socket_id in found
+            if port in _PORTS.unpack_from(socket_id)
+        )
+
     def close(self) -> None:
         """Close the socket."""
         self._socket.close()
@@ -107,8 +123,8 @@ class SocketDestroyer:
             if not (family == socket.AF_INET6 and _is_on_another_link(socket_id, addresses))
         )
 
-    def _find(self, addresses: Sequence[bytes]) -> list[tuple[int, bytes]]:
-        program = filter_program(addresses)
+    def _find(self, addresses: Sequence[bytes], end: int = _OP_SOURCE) -> list[tuple[int, bytes]]:
+        program = filter_program(addresses, end)
         body = _FIND.pack(_STATES, 0) + struct.pack("=HH", 4 + len(program), _BYTECODE) + program
         self._socket.send(
             HEADER.pack(
@@ -154,8 +170,8 @@ def _is_on_another_link(socket_id: bytes, addresses: Collection[tuple[bytes, int
     return IPv6Address(source).is_link_local and (source, index) not in addresses
 
 
-def filter_program(addresses: Sequence[bytes]) -> bytes:
-    """Return inet_diag bytecode that matches sockets with one of these packed local addresses.
+def filter_program(addresses: Sequence[bytes], end: int = _OP_SOURCE) -> bytes:
+    """Return inet_diag bytecode that matches sockets with one of these packed addresses at `end`.
 
     A jump to the end of the program accepts the socket, and a jump to 4 bytes beyond the end
     rejects it. IPv4 connections to a server that listens on :: use AF_INET6 sockets. The kernel
@@ -168,7 +184,7 @@ def filter_program(addresses: Sequence[bytes]) -> bytes:
         to_jump = _OP.size + len(condition)
         otherwise = to_jump + _OP.size + (0 if program else 4)
         program = (
-            _OP.pack(_OP_SOURCE, to_jump, otherwise)
+            _OP.pack(end, to_jump, otherwise)
             + condition
             + _OP.pack(_OP_JUMP, _OP.size, _OP.size + len(program))
             + program

@@ -29,8 +29,9 @@ from hamgr.adapters.process.client import CommandResult
 from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.base import DriverContext
-from hamgr.drivers.replicated_directory import copies, repair
+from hamgr.drivers.replicated_directory import copies, handles, mount_hosts, repair
 from hamgr.drivers.replicated_directory.copies import CopyReport
+from hamgr.drivers.replicated_directory.eviction import EvictionWatcher, evicted_nodes
 from hamgr.drivers.replicated_directory.repair import RepairOutcome, RepairRequest
 from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
 from hamgr.drivers.replicated_directory.volume import (
@@ -50,6 +51,7 @@ from hamgr.drivers.shared_mount import (
 )
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, missing_systemd
+from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 from hamgr.options.constraints import UNPRIVILEGED_PORT, Pattern
 from hamgr.options.issues import Issues
@@ -66,6 +68,12 @@ _STEP_S = 1.0
 _REPEAT_S = 30.0
 """The time after which a repair is repeated although nothing has changed, if a fault persists."""
 _REPAIR_S = 60
+_BACKLOG_S = 30.0
+"""The time between two looks at the other copies' backlogs."""
+_SCAN_PAUSE_FACTOR = 10
+"""The pause after a search for missing handles, in multiples of its duration."""
+_COMPARE_AGAIN_S = 600.0
+"""The time after which an interrupted comparison of the copies continues."""
 _UNCHECKED = "the copies have not been checked yet"
 _PATH = Pattern(
     r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
@@ -101,6 +109,10 @@ class _Directory:
     """The rounds that are on the disk."""
     error: str = ""
     has_backlog: bool = False
+    disk_shortage: Finding | None = None
+    unverified_files: Finding | None = None
+    compare_at: float = 0.0
+    """The monotonic time before which the comparison of the copies is not started again."""
     is_refused: bool = False
     """The node has a negative score."""
     warning: str = _UNCHECKED
@@ -219,6 +231,17 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         problem = self._worker.problem
         return dict.fromkeys(self.services, problem) if problem else {}
 
+    def report_details(self, service: ServiceKey, details: ServiceDetails) -> None:
+        """Add the findings about the local copy to each report."""
+        for each in self._directories.values():
+            if each.service.key == service:
+                details = replace(
+                    details,
+                    disk_shortage=each.disk_shortage,
+                    unverified_files=each.unverified_files,
+                )
+        super().report_details(service, details)
+
     async def _refusal(self, service: Service) -> str:
         """Wait until the volume exists, and the node may use it."""
         directory = self._directories[service.settings.path]
@@ -235,7 +258,10 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     async def _maintain(self, directory: _Directory) -> None:
         """Keep a directory in the configured state, until it has been removed."""
-        watch = self._spawn(self._watch_disk(directory))
+        watches = [
+            self._spawn(watch(directory))
+            for watch in (self._watch_disk, self._watch_evictions, self._watch_backlogs)
+        ]
         try:
             while True:
                 try:
@@ -248,7 +274,49 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     del self._directories[directory.service.settings.path]
                     return
         finally:
-            watch.cancel()
+            for task in watches:
+                task.cancel()
+
+    async def _watch_backlogs(self, directory: _Directory) -> None:
+        """Run `handles` while another copy's backlog persists although all hosts are online."""
+        was_behind = False
+        while True:
+            await asyncio.sleep(_BACKLOG_S)
+            volume = self._volume(directory.service)
+            reports = self._reports(directory.service)
+            is_behind = any(each.has_backlog for each in reports.values())
+            is_behind &= {*volume.hosts} - reports.keys() == {volume.node}
+            is_behind &= bool(directory.outcome and directory.outcome.is_running)
+            is_managed = directory.service.group not in self.context.topology().maintenance
+            if was_behind and is_behind and is_managed:
+                began = time.monotonic()
+                await self._restore_handles(volume)
+                await asyncio.sleep((time.monotonic() - began) * _SCAN_PAUSE_FACTOR)
+            was_behind = is_behind
+
+    async def _restore_handles(self, volume: Volume) -> None:
+        result = await self._run(
+            *("/usr/bin/systemd-run", "--quiet", "--wait", "--pipe", "--collect", "--nice=10"),
+            *(f"--unit={volume.unit('handles')}", f"--property=PartOf={volume.unit('brick')}"),
+            *(sys.executable, "-I", "-m", handles.__name__, str(volume.directory / "brick")),
+            timeout_s=math.inf,
+        )
+        if not result.ok:
+            log.warning("cannot examine the copy of %s: %s", volume.path, result.reason)
+
+    async def _watch_evictions(self, directory: _Directory) -> None:
+        def volume() -> Volume:
+            return self._volume(directory.service)
+
+        watcher = EvictionWatcher(
+            volume=volume,
+            evicted=lambda: evicted_nodes(
+                volume(), directory.service.group, self.context.topology()
+            ),
+            reached=lambda: [node for node, is_up in directory.connected.items() if is_up],
+            changed=self.context.topology_changed,
+        )
+        await watcher.run()
 
     async def _step(self, directory: _Directory) -> float:
         """Repair, check and report once. Return the seconds until the next step."""
@@ -281,11 +349,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             self.report_score(service.key, -INFINITY if is_refused else 0, outcome.refusal)
         directory.is_refused = is_refused
         directory.connected = await self._connections(volume)
-        # Report no connections until the current repair has succeeded: the next mount could still
-        # get an outdated volume file.
-        hosts = (
-            (*directory.connected,) if directory.request == request and not directory.error else ()
-        )
+        hosts = await self._mount_hosts(directory, request, outcome)
         self._answer_requests(directory, volume, reports)
         has_joined = outcome.copy and outcome.copy.has_joined and volume.node in volume.hosts
         needs_marks = has_joined and not (outcome.is_running or outcome.is_seeding)
@@ -307,6 +371,24 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         is_marking = len(report.answered) < len(directory.markings)
         is_waiting = is_due or is_marking or outcome.warning or not outcome.may_mount
         return _STEP_S if is_waiting else CHECK_S
+
+    async def _mount_hosts(
+        self, directory: _Directory, request: RepairRequest, outcome: RepairOutcome
+    ) -> tuple[NodeName, ...]:
+        """Return `CopyReport.hosts`, after stopping a mount that could never confirm them."""
+        volume = request.volume
+        if directory.request != request or directory.error:
+            # Only forget former hosts until the current repair has succeeded: the next mount could
+            # still get an outdated volume file.
+            mount_hosts.known_hosts(volume, ())
+            return ()
+        known = mount_hosts.known_hosts(volume, (*directory.connected,))
+        reports = request.reports | {volume.node: CopyReport(copy=outcome.copy)}
+        if not directory.connected and mount_hosts.must_remount(volume, known, reports):
+            stopped = await self._run("/bin/systemctl", "stop", volume.unit("mount"))
+            if stopped.ok:
+                return mount_hosts.known_hosts(volume, volume.hosts)
+        return known
 
     def _answer_requests(
         self, directory: _Directory, volume: Volume, reports: dict[NodeName, CopyReport]
@@ -444,14 +526,30 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 state = await self._check_disk(volume, rounds if is_due else None)
                 directory.has_backlog = state.has_backlog
                 self._notice_transfers(directory, state)
+                self._review_disk(directory, volume, state)
                 if is_due and state.is_written:
                     directory.rounds = rounds
                     round_at = time.monotonic() + ROUND_S
             else:
                 directory.has_backlog = False
+                directory.disk_shortage = directory.unverified_files = None
             # Update the warning here too, because the main loop can be waiting for a stalled mount.
             self._update_warning(directory)
             await asyncio.sleep(until_next_period(CHECK_S / 2))
+
+    def _review_disk(self, directory: _Directory, volume: Volume, state: DiskState) -> None:
+        """Keep the findings for the status, and start the comparison of the copies when due."""
+        if state.comparison is None:
+            return
+        directory.disk_shortage = state.shortage
+        directory.unverified_files = state.comparison.finding(volume, time.time())
+        is_due = state.comparison.is_due(time.time()) and time.monotonic() >= directory.compare_at
+        # A node in standby may have no mount, and then cannot tell whether all copies work.
+        is_due &= not (directory.warning and self._marker(directory.service).exists())
+        is_due &= bool(directory.outcome and directory.outcome.is_running)
+        if is_due and directory.service.group not in self.context.topology().maintenance:
+            directory.compare_at = time.monotonic() + _COMPARE_AGAIN_S
+            self._spawn(self._run("/bin/systemctl", "start", "--no-block", volume.unit("check")))
 
     async def _check_disk(self, volume: Volume, rounds: dict[str, int] | None) -> DiskState:
         """Write to the copy's disk, and keep the brick suspended for as long as that is overdue."""

@@ -52,7 +52,7 @@ def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
                 if is_directory:
                     _mark_directory(path, node)
                 elif not all(_marks(handle, node)[:2]):
-                    _mark_file(path)
+                    mark_file(path)
             except OSError as error:
                 # Ignore only the errors which mean that the file has just been deleted.
                 if error.errno not in (errno.ENOENT, errno.ESTALE):
@@ -97,7 +97,7 @@ def _mark_directory(path: Path, node: NodeName) -> None:
     os.setxattr(path, "trusted.replace-brick", volumes.client_name(node).encode())
 
 
-def _mark_file(path: Path) -> None:
+def mark_file(path: Path) -> None:
     """Let the stopped brick miss a write of the data and of the metadata, which changes neither."""
     descriptor = os.open(path, os.O_RDONLY)
     try:

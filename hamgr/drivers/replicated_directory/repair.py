@@ -119,7 +119,7 @@ def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     volumes.description_file(Path(volume.run_dir), volume.path).unlink(missing_ok=True)
     seeding.stop(volume)
-    for unit in map(volume.unit, ("mount", "heal", "brick")):
+    for unit in map(volume.unit, ("check", "mount", "heal", "brick")):
         if (dropin.DIRECTORY / unit).exists():
             systemctl.run("stop", unit)
             (dropin.DIRECTORY / unit).unlink()

@@ -15,12 +15,23 @@ from msgspec import Struct, json
 from hamgr import files
 from hamgr.adapters.process import syscalls
 from hamgr.adapters.process.worker_server import Handler, run_blocking
-from hamgr.drivers.replicated_directory.volume import FILL, INCOMING, ROUNDS, SEED, client_name
+from hamgr.drivers.replicated_directory import check_state
+from hamgr.drivers.replicated_directory.check_state import ComparisonState
+from hamgr.drivers.replicated_directory.volume import (
+    FILL,
+    INCOMING,
+    RESERVE_PERCENT,
+    ROUNDS,
+    SEED,
+    client_name,
+)
+from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 
 HANDLER = f"{__name__}:DirectoryHandler"
 _CONNECTED = re.compile(rb"^connected = (.*)$", re.MULTILINE)
 _SECTOR_BYTES = 512
+_LOW_PERCENT = 2 * RESERVE_PERCENT
 
 
 class CheckDisk(Struct, frozen=True, tag=True):
@@ -39,6 +50,10 @@ class DiskState(Struct, frozen=True, kw_only=True):
     """The index names a file that another copy lacks."""
     transfers: tuple[int, ...] = ()
     """The change times, in nanoseconds, of the directories that `bulk.serve` has to look at."""
+    shortage: Finding | None = None
+    """The disk is running out of space or inodes."""
+    comparison: ComparisonState | None = None
+    """None if the disk could not be examined."""
 
 
 class ListConnections(Struct, frozen=True, tag=True):
@@ -85,7 +100,11 @@ def _check_disk(request: CheckDisk) -> DiskState:
     with suppress(OSError), os.scandir(directory / "indices/xattrop") as index:
         has_backlog = any(not entry.name.startswith((".", "xattrop-")) for entry in index)
     return DiskState(
-        is_written=is_written, has_backlog=has_backlog, transfers=_transfers(directory)
+        is_written=is_written,
+        has_backlog=has_backlog,
+        transfers=_transfers(directory),
+        shortage=_shortage(directory),
+        comparison=check_state.load(directory),
     )
 
 
@@ -105,6 +124,18 @@ def _transfers(directory: Path) -> tuple[int, ...]:
                 if status.st_uid == 0:
                     times.append(status.st_ctime_ns)
     return tuple(times)
+
+
+def _shortage(directory: Path) -> Finding | None:
+    """Count the blocks that only root may use as free, as the brick does for its reserve."""
+    with suppress(OSError):
+        space = os.statvfs(directory)
+        cause = f"the disk of {directory} has less than {_LOW_PERCENT}% of its"
+        if space.f_bfree * 100 < space.f_blocks * _LOW_PERCENT:
+            return Finding(f"{cause} space left, and takes no files below {RESERVE_PERCENT}%")
+        if space.f_ffree * 100 < space.f_files * _LOW_PERCENT:
+            return Finding(f"{cause} inodes left")
+    return None
 
 
 def _flush_sector(file: Path) -> None:

@@ -1,6 +1,6 @@
 """The small application with backups, adopted from a single server that has many files."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from tests.integration.app.adoption import Adoption
@@ -19,9 +19,9 @@ OLD_FILES = {f"old/{number % 20}/{number}": b"%07d\n" % number * 500 for number 
 
 
 @contextmanager
-def notes() -> Iterator[App]:
+def notes(volumes: Mapping[str, int] | None = None) -> Iterator[App]:
     """Yield the application. A kept site that has it already is used as it is."""
-    with formed_cluster(Notes()) as cluster:
+    with formed_cluster(Notes(), volumes=volumes) as cluster:
         cluster.app.password = PASSWORD
         if not cluster.site.nodes[0].file(BRICK_UPLOADS).exists():
             _adopt(cluster.app)

@@ -93,7 +93,7 @@ class LoopbackNode:
             touch net; unshare --net=net true
             ip link add {self.name} up master switch type veth peer eth0 netns {self.home}/net
             truncate -s {disk_mib}M image
-            mkfs.ext4 -q -b 4096 -I 512 -N {inodes} -E lazy_journal_init=1 image
+            mkfs.ext4 -q -b 4096 -I 256 -N {inodes} -E lazy_journal_init=1 image
             mount -o loop,noinit_itable image disk""")
         self.run(f"ip link set lo up; ip link set eth0 up; ip addr add {self.address}/24 dev eth0")
         if self.name in self.volume.hosts:

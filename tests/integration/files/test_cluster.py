@@ -8,13 +8,16 @@ The tests share one cluster, and each leaves it healthy. To keep it between runs
 
 import json
 import os
+import time
 from collections.abc import Iterator
 
 import pytest
 
+from hamgr.drivers.replicated_directory.volume import unit_name
 from tests.integration.app.backups import moment, restore_command
 from tests.integration.app.harness import App
 from tests.integration.files import adopted
+from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
@@ -42,6 +45,53 @@ def test_backup_reads_the_copy_of_its_node_also_after_a_move(app: App) -> None:
         copy = json.loads(app.holder("backup").read(f"{adopted.BRICK}/.glusterfs/hamgr.json"))
         snapshots = json.loads(first.run(f"{restic} snapshots --no-lock --json --tag part=files"))
         assert f"source={copy['id']}" in snapshots[-1]["tags"]
+
+
+def wait_problem(app: App, code: str) -> None:
+    node = app.cluster.site.nodes[0]
+    wait_for(lambda: code in {each["code"] for each in status(node)["problems"]}, code)
+
+
+def test_overdue_comparison_is_reported_and_then_repairs_a_copy(app: App) -> None:
+    before, node, _ = app.cluster.site.nodes
+    damaged, missing = (node.file(adopted.BRICK_UPLOADS) / name for name in ("old/7/7", "old/8/8"))
+    expected = damaged.read_bytes(), missing.read_bytes()
+    damaged.write_bytes(bytes(len(expected[0])))
+    missing.unlink()
+    before.file(adopted.BRICK).with_name("check.json").write_text("{}")
+    wait_problem(app, "files_unverified")
+    unit = unit_name(adopted.MOUNT, "check")
+    wait_for(lambda: "compared" in before.journal("-u", unit), "the comparison", 900)
+    app.cluster.wait_healthy()
+    wait_for(lambda: (damaged.read_bytes(), missing.read_bytes()) == expected, "the repair")
+
+
+def test_disk_is_reported_before_it_refuses_uploads(app: App) -> None:
+    node = app.cluster.site.nodes[2]
+    free, total, size = map(int, node.run(f"stat -fc '%f %b %S' {adopted.BRICK}").split())
+    ballast = f"{adopted.BRICK}/../ballast"
+    try:
+        node.run(f"fallocate -l {(free - total * 17 // 100) * size} {ballast}")
+        wait_problem(app, "disk_nearly_full")
+        name = app.log_in().upload(b"stored")
+        assert node.read(f"{adopted.BRICK_UPLOADS}/{name}") == "stored"
+    finally:
+        node.run(f"rm -f {ballast}")
+
+
+def test_lock_of_an_evicted_node_is_released(app: App) -> None:
+    """The kernel of a frozen node keeps its connections alive, so no timeout would release it."""
+    primary = app.holder("db")
+    victim = app.cluster.others(primary)[-1]
+    lock = f"{adopted.MOUNT}/.hamgr-test-lock"
+    victim.run(f"touch {lock}; systemd-run --collect --unit=lock-holder flock {lock} sleep 600")
+    wait_for(lambda: primary.attempt(f"flock --nonblock {lock} true").returncode, "the lock")
+    with app.judged():
+        victim.freeze()
+        began = time.monotonic()
+        primary.run(f"flock {lock} true", 60)
+        print(f"the lock was free after {time.monotonic() - began:.1f} s")  # noqa: T201
+    victim.run(f"systemctl stop lock-holder; rm {lock}")
 
 
 def test_each_copy_has_the_adopted_files(app: App) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from hamgr.drivers.replicated_directory import handles
 from tests.integration.files.loopback import running_volume
 from tests.integration.install.nodes import wait_for
 
@@ -20,3 +21,15 @@ def test_copy_is_healed_after_a_crash() -> None:
         n3.start("brick")
         n1.start("heal")
         wait_for(lambda: n3.contents() == {"a": b"missed"}, "the healing")
+
+
+def test_restored_handles_equal_those_of_glusterfs() -> None:
+    with running_volume() as (n1, _, _):
+        n1.run(f"cd {n1.volume.path}; mkdir -p a/b; echo text >a/b/file; ln -s /etc/passwd a/link")
+        found = f"find {n1.brick}/.glusterfs/??/?? -mindepth 1 ! -name '00000000-*'"
+        listing = f"{found} -printf '%p %y %n %l\\n' | sort"
+        before = n1.run(listing)
+        n1.run(f"{found} -delete")
+        assert n1.run(listing) != before
+        handles.restore_handles(n1.brick)
+        assert n1.run(listing) == before

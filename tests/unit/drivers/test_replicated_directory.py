@@ -19,7 +19,7 @@ from hamgr.admin.changes.apply import compare
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
-from hamgr.drivers.replicated_directory import copies, driver, repair, volume
+from hamgr.drivers.replicated_directory import copies, driver, eviction, repair, volume
 from hamgr.drivers.replicated_directory.copies import CopyReport
 from hamgr.model.topology import ClusterTopology, Instance
 from tests.support.drivers import driver_context
@@ -406,6 +406,51 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
     assert published[0][0] == published[0][1] == {"ab": 8, "ac": 3, "a": ANY}
     assert sum(each[0].endswith("systemd-run") for each in commands) == 1
     assert any("stop" in each for each in commands) != is_other_leaving
+
+
+@pytest.mark.parametrize(
+    "changes, expected",
+    [({}, {"c"}), ({"quorate": False}, set()), ({"maintenance": ("app",)}, set())],
+)
+def test_only_the_majority_disconnects_a_node_and_not_for_one_broken_link(changes, expected):
+    addresses = dict.fromkeys("abc", "")
+    own = volume.Volume(path="/f", user="", port=0, node="a", addresses=addresses, run_dir="")
+    topology = ClusterTopology(nodes=(*"abcd",), online=(*"ab",), reachable=("a",), **changes)
+    assert eviction.evicted_nodes(own, "app", topology) == expected
+
+
+@pytest.mark.parametrize(
+    "group, new, is_stopped, hosts",
+    [("abc", "bc", False, "abc"), ("abd", "bd", True, "abd"), ("abd", "d", False, "ab")],
+)
+def test_mount_without_a_quorum_lets_two_new_copies_join(tmp_path, group, new, is_stopped, hosts):
+    attributes = MagicMock()
+    run = AsyncMock(return_value=CommandResult(0))
+
+    def report(node):
+        return CopyReport(copy=copies.Copy(id=node, owner=1, has_joined=node not in new))
+
+    async def repaired(directory, request, reports):
+        directory.request = request
+        directory.outcome = repair.RepairOutcome(copy=report("a").copy)
+
+    async def step_of_new_agent(members, connected):
+        running = ClusterTopology(nodes=(*members,), online=(*members,), instances=lambda _: ())
+        context = driver_context(MagicMock(), state_dir=tmp_path)
+        own = driver.ReplicatedDirectoryDriver(
+            replace(
+                context, node="a", topology=lambda: running, attributes=attributes, run_dir=tmp_path
+            )
+        )
+        own._volfiles, own._repair, own._run = AsyncMock(), repaired, run
+        own._connections = AsyncMock(return_value=connected)
+        await own._step(driver._Directory(service_configs(configuration(members).config)[0]))
+
+    attributes.get = lambda node, *_: msgspec.json.encode(report(node)).decode()
+    asyncio.run(step_of_new_agent("abc", dict.fromkeys("abc", True)))
+    asyncio.run(step_of_new_agent(group, {}))
+    assert msgspec.json.decode(attributes.set.call_args.args[2], type=CopyReport).hosts == (*hosts,)
+    assert run.called == is_stopped
 
 
 def test_second_move_waits_until_the_new_copy_has_all_files(nodes):

@@ -18,6 +18,7 @@ from hamgr.drivers.checks.prober import jobs
 from hamgr.drivers.checks.reachability import ProbedGroup
 from hamgr.model.database.state import State
 from hamgr.model.database.summary import MemberSummary, Summary
+from hamgr.model.errors import Finding
 from hamgr.model.heartbeat import GroupReport
 from hamgr.model.probes import ProbeStatus
 from hamgr.model.restarts import Escaped, RestartFacts
@@ -233,6 +234,16 @@ def test_any_loss_of_evidence_ends_healthy_on_all_nodes_alike(data, age_s):
         (
             details(["n3"], "crm", "db", ServiceDetails(archive_error="x")),
             "archive_failing/crm/db/n3",
+            False,
+        ),
+        (
+            details(["n3"], "crm", "db", ServiceDetails(disk_shortage=Finding("x"))),
+            "disk_nearly_full/crm/db/n3",
+            False,
+        ),
+        (
+            details(["n3"], "crm", "db", ServiceDetails(unverified_files=Finding("x"))),
+            "files_unverified/crm/db/n3",
             False,
         ),
         (instance("n3", "tryton", crashes=3), "service_crashing/tryton/pooler/n3", False),

@@ -1,0 +1,64 @@
+"""The progress and result of `check`, which the agent reads to start it and to report on it."""
+
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, json
+
+from hamgr import files
+from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.model.errors import Finding
+
+DAY_S = 86_400
+PAUSE_MAX_S = 7 * DAY_S
+_FILE = "check.json"
+
+
+class ComparisonState(Struct, frozen=True, kw_only=True):
+    """What the check has stored beside a brick."""
+
+    due_at: float = 0
+    """The Unix time at which the next pass begins, or at which the present one last advanced."""
+    position: int = 0
+    """The number of entries that the present pass has compared."""
+    differing: tuple[bytes, ...] = ()
+    """The relative paths of the first entries that could not be repaired."""
+
+    def is_due(self, now: float) -> bool:
+        """Return whether the check should be running. A clock that was set back makes it due."""
+        return not now < self.due_at <= now + PAUSE_MAX_S
+
+    def finding(self, volume: Volume, now: float) -> Finding | None:
+        """Return what the status must show. The files' names can be confidential."""
+        unit = volume.unit("check")
+        if self.differing:
+            return Finding(
+                f"the copies of {volume.path} have files that differ and cannot be repaired",
+                f"on {volume.node}, `journalctl -u {unit}` lists them; replace or delete them in "
+                f"{volume.path}, and run `systemctl restart {unit}`",
+            )
+        if not now - DAY_S < self.due_at <= now + PAUSE_MAX_S + DAY_S:
+            return Finding(
+                f"the comparison of the copies of {volume.path} is more than a day overdue",
+                f"read `journalctl -u {unit}` on {volume.node}",
+            )
+        return None
+
+
+def load(directory: Path) -> ComparisonState:
+    """Return the state in `Volume.directory`. A new copy is due in a day, and an unreadable now."""
+    try:
+        return json.decode((directory / _FILE).read_bytes(), type=ComparisonState)
+    except FileNotFoundError:
+        state = ComparisonState(due_at=time.time() + DAY_S)
+        with suppress(OSError):
+            save(directory, state)
+        return state
+    except (OSError, DecodeError):
+        return ComparisonState()
+
+
+def save(directory: Path, state: ComparisonState) -> None:
+    """Store the state. Raises OSError."""
+    files.write_file(directory / _FILE, json.encode(state))

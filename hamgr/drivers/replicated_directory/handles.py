@@ -1,0 +1,70 @@
+"""The program that gives a brick's files their missing handles.
+
+A brick creates a file first, and then its *handle* in `.glusterfs`, by which it finds the file from
+its ID. A full disk or a crash can come between the two. The other copies then record the missed
+writes, but GlusterFS never heals the file, because it looks for the handle. The agent runs this
+program while a backlog persists. The argument is the brick's directory.
+"""
+
+import errno
+import itertools
+import os
+import stat
+import sys
+import time
+import uuid
+from pathlib import Path
+
+from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
+from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
+
+_SETTLE_S = 2.0
+_ENTRIES_MAX = 10_000
+"""Limits the memory. The next run takes the remaining entries."""
+
+
+def restore_handles(brick: Path) -> None:
+    """Scan the local disk once, and create the handles. Raises OSError."""
+    found = ((path, _missing_handle(brick, path)) for path in entries(brick, Path()))
+    missing = ((path, handle) for path, handle in found if handle)
+    candidates = list(itertools.islice(missing, _ENTRIES_MAX))
+    # Look twice, because an entry also lacks its handle while it is created, renamed or deleted.
+    time.sleep(_SETTLE_S)
+    for path, handle in candidates:
+        if _missing_handle(brick, path) == handle:
+            _create(brick, path, handle)
+
+
+def _missing_handle(brick: Path, path: Path) -> Path | None:
+    try:
+        with opened(brick, path) as entry:
+            handle = brick / ".glusterfs" / _handle_name(entry)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ENODATA):
+            raise
+        return None
+    return None if os.path.lexists(handle) else handle
+
+
+def _create(brick: Path, path: Path, handle: Path) -> None:
+    with opened(brick, path.parent) as parent, opened(brick, path) as entry:
+        if _handle_name(entry).name != handle.name:
+            return
+        handle.parent.mkdir(0o700, parents=True, exist_ok=True)
+        if stat.S_ISDIR(os.fstat(entry).st_mode):
+            handle.symlink_to("../.." / _handle_name(parent) / path.name)
+        else:
+            # With a `src_dir_fd`, Python calls linkat(2), which resolves the path in /proc.
+            os.link(path_of(entry), handle, src_dir_fd=parent)
+
+
+def _handle_name(entry: int) -> Path:
+    identity = str(uuid.UUID(bytes=os.getxattr(path_of(entry), ID_ATTRIBUTE)))
+    return Path(identity[:2], identity[2:4], identity)
+
+
+if __name__ == "__main__":
+    try:
+        restore_handles(Path(sys.argv[1]))
+    except OSError as failure:
+        sys.exit(str(failure))

@@ -1,0 +1,118 @@
+"""The comparison of the copies repairs or reports damage, and ignores work in progress."""
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from hamgr.drivers.replicated_directory import check, check_state
+from hamgr.drivers.replicated_directory.check_state import ComparisonState
+from tests.integration.files.loopback import LoopbackNode, running_volume
+from tests.integration.install.nodes import wait_for
+from tests.soak.background import repeating
+
+pytestmark = [pytest.mark.affected, pytest.mark.timeout(300)]
+
+Nodes = list[LoopbackNode]
+
+
+@pytest.fixture
+def nodes() -> Iterator[Nodes]:
+    with running_volume(("brick", "heal", "mount")) as running:
+        yield running
+
+
+def compare(node: LoopbackNode) -> ComparisonState:
+    with node.entered() as volume:
+        check.check(volume)
+    return check_state.load(node.directory)
+
+
+def reported(nodes: Nodes) -> set[bytes]:
+    with ThreadPoolExecutor() as pool:
+        return {path for state in pool.map(compare, nodes) for path in state.differing}
+
+
+def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
+    n1, n2, n3 = nodes
+    (n1.mount / "tree/inner").mkdir(parents=True)
+    names = ("flipped\udcff", "longer", "empty", "missing", "no-id", "tree/inner/file", "hopeless")
+    expected = dict.fromkeys(names, b"right" * 1000)
+    for name, content in expected.items():
+        (n1.mount / name).write_bytes(content)
+    (n1.mount / "link").symlink_to("/dev/zero")
+    (n1.mount / "root").symlink_to("/")
+    os.mkfifo(n1.mount / "pipe")
+
+    flipped = n1.brick / names[0]
+    before = flipped.stat()
+    flipped.write_bytes(b"right" * 999 + b"wrong")
+    os.utime(flipped, ns=(before.st_atime_ns, before.st_mtime_ns))
+    (n2.brick / "longer").write_bytes(b"wrong" * 2000)
+    (n3.brick / "empty").write_bytes(b"")
+    (n1.brick / "missing").unlink()
+    os.removexattr(n2.brick / "no-id", "trusted.gfid")
+    shutil.rmtree(n3.brick / "tree")
+    for node in nodes:
+        (node.brick / "hopeless").write_text(node.name)
+
+    assert reported(nodes) == {b"hopeless"}
+    assert check_state.load(n1.directory).finding(n1.volume, time.time())
+    wait_for(lambda: not any(node.backlog() for node in nodes), "the healing")
+    for node in nodes:
+        assert node.contents() == expected | {"hopeless": node.name.encode()}
+
+    (n2.mount / "hopeless").write_text("restored")
+    assert not compare(n1).finding(n1.volume, time.time())
+
+
+def test_changing_files_are_left_alone(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+    mount = nodes[1].mount
+
+    def change() -> None:
+        (mount / "rewritten").write_bytes(os.urandom(300_000))
+        (mount / "directory").mkdir()
+        (mount / "directory/new").write_bytes(os.urandom(100))
+        (mount / "directory/new").rename(mount / "replaced")
+        (mount / "directory").rmdir()
+
+    change()
+    with repeating(change, 0):
+        assert not reported(nodes)
+        # Let every entry be suspected, whatever the timing.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(check._CopyComparison, "is_suspect", lambda *_: True)
+            assert not reported(nodes)
+    assert not [each for each in caplog.records if each.levelname != "INFO"]
+
+
+def test_interrupted_pass_does_not_count_and_continues(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    for number in range(6):
+        (n1.mount / str(number)).write_text("content")
+    compared = []
+    is_suspect = check._CopyComparison.is_suspect
+
+    def interrupting(comparison, path):
+        result = is_suspect(comparison, path)
+        compared.append(path.name)
+        if len(compared) == 3:
+            n2.kill("brick")
+        return result
+
+    monkeypatch.setattr(check, "SAVE_S", 0)
+    monkeypatch.setattr(check._CopyComparison, "is_suspect", interrupting)
+    with pytest.raises(OSError, match="not connected"):
+        compare(n1)
+    state = check_state.load(n1.directory)
+    assert state.is_due(time.time())
+    assert not state.finding(n1.volume, time.time())
+    assert state.finding(n1.volume, time.time() + 2 * check_state.DAY_S)
+    n2.start("brick")
+    assert not compare(n1).is_due(time.time())
+    assert sorted(compared) == [*"012345"]

@@ -1,0 +1,103 @@
+"""A disk that fills up is reported while writes still work, and loses no acknowledged one."""
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import pytest
+
+from hamgr.drivers.replicated_directory import handles, worker
+from tests.integration.files.loopback import LoopbackNode, running_volume
+from tests.integration.install.nodes import wait_for
+from tests.support.limitations import expect, known_limitation
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
+
+
+def use_blocks(node: LoopbackNode, left: float) -> None:
+    with suppress(OSError), (node.disk / "ballast/blocks").open("ab", buffering=0) as file:
+        while (space := os.statvfs(node.disk)).f_bfree > left * space.f_blocks:
+            os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, 1 << 16)
+
+
+def use_inodes(node: LoopbackNode, left: float) -> None:
+    while (space := os.statvfs(node.disk)).f_ffree > left * space.f_files:
+        (node.disk / f"ballast/{os.urandom(8).hex()}").touch()
+
+
+def is_reported(node: LoopbackNode) -> bool:
+    return bool(worker._check_disk(worker.CheckDisk(str(node.directory))).shortage)
+
+
+def assert_readable(nodes: list[LoopbackNode], acknowledged: dict[str, bytes]) -> None:
+    for node in nodes:
+        for name, content in acknowledged.items():
+            assert (node.mount / name).read_bytes().startswith(content), (node.name, name)
+
+
+@pytest.mark.parametrize("use", [use_blocks, use_inodes])
+@pytest.mark.parametrize("full", [pytest.param(1, marks=pytest.mark.affected), 2, 3])
+def test_full_disk_loses_nothing(use: Callable[[LoopbackNode, float], None], full: int) -> None:
+    with running_volume(disk_mib=32, inodes=640) as nodes:
+        acknowledged = {}
+
+        def append(node: LoopbackNode, name: str) -> None:
+            content = os.urandom(100_000)
+            with (node.mount / name).open("ab") as file:
+                file.write(content)
+            acknowledged[name] = acknowledged.get(name, b"") + content
+
+        for node in nodes[:full]:
+            assert not is_reported(node)
+            (node.disk / "ballast").mkdir()
+            use(node, 0.18)
+            assert is_reported(node)
+        for node in nodes:
+            append(node, f"old-{node.name}")
+
+        for node in nodes[:full]:
+            # Leave room for a part of a write, and for a file without its handle.
+            spare = node.disk / "spare"
+            spare.write_bytes(bytes(40_000))
+            use(node, 0)
+            spare.unlink()
+        refused = 0
+        for node in nodes:
+            for name in (f"old-{node.name}", f"new-{node.name}"):
+                try:
+                    append(node, name)
+                except OSError:
+                    refused += 1
+        assert bool(refused) == (full > 1)
+        time.sleep(1.1)  # Let the cached names expire. The next test has the case before that.
+        assert_readable(nodes, acknowledged)
+
+        for node in nodes[:full]:
+            shutil.rmtree(node.disk / "ballast")
+            handles.restore_handles(node.brick)
+        for node in nodes:
+            node.start("heal")
+        wait_for(lambda: not any(node.backlog() for node in nodes), "the healing", 90)
+        for node in nodes:
+            stored = node.contents()
+            assert all(stored[name].startswith(content) for name, content in acknowledged.items())
+        assert_readable(nodes, acknowledged)
+
+
+@known_limitation("L355")
+def test_open_file_is_not_read_from_a_copy_that_has_refused_a_write() -> None:
+    """A mount learns which copies of a file are current only when it looks up the name."""
+    with running_volume(disk_mib=32, inodes=640) as nodes:
+        reader, writer, _ = nodes
+        for full in nodes:
+            (writer.mount / full.name).touch()
+            with (reader.mount / full.name).open("rb") as file:
+                (full.disk / "ballast").mkdir()
+                use_blocks(full, 0)
+                with (writer.mount / full.name).open("ab") as appended:
+                    appended.write(bytes(100_000))
+                content = file.read()
+            expect(len(content) == 100_000, "the reader sees the acknowledged write")
+            shutil.rmtree(full.disk / "ballast")
