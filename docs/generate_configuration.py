@@ -92,6 +92,7 @@ PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Service", "[service.NAME]", profile.ProfileService),
     ("Scheduler", "[scheduler.NAME]", profile.ProfileScheduler),
     ("Directory", "[directory.NAME]", profile.ProfileDirectory),
+    ("Cache", "[cache.NAME]", profile.ProfileCache),
     ("Commands", "[commands]", profile.ProfileCommands),
     ("Step", "initialize = [{ ... }]", profile.ProfileStep),
     ("Proxy", "[proxy]", profile.ProfileProxy),

@@ -89,6 +89,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.await_healthy_servers()
         setup.await_replicas()
         setup.test_stage(RUNNING)
+        setup.end_trial_of_single_server()
 
     def stop_old(self) -> None:
         """Stop the old installation, also across a reboot, and copy its last changes."""

@@ -30,7 +30,7 @@ class StopApp(Procedure, frozen=True):
 
 
 class RestartApp(Procedure, frozen=True):
-    """Restarts the servers on one node at a time, and then the processes that run only once."""
+    """Restarts the servers (a clone on one node at a time), and then the other processes."""
 
     name = "app restart"
     app: str
@@ -42,7 +42,7 @@ class RestartApp(Procedure, frozen=True):
 
     def run(self, run: OperationAttempt) -> str:
         """Restart the groups. The stops are temporary, so a failure leaves no group stopped."""
-        results = [CloneRestart(f"{self.app}-app").run(run)]
+        results = [RestartGroup(f"{self.app}-app").run(run)]
         if groups := self._single_groups(run.inputs()):
             stop_groups(run, groups, scope=groups[0], temporary=True)
             results.append(start_groups(run, groups))
@@ -54,4 +54,6 @@ class RestartApp(Procedure, frozen=True):
 
     def _single_groups(self, inputs: StatusInputs) -> list[GroupName]:
         specs = (cluster_of(inputs).group(f"{self.app}-{each}") for each in ("services", "jobs"))
-        return [spec.name for spec in specs if spec and spec.services]
+        # The scheduler of a single server depends on it, and so restarts with it.
+        done = cluster_of(inputs).dependents.get(f"{self.app}-app", ())
+        return [spec.name for spec in specs if spec and spec.services and spec.name not in done]

@@ -309,7 +309,7 @@ class UpgradeApp(AppProcedure, frozen=True):
         started_group(inputs, servers)
         checks.require_one_version(inputs, self.app)
         needed = 2 if self.release.install or not self.migrates else 1
-        if len(checks.running_on(inputs, servers)) < needed:
+        if len(checks.usable_nodes(inputs, servers)) < needed:
             raise OperationError("too few nodes serve users to take one out", "see `hamgr status`")
         has_backups = bool(checks.find_application(inputs, self.app).backup_group)
         if self.migrates or self.only_rehearses:

@@ -13,11 +13,13 @@ from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
 from hamgr.app.adopt import AdoptApp
+from hamgr.app.cluster.checks import require_active_node
 from hamgr.app.drafts.adoption import AppAdoption, starting_point
 from hamgr.app.drafts.certificate import expiry
 from hamgr.app.drafts.changes import AppChanges, AppDraft
 from hamgr.app.edits import ALERTS_FILE
 from hamgr.app.install import InstallApp
+from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.old_installation import OldFacts, database_server
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.secrets import AppError
@@ -37,6 +39,7 @@ from hamgr.cli.options import (
     with_options,
     yes_option,
 )
+from hamgr.client import agent
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application, backup_file
 from hamgr.config.apps.profile import shipped_profiles
@@ -44,6 +47,7 @@ from hamgr.config.apps.table import REMOVED
 from hamgr.config.schema import Config
 from hamgr.files import write_file
 from hamgr.model.jobs import job_unit_name
+from hamgr.status.inputs import StatusInputs
 
 DEFAULT_NAME = "crm"
 _FILE = click.Path(exists=True, dir_okay=False)
@@ -527,6 +531,10 @@ def run(name: str, command: tuple[str, ...], run_dir: Path) -> None:
         found = select(cluster.applied()[1], name)
         if not prerequisites.is_set_up(found):
             raise AppError(f"this node is not set up for {found.name}; use one of its nodes")
+        if found.profile.single_server:
+            status = agent.status(run_dir)
+            if not require_active_node(StatusInputs.from_agent(status), found.name, status.node):
+                empty_caches(found)
     # A unit has no access to root's terminal and environment. systemd would expand a single $.
     arguments = (found.render(each).replace("$", "$$") for each in command)
     unit = ("systemd-run", "--quiet", "--wait", "--collect", "--pty", "--pipe")

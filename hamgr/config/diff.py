@@ -172,6 +172,16 @@ def requires_cluster_restart(
 
 def immutable_key_changes(old: Config, new: Config) -> tuple[ConfigIssue, ...]:
     """Return an error for each key that cannot change under the same group or service name."""
+    for name, app in new.applications.items():
+        former = old.applications.get(name)
+        is_running = app.group("data") in old.group
+        if former and is_running and former.profile.single_server != app.profile.single_server:
+            text = (
+                "changes single_server, which a running application cannot follow; run `hamgr app "
+                "remove`, which keeps the data, restart hamgr on each node in turn, and install "
+                "the application again"
+            )
+            return (_error(("app", name, "profile"), text),)
     return tuple(
         error
         for name in old.group

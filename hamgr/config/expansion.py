@@ -18,6 +18,7 @@ from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.overrides import Overrides
 from hamgr.config.schema import Config
 from hamgr.drivers.checks.settings import KINDS, broken_attribute
+from hamgr.drivers.draining import RequestFault, fault_attribute
 from hamgr.model.timing import watchdog_reset_time
 from hamgr.model.types import SECOND
 from hamgr.options.convert import convert
@@ -26,7 +27,7 @@ from hamgr.options.values import TimeSpan
 
 Table = dict[str, Any]
 STOP_WITHIN = 4 * SECOND
-"""The time that a scheduler or service gets to stop. Its unit is killed after half of it."""
+"""The time that a process on a single node gets to stop. Its unit is killed after half of it."""
 _MARIADB_DEFAULTS = {
     # Otherwise a login would wait for DNS, although no account has a host name.
     "skip_name_resolve": True,
@@ -134,12 +135,20 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
     data = [app.group("data")]
     single = {"colocate_with": data, "stop_within": stop_within}
     users = {"end_to_end_check": app.group("users")}
+    servers: Table = {"mode": "clone", "colocate_with": data}
+    # The scheduler uses the same code as the server, so it leaves a node where that is broken.
+    jobs: Table = single | {"node_attributes": _working_code(app)}
+    if profile.single_server:
+        servers = single | _single_server(app)
+        # With its lower priority, a failing scheduler does not move the users' server.
+        own = [app.group("app")]
+        jobs = single | {"colocate_with": [*data, *own], "start_after": own, "priority": -2}
     tables: dict[str, Table | None] = {
         "db": {"service": [_database(app)]},
         "data": {"mode": "clone", "start_after": [app.group("db")], "service": [*_data(app)]},
         "services": single | {"service": [*_services(app)]} if profile.service else None,
-        "app": {"mode": "clone", "colocate_with": data, "service": [*_servers(app)]},
-        "jobs": single | _schedulers(app) if profile.scheduler else None,
+        "app": servers | {"service": [*_servers(app)]},
+        "jobs": jobs | _schedulers(app) if profile.scheduler else None,
         "proxy": {"mode": "clone", "service": [_proxy(app)], **({} if app.vip else users)},
         "address": (
             {"vips": [app.table.address], "colocate_with": [app.group("proxy")], **users}
@@ -153,6 +162,27 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
         app.group(suffix): {"nodes": [*app.nodes], **table}
         for suffix, table in tables.items()
         if table is not None
+    }
+
+
+def _working_code(app: Application) -> dict[str, str]:
+    return {broken_attribute((app.group("app"), MAIN_SERVER)): "!=1"}
+
+
+def _single_server(app: Application) -> Table:
+    """Return the keys that place the one active server."""
+    rules = _working_code(app)
+    if app.profile.directory:
+        files = fault_attribute((app.group("data"), names.FILES))
+        rules[files] = f"!={RequestFault.FORBIDS_REQUESTS}"
+    return {
+        # Beside the primary, a query needs no round trip. The score also counts for the database,
+        # so it is too low to outweigh the state of a replica.
+        "colocate_with": [app.group("data"), {"group": app.group("db"), "score": 1}],
+        "priority": -1,
+        "node_attributes": rules,
+        # This exceeds the interval of the health check, whose next sample can prevent the move.
+        "dampen": "4s",
     }
 
 
@@ -207,8 +237,9 @@ def _data(app: Application) -> Iterator[Table]:
         }
     else:
         yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
-    files = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
+    files: Table = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
     if app.has_replicated_files:
+        files |= {"single_client": True} if app.profile.single_server else {}
         yield files | {"driver": "replicated-directory", "port": app.port(names.FILES_OFFSET)}
     elif app.profile.directory:
         yield files | {"driver": "shared-mount"}
@@ -265,8 +296,6 @@ def _servers(app: Application) -> Iterator[Table]:
 def _schedulers(app: Application) -> Table:
     # A query cannot tell a dead scheduler from a long task, so its failure restarts nothing.
     table: Table = {"service": [], "job": [], "status_checks": []}
-    # The scheduler uses the same code as the server, so it leaves a node where that is broken.
-    table["node_attributes"] = {broken_attribute((app.group("app"), MAIN_SERVER)): "!=1"}
     for name, scheduler in app.profile.scheduler.items():
         if scheduler.query:
             table["status_checks"].append(app.group(f"{name}-ran"))

@@ -333,7 +333,9 @@ class Service(Struct, frozen=True, kw_only=True):
     pool_checks: tuple[str, ...] = ()
     """Names of checks that a clone's instance must pass to get requests from a load balancer,
     unless no instance passes them. They restart nothing. A node that fails them while another one
-    passes has the attribute `broken-GROUP@SERVICE` with the value 1."""
+    passes has the attribute `broken-GROUP@SERVICE` with the value 1. A group that is no clone must
+    exclude that value in `node_attributes`. It then tries each node once, and HAProxy holds its
+    requests during a move."""
     ready_checks: Annotated[tuple[str, ...], AT_NEXT_ACTION] = ()
     """Names of checks that must pass before the start or promotion is complete, within its timeout.
     Later services and the VIPs wait for that."""

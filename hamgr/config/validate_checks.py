@@ -7,7 +7,13 @@ from urllib.parse import urlsplit
 
 from hamgr.config.quiescing import pooled_group
 from hamgr.config.schema import Config, Group, Service
-from hamgr.drivers.checks.settings import KINDS, QUERY_DRIVERS, SECRET_PLACE, Check
+from hamgr.drivers.checks.settings import (
+    KINDS,
+    QUERY_DRIVERS,
+    SECRET_PLACE,
+    Check,
+    broken_attribute,
+)
 from hamgr.drivers.settings import QuiesceUse
 from hamgr.model.spec import DENSE_NODES_MAX
 from hamgr.options.issues import Issues, KeyPath, closest_match
@@ -44,7 +50,9 @@ def check_health_checks(config: Config, issues: Issues) -> None:
             _service(config, service, here, issues)
             _restart_with_primary(config, name, service, here, issues)
             used.update(service.checks)
-            if service.pool_checks and (group.mode != "clone" or service.promotable):
+            broken = broken_attribute((name, service.name))
+            has_choice = group.mode == "clone" or broken in group.node_attributes
+            if service.pool_checks and (service.promotable or not has_choice):
                 issues.error(
                     (*here, "pool_checks"),
                     "chooses among the instances of a clone; name the check in monitor_checks",

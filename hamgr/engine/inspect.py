@@ -715,6 +715,9 @@ def cluster_topology(engine: Engine, now: Instant) -> ClusterTopology:
             for name, plan in view.planned.items()
             if plan.maintenance in (Maintenance.ON, Maintenance.ENDING)
         ),
+        stopped=tuple(
+            name for name, plan in view.planned.items() if plan.stop and not plan.stop.during
+        ),
         locate=lambda group, service: _service_locations(engine, group, service, now),
         instances=lambda group: tuple(_instances(engine, group, now)),
     )

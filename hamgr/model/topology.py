@@ -65,6 +65,8 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
     """The groups whose services must be left as they are."""
     closed: tuple[GroupName, ...] = ()
     """The groups that an operation keeps from clients."""
+    stopped: tuple[GroupName, ...] = ()
+    """The groups that have an order to stop, other than for a restart."""
     locate: Callable[[GroupName, ServiceName], ServiceLocations] = _nowhere
     """Returns where a service runs. Computed on demand, because most callers need one service."""
     instances: Callable[[GroupName], tuple[Instance, ...] | None] = _unknown
@@ -74,6 +76,10 @@ class ClusterTopology(Struct, frozen=True, kw_only=True):
         """Return the instance that is up under the highest epoch, or None if none is known."""
         up = (each for each in self.instances(group) or () if each.up)
         return max(up, key=lambda each: each.epoch, default=None)
+
+    def refuses_clients(self, group: GroupName) -> bool:
+        """Return whether a group is unavailable on purpose."""
+        return group in self.closed or group in self.stopped
 
     def node_id(self, node: NodeName) -> int:
         """Return the 1-based position of a node in `nodes`, or 0 if the node is unknown."""

@@ -37,21 +37,29 @@ def check_problems(inputs: StatusInputs) -> Iterator[Problem]:
                     f"check {check.name} is {check.state} on {node}: {check.last_error}",
                 )
                 if check.selects_backends and check.state in _FAILED:
-                    problem = _broken_instance(check, node, is_excluded=check.name in passing)
+                    problem = _broken_instance(
+                        inputs, check, node, is_excluded=check.name in passing
+                    )
                 service = f"{ProblemCode.SERVICE_PROBLEM}/{check.group}/{check.service}/{node}"
                 yield replace(problem, cause=service if check.service else "")
 
 
-def _broken_instance(check: CheckStatus, node: NodeName, *, is_excluded: bool) -> Problem:
+def _broken_instance(
+    inputs: StatusInputs, check: CheckStatus, node: NodeName, *, is_excluded: bool
+) -> Problem:
     """Return the problem of an instance that fails one of its `pool_checks` (rule 12.25)."""
     text = f"{check.group} on {node} fails its check {check.name}"
     if is_excluded:
         text += ", and gets no users"
+    remedy = f"read the log of service {check.service} on {node}, and repair its software"
+    spec = inputs.spec.group(check.group) if inputs.spec else None
+    if is_excluded and spec and not spec.clone:
+        remedy += f"; then test it with `hamgr switchover {check.group} --to {node}`"
     return degraded(
         ProblemCode.CHECK_FAILING,
         f"{check.name}/{node}",
         f"{text}: {check.last_error}",
-        f"read the log of service {check.service} on {node}, and repair its software",
+        remedy,
     )
 
 

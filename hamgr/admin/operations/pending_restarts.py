@@ -315,6 +315,11 @@ def _await_turn(run: OperationAttempt, target: Pending, groups: Sequence[GroupNa
 
 def _move_away(run: OperationAttempt, target: Pending, group: GroupName) -> None:
     inputs = run.inputs()
+    # A group cannot take one with a higher priority along, so move that one instead.
+    spec = cluster_of(inputs).group(group)
+    for other in cluster_of(inputs).colocation_targets(spec) if spec else ():
+        if spec and not other.clone and other.priority > spec.priority:
+            group = other.name
     holder = inputs.group_plan(group).holder
     if holder is not None and holder.node == target.node:
         text = f"{target.node}: moving {group} away for {target.name}"

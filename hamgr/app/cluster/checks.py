@@ -7,6 +7,7 @@ from hamgr.admin.operations.procedure import (
     has_ended,
     is_down,
     require_no_trial,
+    standby_nodes,
     started_group,
 )
 from hamgr.model.probes import ExpectedApplication
@@ -42,6 +43,28 @@ def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
     return [n for n in sorted(inputs.agents) if (view := inputs.group_view(group, n)) and view.up]
 
 
+def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
+    """Return the nodes that could take a running group over, and then those that run it."""
+    running = running_on(inputs, group)
+    spec = cluster_of(inputs).group(group)
+    if spec is None or spec.clone or not running:
+        return running
+    others = (node for node in spec.nodes if node not in (*running, *standby_nodes(inputs)))
+    spare = [node for node in others if (view := inputs.group_view(group, node)) and view.eligible]
+    return [*spare, *running]
+
+
+def require_active_node(inputs: StatusInputs, app: str, node: NodeName) -> bool:
+    """Refuse a command beside another node's single server. Return whether that runs on `node`."""
+    holder = inputs.group_plan(f"{app}-app").holder
+    if holder and holder.node != node:
+        raise OperationError(
+            f"{app} runs only on {holder.node}, whose caches would miss this command's changes",
+            f"run the command on {holder.node}",
+        )
+    return holder is not None
+
+
 def versions(inputs: StatusInputs, app: str) -> list[str]:
     """Return the application's distinct versions, except on nodes that have yet to change it."""
     return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
@@ -75,10 +98,10 @@ def require_no_stray(inputs: StatusInputs, app: str) -> None:
     """Refuse if an unreachable node could serve users with another version than the data has.
 
     Without a VIP, users come to each node's proxy. A node whose network returns can reach the
-    database before it has read the order to stop.
+    database before it has read the order to stop. A single server cannot, as it needs a lease.
     """
     servers = cluster_of(inputs).group(f"{app}-app")
-    if not servers or cluster_of(inputs).group(f"{app}-address"):
+    if not servers or not servers.clone or cluster_of(inputs).group(f"{app}-address"):
         return
     for node in servers.nodes:
         if is_down(inputs, node) and not has_ended(inputs, node):

@@ -46,8 +46,8 @@ class ReleaseChange:
         return applied_application(self.run, self.name)
 
     def serving_nodes(self) -> list[NodeName]:
-        """Return the nodes whose servers run."""
-        return running_on(self.run.inputs(), self._servers)
+        """Return the nodes whose servers run, after those that could take over a single one."""
+        return checks.usable_nodes(self.run.inputs(), self._servers)
 
     def version(self) -> str:
         """Return the version of the nodes' software, for a message."""
@@ -122,7 +122,25 @@ class ReleaseChange:
                 run.step("changing the software", partial(self._switch, node, nodes[index + 1 :]))
                 if is_return:
                     self._clear_failures()
+                if self.app.profile.single_server:
+                    self._move_to(node)
                 run.step("checking the new servers", partial(self._return, node))
+
+    def _move_to(self, node: NodeName) -> None:
+        """Move the single server to a node, because only that can test the node's software."""
+
+        def is_absent(inputs: StatusInputs) -> bool:
+            return is_down(inputs, node) or node in standby_nodes(inputs)
+
+        def obstacle(inputs: StatusInputs) -> str:
+            view = inputs.group_view(self._servers, node)
+            is_ready = view and view.eligible and inputs.group_plan(self._servers).holder
+            return "" if is_ready or is_absent(inputs) else f"{node} cannot run the server yet"
+
+        self.run.remember("eligible", partial(self.run.require, obstacle))
+        if not is_absent(self.run.inputs()):
+            text = "moving the server here"
+            self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=self._servers, node=node)
 
     def _restart_outdated(self) -> None:
         """Restart the processes if their generated files have changed since their start.
@@ -138,8 +156,10 @@ class ReleaseChange:
 
     def _vacate(self, node: NodeName) -> None:
         """Move the processes that run only once away, because they would otherwise fail over."""
-        for group in self.app.process_groups:
-            if group != self._servers and node in running_on(self.run.inputs(), group):
+        groups = [group for group in self.app.process_groups if group != self._servers]
+        # A single server takes its scheduler along.
+        for group in [self._servers] if self.app.profile.single_server else groups:
+            if node in running_on(self.run.inputs(), group):
                 text = f"moving {group} away"
                 self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=group)
 
@@ -164,7 +184,10 @@ class ReleaseChange:
         self.run.require(obstacle)
 
     def await_servers(self, nodes: Sequence[NodeName]) -> None:
-        """Wait until the servers of those nodes that can serve pass the check."""
+        """Wait until the servers of those nodes that can serve pass the check.
+
+        A single server must do so on one of them.
+        """
         run = self.run
         began = time.monotonic()
 
@@ -180,10 +203,15 @@ class ReleaseChange:
                             f"{service.name} fails on {node}: {service.last_error}"
                         )
             missing = [n for n in expected(inputs) if n not in running_on(inputs, self._servers)]
+            if self.app.profile.single_server and running_on(inputs, self._servers):
+                return ""
             return f"waiting for {', '.join(missing)}" if missing else ""
 
         def unhealthy(inputs: StatusInputs) -> str:
-            errors = (check_server(self.app, node) for node in expected(inputs))
+            checked = expected(inputs)
+            if self.app.profile.single_server:
+                checked = [n for n in checked if n in running_on(inputs, self._servers)] or checked
+            errors = (check_server(self.app, node) for node in checked)
             return next(filter(None, errors), "")
 
         run.require(starting)
@@ -200,6 +228,8 @@ class ReleaseChange:
     def _switch(self, node: NodeName, later: Sequence[NodeName]) -> None:
         def obstacle(inputs: StatusInputs) -> str:
             serving = [n for n in self.app.nodes if CloneRestart(self._servers).serves(inputs, n)]
+            if self.app.profile.single_server:
+                serving = checks.usable_nodes(inputs, self._servers)
             return "no other node serves" if serving == [node] else ""
 
         if (report := reports(self.run.inputs(), self.name).get(node)) and report.is_outdated:

@@ -20,10 +20,10 @@ from hamgr.admin.operations.revision import (
 )
 from hamgr.admin.provision import files
 from hamgr.app import edits
-from hamgr.app.cluster.checks import reports
+from hamgr.app.cluster.checks import reports, running_on
 from hamgr.app.health import check_server
 from hamgr.config.apps.application import GROUP_SUFFIXES, Application
-from hamgr.config.apps.table import RUNNING
+from hamgr.config.apps.table import COPYING, RUNNING
 from hamgr.config.revisions import split_header
 from hamgr.model.types import GroupName, InstanceState, RequestKind
 from hamgr.status.build import build_status
@@ -108,12 +108,25 @@ class SetupActions:
         """Wait until each server passes the profile's health check."""
         app = self._application()
 
-        def obstacle(_: StatusInputs) -> str:
-            errors = (check_server(app, node) for node in app.server_nodes)
+        def obstacle(inputs: StatusInputs) -> str:
+            active = running_on(inputs, app.group("app")) if app.profile.single_server else []
+            errors = (check_server(app, node) for node in active or app.server_nodes)
             return next(filter(None, errors), "")
 
         if cause := self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S)):
             raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
+
+    def end_trial_of_single_server(self) -> None:
+        """Stop it until the cutover, because its caches miss what the old installation changes."""
+        group = f"{self.name}-app"
+
+        def obstacle(inputs: StatusInputs) -> str:
+            is_running = inputs.nodes_running(group) or inputs.group_plan(group).grants
+            return f"{group} is stopping" if is_running else ""
+
+        if self._application().profile.single_server:
+            self.enter_stage(COPYING)
+            self.run.require(obstacle)
 
     def await_replicas(self) -> None:
         """Wait until each node has a copy of the database, for as long as a copy makes progress."""

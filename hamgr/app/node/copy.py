@@ -23,7 +23,7 @@ from hamgr.adapters.process.syscalls import setns
 from hamgr.admin import backups
 from hamgr.app import databases
 from hamgr.app.health import check_health
-from hamgr.app.node import generated
+from hamgr.app.node import caches, generated
 from hamgr.app.node import staged_files as restore
 from hamgr.app.node.applied import RUN_DIR
 from hamgr.app.node.database_client import await_pooler
@@ -226,6 +226,9 @@ class AppCopy:
         if refusal := obstacle(app):
             raise AppError(refusal.cause, refusal.remedy)
         self.progress("starting the application")
+        if profile.cache:
+            emptying = self._step_command(["/bin/sh", caches.script_file(app)])
+            programs.run(emptying, limit_s=programs.Unlimited.GROWS_WITH_DATA).check()
         self._start_proxy()
         for name in profile.service:
             self._start_process(name)
@@ -272,9 +275,15 @@ class AppCopy:
         # Copy production's home, because the `before` commands would take long to fill an empty
         # one. Ignore the errors for sockets and for files that vanish meanwhile.
         with as_user(pwd.getpwnam(app.user)), suppress(shutil.Error):
-            shutil.copytree(app.home, home, symlinks=True, dirs_exist_ok=True)
+            skipped = shutil.ignore_patterns(f"{caches.local_directory(app).name}*")
+            shutil.copytree(app.home, home, symlinks=True, ignore=skipped, dirs_exist_ok=True)
         self._mounts.append(f"BindPaths={home}:{app.home}")
         self._mounts += [f"BindPaths={self.files}:{app.files}"] if app.profile.directory else []
+        # If production has replaced a cache's link with a directory, hide that from the copy.
+        for index, path in enumerate(caches.outer_links(app)):
+            if os.path.isdir(path) and not os.path.islink(path):
+                empty = self._make_directory(f"cache{index}", app.user)
+                self._mounts.append(f"BindPaths={empty}:{path}")
         self._make_directory("tmp", app.user).chmod(0o1777)
 
     def _make_directory(self, name: str, owner: str) -> Path:

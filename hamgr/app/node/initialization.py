@@ -9,6 +9,7 @@ from pathlib import Path
 from hamgr.app.databases import LocalServer, managed_server
 from hamgr.app.node import shipped
 from hamgr.app.node.applied import await_mount
+from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.database_client import await_pooler
 from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.profile_commands import run_step
@@ -44,6 +45,7 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
         return False
     for name in app.profile.directory:
         shipped.fill(app, Path(app.files), name)
+    empty_caches(app)
     for step in app.profile.commands.initialize:
         run_step(app, step.run, step.stdin, secrets)
     server.sql(f"DROP ROLE {server.marker};")

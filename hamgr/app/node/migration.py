@@ -14,6 +14,7 @@ from hamgr.app import tasks
 from hamgr.app.health import check_health
 from hamgr.app.node import copy as copies
 from hamgr.app.node.applied import RUN_DIR, await_mount
+from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.database_client import await_pooler, query_as_owner
 from hamgr.app.node.drill import drill
@@ -99,6 +100,7 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     # commits. A restore to that point then contains nothing of the migration.
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
+    empty_caches(app)
     for step in app.profile.commands.migrate:
         run_step(app, step.run, step.stdin, secrets)
     if not app.profile.commands.migrate and app.profile.server[MAIN_SERVER].command:

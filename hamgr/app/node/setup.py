@@ -22,7 +22,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
-from hamgr.app.node import generated, shipped
+from hamgr.app.node import caches, generated, shipped
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
@@ -301,7 +301,13 @@ def _set_up_member(
         # Set the software's directories aside only on a node that has not served users. Otherwise
         # they could contain uploads, so they stay, and `link` reports them.
         own.keep_shipped(links)
-    problems += (*own.link(links), *own.write(wanted, user.pw_gid))
+    cache_links = links.keys() & caches.outer_links(app)
+    own.keep_shipped(cache_links - own.manifest.links.keys())
+    # An application can clear a cache by deleting its link. A new link would bring back the old
+    # files, so only the script that empties the caches may create it.
+    cleared = {name for name in cache_links & own.manifest.links.keys() if _may_delete(user, name)}
+    due = {name: target for name, target in links.items() if name not in cleared}
+    problems += (*own.link(due), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
         for marker in app.restart_markers:
             with suppress(FileNotFoundError):  # The directory exists only while the unit runs.
@@ -316,6 +322,10 @@ def _set_up_member(
     user_id = user.pw_uid if app.profile.directory else None
     content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
     return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))
+
+
+def _may_delete(user: pwd.struct_passwd, name: str) -> bool:
+    return _attempt("test", "-w", os.path.dirname(name), user=user.pw_name).ok
 
 
 def _create_database_directories(config: Config, app: Application) -> None:

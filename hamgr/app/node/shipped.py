@@ -58,6 +58,6 @@ def _move_missing(source: Path, target: Path) -> None:
     if not os.path.lexists(target):
         source.rename(target)
         sync_directory(target.parent)
-    elif target.is_dir() and source.is_dir() and not source.is_symlink():
+    elif all(each.is_dir() and not each.is_symlink() for each in (source, target)):
         for name in os.listdir(source):
             _move_missing(source / name, target / name)

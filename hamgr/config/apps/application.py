@@ -534,7 +534,8 @@ class Application:
         """The files and links that hamgr creates on a node outside `directory`."""
         links = (each.path for each in self.profile.directory.values() if each.path)
         files = (path for path in self.profile.templates if path.startswith("/"))
-        return set() if self.image() else {*links, *files}
+        caches = (path for path in self.cache_paths.values() if not path.is_relative_to(self.files))
+        return set() if self.image() else {*links, *files, *map(str, caches)}
 
 
 def backup_file(app: str, key: str) -> str:

@@ -6,6 +6,7 @@ import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from hamgr.config.apps.application import (
@@ -176,6 +177,7 @@ def _check_profile(app: Application, outer: Issues) -> bool:
             issues.error(("settings", WORKERS), "is derived from [workers]; remove one of them")
         _check_concurrency(app, issues)
         _check_files(app, issues)
+        _check_caches(app, issues)
         for path, value in _strings(tree, ()):
             _check_text(app, path, value, issues)
         for source, template in app.texts.items():
@@ -210,6 +212,11 @@ def _check_parts(app: Application, issues: Issues) -> None:
 
 
 def _check_combinations(profile: AppProfile, issues: Issues) -> None:
+    for name in profile.service if profile.single_server else ():
+        issues.error(
+            ("service", name),
+            f"could run on another node than the single server; write [server.{name}]",
+        )
     for name, pattern in profile.adopt.secrets.items():
         with suppress(re.error):
             if name in profile.secrets and re.compile(pattern).groups == 1:
@@ -263,13 +270,37 @@ def _check_files(app: Application, issues: Issues) -> None:
             issues.error(("templates", name), "is reserved or not a plain name; write another")
         elif not is_inline(source) and source not in app.texts:
             issues.error(("templates", name), f"{source} is not a file beside the profile; add it")
-    for key in ("environment", "directory", "secrets"):
+    for key in ("environment", "directory", "cache", "secrets"):
         for name in getattr(profile, key):
             if not (name.isascii() and name.isidentifier()):
                 issues.error((key, name), f'"{name}" is not valid; use letters, digits and _')
     for name, text in profile.environment.items() if app.images else ():
         if re.search(r"[\r\n]", app.render(text)):
             issues.error(("environment", name), "must be one line in a container; use a template")
+
+
+def _check_caches(app: Application, issues: Issues) -> None:
+    shared = [Path(app.files, name) for name in app.profile.directory]
+    links = (each.path for each in app.profile.directory.values() if each.path)
+    kept = [*shared, *map(Path, (*links, *app.profile.templates, app.directory, app.home))]
+    for name, path in app.cache_paths.items():
+        key = ("cache", name, "path")
+        others = [each for other, each in app.cache_paths.items() if other != name]
+        contained = [each for each in (*kept, *others) if each.is_relative_to(path)]
+        if not app.profile.single_server:
+            issues.error(
+                ("cache", name),
+                "would keep on one node what another has invalidated; set single_server = true, or "
+                "use a [directory] with backup = false",
+            )
+        elif contained:
+            issues.error(key, f"includes {contained[0]}; name a directory with only this cache")
+        elif any(map(path.is_relative_to, shared)):
+            continue
+        elif path.is_relative_to(app.files):
+            issues.error(key, "is in no [directory]; begin it with the name of one, or with /")
+        elif app.image():
+            issues.error(key, "is in the container, which is new at each start; remove this cache")
 
 
 def _check_text(app: Application, path: KeyPath, text: str, issues: Issues) -> None:

@@ -35,7 +35,12 @@ from hamgr.drivers.balancer.messages import (
     Update,
     buffer_unit,
 )
-from hamgr.drivers.balancer.pool import BackendGroupState, candidates, replica_lags
+from hamgr.drivers.balancer.pool import (
+    BackendGroupState,
+    candidates,
+    is_single_server,
+    replica_lags,
+)
 from hamgr.drivers.balancer.provider import ProviderError
 from hamgr.drivers.balancer.settings import (
     Algorithm,
@@ -257,6 +262,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
                 is_quorate=topology.quorate and instances is not None,
                 in_maintenance=group.name in topology.maintenance,
                 is_closed=group.name in topology.closed,
+                is_expected=not topology.refuses_clients(group.name),
                 instances=instances or (),
                 failing=self._nodes_with(group, draining.RequestFault.FAILS_REQUESTS),
                 unverified=self._unverified_nodes(group),
@@ -275,7 +281,8 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
     def _nodes_with(
         self, group: BackendGroup, fault: draining.RequestFault
     ) -> tuple[NodeName, ...]:
-        names = [*map(draining.fault_attribute, group.services)] if group.clone else []
+        applies = group.clone or is_single_server(group)
+        names = [*map(draining.fault_attribute, group.services)] if applies else []
         return tuple(node for node in group.addresses if fault in self._values(node, names))
 
     def _unverified_nodes(self, group: BackendGroup) -> tuple[NodeName, ...]:

@@ -27,7 +27,7 @@ from hamgr.drivers.balancer.haproxy_queue import (
 )
 from hamgr.drivers.balancer.haproxy_requests import RequestReceiver, log_lines
 from hamgr.drivers.balancer.messages import BalancerSetup, buffer_unit
-from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool, candidates
+from hamgr.drivers.balancer.pool import Backend, DesiredUse, Pool, candidates, is_single_server
 from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, ProviderError
 from hamgr.drivers.balancer.proxy import (
     ProxyProvider,
@@ -50,8 +50,11 @@ _CLOSING = "proc.hamgr_closing"
 WAIT_S = 15
 """How long a new connection of a local proxy waits for a primary, and how long a hold lasts."""
 _HELD_UNTIL = "proc.hamgr_held_until"
+MOVE_S = 120
+"""For how long after the loss of a single server the requests wait for the next one."""
+_EXPECTED_UNTIL = "proc.hamgr_expected_until"
 # HAProxy's own rules can wait only for a fixed time, or for data, which a MySQL client never sends
-# first. Both limits are in HAProxy, so they apply even if no process of hamgr survives.
+# first. All limits are in HAProxy, so they apply even if no process of hamgr survives.
 _WAIT_SCRIPT = f"""
 core.register_action("hamgr_wait", {{ "tcp-req" }}, function(txn, backend)
     local limit = core.now().sec + {WAIT_S}
@@ -59,6 +62,13 @@ core.register_action("hamgr_wait", {{ "tcp-req" }}, function(txn, backend)
         local is_held = core.now().sec < (txn:get_var("{_HELD_UNTIL}") or 0)
         if not is_held and txn.f:nbsrv(backend) > 0 then return end
         core.msleep(20)
+    end
+end, 1)
+core.register_action("hamgr_await_server", {{ "http-req" }}, function(txn, backend)
+    local limit = core.now().sec + {MOVE_S}
+    while txn.f:nbsrv(backend) == 0 do
+        if core.now().sec >= math.min(limit, txn:get_var("{_EXPECTED_UNTIL}") or 0) then return end
+        core.msleep(100)
     end
 end, 1)
 """
@@ -95,6 +105,13 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             settings_hash="",
         )
         self.buffer = BodyBuffer(self.directory, self.directory / QueueStage.ADMISSION, unit)
+        self._expected_until = 0
+        """The Unix time until which requests wait for a single server."""
+
+    @property
+    def _holds_requests(self) -> bool:
+        is_own = bool(self.settings.listen)
+        return is_own and self.settings.is_http and is_single_server(self.setup.group)
 
     @property
     def _socket(self) -> str:
@@ -137,7 +154,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         ]
         if self._queue:  # It fits the users' connections to a container's lower file limit.
             header.append("no strict-limits")
-        if settings.is_local_proxy:
+        if settings.is_local_proxy or self._holds_requests:
             header.append(f"lua-load {self._wait_script()}")
         sections = {"global": header} | self._sections(pool)
         if settings.redirect_port:
@@ -229,6 +246,9 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def _http_lines(self) -> Iterator[str]:
         yield "timeout tunnel 1h"
+        if self._holds_requests:
+            is_empty = f"{{ nbsrv({self._backend}) eq 0 }}"
+            yield f"http-request lua.hamgr_await_server {self._backend} if {is_empty}"
         if self.settings.routes:
             # All ports share a backend's server, so its health, draining and cookie apply to all.
             yield f"http-request set-dst-port int({self.settings.backends.port})"
@@ -267,6 +287,18 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         until = int(time.time()) + WAIT_S if is_holding else 0
         if answer := self._command(f"experimental-mode on; set var {_HELD_UNTIL} int({until})"):
             raise ProviderError(f"cannot hold the connections: {answer}")
+
+    def expect_backend(self, pool: Pool, *, is_expected: bool) -> None:
+        """Let requests wait until MOVE_S after the pool last had a server, or refuse them."""
+        if not self._holds_requests:
+            return
+        if not is_expected:
+            self._expected_until = 0
+        elif not self._expected_until or any(each.is_active for each in pool):
+            self._expected_until = int(time.time()) + MOVE_S
+        command = f"experimental-mode on; set var {_EXPECTED_UNTIL} int({self._expected_until})"
+        # Ignore the answer: a process from before a change of the settings lacks the variable.
+        self._command(command)
 
     def _server(self, backend: Backend) -> str:
         """Return a server's address and options."""

@@ -58,6 +58,8 @@ class BackendGroupState(Struct, frozen=True, kw_only=True):
     """The group's services may be running on a node whose agent is stopped."""
     is_closed: bool = False
     """An operation keeps clients from the group."""
+    is_expected: bool = True
+    """The group is neither closed nor stopped, so a request can wait for it."""
     instances: tuple[Instance, ...] = ()
     """The nodes of the group that are reachable and have joined."""
     failing: tuple[NodeName, ...] = ()
@@ -90,6 +92,11 @@ def role_of(backends: Backends, group: BackendGroup | None) -> BackendRole:
         backends.role
         or (BackendRole.INSTANCES if group is None or group.clone else BackendRole.PRIMARY)
     )
+
+
+def is_single_server(group: BackendGroup | None) -> bool:
+    """Return whether the group is an application's server that runs on one node at a time."""
+    return group is not None and bool(group.checked_services) and not group.clone
 
 
 def candidates(backends: Backends, group: BackendGroup | None) -> Pool:

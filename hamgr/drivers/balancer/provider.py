@@ -96,6 +96,9 @@ class Provider(ABC, Generic[SettingsT]):
     def set_holding(self, is_holding: bool) -> None:  # noqa: B027
         """Make the new connections of a local proxy wait for a limited time, or admit them."""
 
+    def expect_backend(self, pool: Pool, *, is_expected: bool) -> None:  # noqa: B027
+        """Choose whether requests wait while a single server moves, or are refused."""
+
     def close_old_connections(self) -> None:  # noqa: B027
         """Close all connections from before the last reload, which `apply` cannot reach."""
 

@@ -150,6 +150,7 @@ class BalancerReconciler:
             try:
                 if failure:
                     raise ProviderError(failure)
+                provider.expect_backend(pool, is_expected=observation.is_expected)
                 self._describe(*self._apply(pool))
                 if self._held_under not in (None, observation.serving_epoch):
                     self._set_hold(None)  # Without a backend, the connections continue to wait.

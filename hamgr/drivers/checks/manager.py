@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from hamgr.adapters.process.client import CommandRunner
 from hamgr.drivers.checks.history import CheckHistory
 from hamgr.drivers.checks.instances import CloneInstances
+from hamgr.drivers.checks.node_search import NodeSearch
 from hamgr.drivers.checks.sampler import CheckSampler
 from hamgr.drivers.checks.settings import (
     Check,
@@ -47,6 +48,8 @@ class Use(NamedTuple):
     service: ServiceName = ""
     selects_backends: bool = False
     """It is one of the service's `pool_checks`."""
+    selects_holder: bool = False
+    """It is such a check, and the service runs on one node at a time."""
 
 
 @dataclass
@@ -83,9 +86,11 @@ class CheckManager:
         post: Post,
         runner: CommandRunner | None = None,
         instances: CloneInstances | None = None,
+        search: NodeSearch | None = None,
     ) -> None:
-        """Without `instances`, the other nodes learn nothing of the results."""
+        """Without `instances` and `search`, the other nodes learn nothing of the results."""
         self._instances = instances
+        self._search = search
         self._node = node
         self._post = post
         self._environment = {"HAMGR_CLUSTER": cluster, "HAMGR_NODE": node}
@@ -190,7 +195,8 @@ class CheckManager:
         """Record the end of a service's start. One that has failed cannot pass its checks."""
         if self._instances is not None:
             self._instances.end_turn(service)
-            if has_failed and self._pool_entries(service):
+            # The engine itself moves a holder's group after a failed start.
+            if has_failed and any(not use.selects_holder for use in self._pool_entries(service)):
                 self._instances.publish(service, CheckState.FAILING)
 
     def _pool_entries(self, service: CheckedService) -> dict[Use, _Entry]:
@@ -201,12 +207,15 @@ class CheckManager:
         }
 
     def _publish(self, service: CheckedService) -> None:
-        states = {entry.history.state for entry in self._pool_entries(service).values()}
-        if states and self._instances is not None:
-            self._instances.publish(service, min(states, key=_WORST_FIRST.index))
+        entries = self._pool_entries(service)
+        states = {entry.history.state for entry in entries.values()}
+        receiver = self._search if any(use.selects_holder for use in entries) else self._instances
+        if states and receiver is not None:
+            receiver.publish(service, min(states, key=_WORST_FIRST.index))
 
     def statuses(self) -> tuple[CheckStatus, ...]:
-        """Return the state of every check that is being sampled on this node."""
+        """Return the state of every check that is being sampled here, or has made a group leave."""
+        left = self._search.local_faults if self._search else set()
         return tuple(
             replace(
                 entry.history.status(use.check, entry.check, use.group, use.service),
@@ -214,7 +223,9 @@ class CheckManager:
                 is_unanswered=entry.is_unanswered,
             )
             for use, entry in self._entries.items()
-            if entry.is_awaited or (entry.task is not None and self._applies(use))
+            if entry.is_awaited
+            or (entry.task is not None and self._applies(use))
+            or (use.selects_holder and (use.group, use.service) in left)
         )
 
     async def close(self) -> None:
@@ -225,6 +236,8 @@ class CheckManager:
                 entry.task.cancel()
         if self._instances is not None:
             self._instances.close()
+        if self._search is not None:
+            self._search.close()
         await self.sampler.close()
 
     def _drop(self, use: Use) -> None:
@@ -253,6 +266,8 @@ class CheckManager:
                     self._track(use, entry, sample)
                 elif starts == entry.starts and self._applies(use):
                     self._monitor(use, entry, sample)
+            elif use.selects_holder and self._search is not None:
+                self._search.remove_old_marks((use.group, use.service))
             elif not (entry.is_awaited or use.selects_backends):
                 entry.history.reset()
             await asyncio.sleep(began + entry.check.interval / SECOND - time.monotonic())

@@ -89,6 +89,9 @@ class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
     port: Annotated[int, UNPRIVILEGED_PORT] = 24010
     """The TCP port of the copies. Each directory needs its own. Cannot be changed for an existing
     service."""
+    single_client: bool = False
+    """Whether only one node at a time uses the files. Access is then faster, but a node may see
+    another one's change only after a second. Cannot be changed for an existing service."""
 
 
 Service = ServiceConfig[ReplicatedDirectorySettings]
@@ -133,7 +136,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     """Creates, mounts and repairs replicated directories. A stop leaves them mounted."""
 
     settings_type = ReplicatedDirectorySettings
-    immutable_keys = ("path", "user", "port")
+    immutable_keys = ("path", "user", "port", "single_client")
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
@@ -603,6 +606,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             node=self.context.node,
             addresses={node: service.addresses[node][0] for node in service.nodes},
             run_dir=str(self.context.run_dir),
+            single_client=service.settings.single_client,
         )
 
 

@@ -2,7 +2,9 @@
 
 A *brick* is the server of one copy. The translators and their options are those that glusterd
 generates for `replica 3`, without the client's caches: a write returns only when the bricks have
-answered, and each node reads at once what another one has written. The kernel caches only names.
+answered, and each node reads at once what another one has written. The kernel caches only names,
+and also attributes if one node at a time uses the files. docs/developer/benchmarks.md has the
+reasons against the other caches.
 """
 
 import sys
@@ -16,6 +18,8 @@ from hamgr.adapters.process.cgroup import AGENT_UNIT
 from hamgr.model.types import NodeName
 
 COPIES = 3
+CACHE_S = 1
+"""How long the kernel caches a name, and with `Volume.single_client` also a file's attributes."""
 DATA = Path("/var/lib/hamgr-files")
 """It is outside the agent's state directory, which an administrator may delete to start over."""
 CLIENT = "/usr/sbin/glusterfs"
@@ -101,6 +105,8 @@ class Volume(Struct, frozen=True, kw_only=True):
     addresses: dict[NodeName, str]
     """The first address of each node of the group, in the group's order."""
     run_dir: str
+    single_client: bool = False
+    """Only one node at a time uses the files."""
 
     @property
     def name(self) -> str:
@@ -163,7 +169,12 @@ def brick_volfile(volume: Volume) -> str:
 
 def mount_volfile(volume: Volume) -> str:
     """Return the volume file of the mount."""
-    replicas = _replicas(volume, volume.hosts, {"quorum-type": "auto"})
+    options: dict[str, object] = {"quorum-type": "auto"}
+    if volume.node in volume.hosts:
+        # Read from the local copy unless it is outdated. GlusterFS would look for it only once, by
+        # its host name, and miss a brick that starts after the mount.
+        options |= {"read-subvolume": client_name(volume.node), "choose-local": "off"}
+    replicas = _replicas(volume, volume.hosts, options)
     # Derive the name from the replicas' settings. A client cannot change an address in place, but a
     # new name makes it replace all translators.
     top = f"times-{zlib.crc32(replicas.encode()):x}"
@@ -194,6 +205,9 @@ def units(volume: Volume) -> dict[str, str]:
         f"--volfile-server={volume.run_dir}/{SOCKET} --volfile-server-transport=unix "
         f"--volfile-id={volume.name}"
     )
+    # Cache no attributes beside other clients: with an outdated size, the kernel would truncate
+    # what another node has just written.
+    attributes_s = CACHE_S if volume.single_client else 0
     restarts = "Restart=always\nRestartSec=2"
     return {
         "brick": unit(
@@ -215,9 +229,10 @@ def units(volume: Volume) -> dict[str, str]:
         "mount": unit(
             "Mount of",
             CLIENT,
-            # Cache no attributes: with an outdated size, the kernel would truncate what another
-            # node has just written.
-            f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout=0 "
+            f"{served}.mount --fs-display-name={SOURCE} --attribute-timeout={attributes_s} "
+            # Drop a file's cached pages at each open, and when its time changes. By default, the
+            # kernel keeps them for as long as the size is the same, whatever other nodes write.
+            "--fopen-keep-cache=off --auto-invalidation=yes "
             f"--fuse-mountopts=nosuid,nodev {volume.path}",
             f"ExecStopPost=-/bin/umount --lazy --quiet --no-canonicalize {volume.path}",
         ),

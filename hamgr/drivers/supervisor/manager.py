@@ -24,6 +24,7 @@ from hamgr.drivers import registry
 from hamgr.drivers.base import ActionResult, Driver, DriverContext, internal_error
 from hamgr.drivers.checks.instances import CloneInstances
 from hamgr.drivers.checks.manager import CheckManager
+from hamgr.drivers.checks.node_search import NodeSearch
 from hamgr.drivers.checks.settings import PrimaryRun
 from hamgr.drivers.context import LocalJobs, answer, poll_topology
 from hamgr.drivers.draining import Draining
@@ -132,7 +133,8 @@ class DriverManager:
             None if mount is None else mount / cgroup.current(), self._secrets.mask
         )
         instances = CloneInstances(node, attributes, self._current_topology)
-        self.checks = CheckManager(config.cluster, node, post, self._runner, instances)
+        search = NodeSearch(node, attributes, self._current_topology)
+        self.checks = CheckManager(config.cluster, node, post, self._runner, instances, search)
         self.checks.primary_of = self._primary_of
         self.checks.is_group_up = self._is_group_up
         self._restarts = PrimaryRestarts(self.checks, post)

@@ -168,7 +168,10 @@ def check_uses(service: ServiceConfig[Any], names: Iterable[str]) -> list[Use]:
 
 def continuous_uses(service: ServiceConfig[Any]) -> list[Use]:
     """Return the uses of the checks that run for as long as a service is up."""
-    pool = [Use(name, *service.key, selects_backends=True) for name in service.pool_checks]
+    pool = [
+        Use(name, *service.key, selects_backends=True, selects_holder=not service.clone)
+        for name in service.pool_checks
+    ]
     return [*check_uses(service, service.monitor_checks), *pool]
 
 

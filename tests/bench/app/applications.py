@@ -182,6 +182,7 @@ class Wordpress(Application):
 
     def install(self, node: Node) -> None:
         SingleWordpress().install(node)
+        node.run(f"install -d -o {self.user} {products.Wordpress.CONTENT}/cache")
         node.write("/srv/migrate.php", (_FILES / "migrate.php").read_text())
         permalinks = "<Directory /usr/share/wordpress>\nFallbackResource /index.php\n</Directory>\n"
         node.write("/etc/apache2/conf-enabled/permalinks.conf", permalinks)

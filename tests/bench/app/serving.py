@@ -157,6 +157,8 @@ def broken_node(bench: Bench) -> Iterator[Figure]:
     cluster = bench.cluster()
     product = bench.application.product
     node = cluster.app.cluster.others(cluster.app.holder("address"))[-1]
+    if product.single_server:
+        node = cluster.app.holder("app")
     browser = cluster.browser()
     served_at: dict[str, float] = defaultdict(float)
     failed_at = []
@@ -187,6 +189,8 @@ def broken_node(bench: Bench) -> Iterator[Figure]:
         finally:
             product.repair_code(node)
         repaired_at = time.monotonic()
+        if product.single_server:
+            cluster.run(f"hamgr switchover crm-app --to {node} --yes")
         wait_for(lambda: served_at[node.name] > repaired_at, f"{node} to return")
         yield Figure("hamgr", "Until it returns after the repair", time.monotonic() - repaired_at)
 
@@ -230,6 +234,9 @@ def _separate_roles(cluster: Cluster) -> tuple[Node, Node, Node]:
     if app.holder("address") == primary:
         cluster.run("hamgr switchover crm-address --yes")
         cluster.wait_healthy()
+    if app.product.single_server and app.holder("app") != primary:
+        cluster.run(f"hamgr switchover crm-app --to {primary} --yes")
+        cluster.wait_healthy()
     holder = app.holder("address")
     (other,) = set(cluster.site.nodes) - {primary, holder}
     return primary, holder, other
@@ -238,7 +245,8 @@ def _separate_roles(cluster: Cluster) -> tuple[Node, Node, Node]:
 @contextmanager
 def _committing(cluster: Cluster, node: Node) -> Iterator[list[float]]:
     """Yield the monotonic times of the commits of a client that needs only the database."""
-    command = node.run(f"hamgr app run -- echo {shlex.quote(cluster.application.commit)}")
+    server = cluster.app.servers()[0]
+    command = server.run(f"hamgr app run -- echo {shlex.quote(cluster.application.commit)}")
     script = f"password=$(cat /etc/hamgr/apps/crm/database.password); timeout 1 {command}"
     commits = []
 

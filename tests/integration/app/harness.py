@@ -54,6 +54,7 @@ class App:
     vip: str = "10.0.0.100"
     """Empty if every node serves users."""
     password: str = ""
+    port: int = 443
 
     @property
     def hostname(self) -> str:
@@ -84,13 +85,14 @@ class App:
     def authority(self) -> str:
         """Return the CA certificate that users trust, or "" before the installation."""
         first = self.cluster.site.nodes[0]
-        return first.read(SITE_AUTHORITY) or first.read(f"/etc/hamgr/apps/{self.name}/ca.pem")
+        adopted = first.read(SITE_AUTHORITY) if self.name == self.cluster.app.name else ""
+        return adopted or first.read(f"/etc/hamgr/apps/{self.name}/ca.pem")
 
     def browser(self, node: Node | None = None) -> Browser:
         """Return a browser for the users' address, or else for `node` or the first node."""
         site = self.cluster.site
         address = self.vip or (node or site.nodes[0]).address
-        browser = Browser(site.switch, address, self.hostname, self.authority())
+        browser = Browser(site.switch, address, self.hostname, self.authority(), port=self.port)
         self.cluster.cleanup.callback(browser.close)
         return browser
 
@@ -113,6 +115,10 @@ class App:
             self.cluster.site.heal()
             self.cluster.wait_healthy()
         staff.assert_nothing_lost()
+
+    def servers(self) -> list[Node]:
+        """Return the nodes that should run the servers."""
+        return [self.holder("app")] if self.product.single_server else [*self.cluster.site.nodes]
 
     def holder(self, part: str) -> Node:
         """Wait until the group NAME-`part` is active, and return its node."""

@@ -40,6 +40,7 @@ class Product(ABC):
     options: ClassVar[str] = ""
     """Further options for that command."""
     scheduler_period_s: ClassVar[float] = 60
+    single_server: ClassVar[bool] = False
 
     def shared(self) -> list[Path]:
         """Return this machine's directories that the nodes can read, as for `Site.create`."""
@@ -453,6 +454,7 @@ class Wordpress(Product):
     """The shipped profile, with a plugin that needs PHP's sessions and the scheduler."""
 
     profile = "wordpress"
+    single_server = True
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
         *("nginx-light", "rsync"),

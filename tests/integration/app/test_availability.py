@@ -42,7 +42,7 @@ def test_outsiders_reach_only_the_login(app: App) -> None:
     site = app.cluster.site
     with pytest.raises(ERRORS):
         app.product.log_in(app.browser(), "admin").records()
-    app.product.assert_closed(site.nodes[0], app.browser())
+    app.product.assert_closed(app.servers()[0], app.browser())
     for node in site.nodes:
         listeners = node.run("ss -Hltn 'sport >= :7500 and sport <= :7519'").splitlines()
         assert listeners
@@ -95,7 +95,7 @@ def test_restart_and_new_certificate_fail_no_request(app: App) -> None:
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
 def test_power_cut_of_a_node_loses_nothing(app: App, name: str) -> None:
     node = app.cluster.site[name]
-    for group in ("db", "address", "jobs"):
+    for group in ("db", "address", "app" if app.product.single_server else "jobs"):
         node.run(f"hamgr switchover crm-{group} --to {node} --yes")
     app.cluster.wait_healthy()
     with app.judged() as staff:

@@ -117,7 +117,7 @@ def test_restore_returns_rows_and_files_soon_and_behind_a_maintenance_page(app: 
     failed = [each for each in seen if not 0 < each[0] < 500]
     assert failed and all(code == 503 and retry for code, retry, _ in failed)
     served = seen[seen.index(failed[-1]) + 1][2]
-    start_s = served - min(map(server_started, app.cluster.site.nodes))
+    start_s = served - min(map(server_started, app.servers()))
     print(  # noqa: T201
         f"{output}maintenance page after {failed[0][2] - began:.1f} s, served after "
         f"{served - began:.1f} s; the programs alone {programs_s:.1f} s, the application's start "

@@ -2,6 +2,7 @@
 
 import os
 import resource
+import select
 import shutil
 import signal
 import socket
@@ -106,7 +107,14 @@ class Application:
 
 
 class Proxy:
-    def __init__(self, app: Application, queue: SharedQueue | None = None, **keys: object) -> None:
+    def __init__(
+        self,
+        app: Application,
+        queue: SharedQueue | None = None,
+        *,
+        is_single: bool = False,
+        **keys: object,
+    ) -> None:
         self._stack = app.stack
         self.port = free_port()
         directory = self._stack.enter_context(tempfile.TemporaryDirectory())
@@ -121,6 +129,8 @@ class Proxy:
             "directives": ["http-error status 503 content-type text/plain string maintenance"],
         }
         group = BackendGroup(name="app", addresses={n: (a,) for n, a in NODES.items()}, clone=True)
+        if is_single:
+            group = replace(group, clone=False, checked_services=(("app", "web"),))
         setup = BalancerSetup(
             name="web",
             provider="",
@@ -468,3 +478,25 @@ def test_requests_beyond_the_limits_of_the_proxy_are_told_to_retry(
     assert refusal.getheader("Retry-After") and refusal.getheader(BUSY_HEADER)
     app.proceed.set()
     assert {each.getresponse().status for each in requests} == {200, 503}
+
+
+@pytest.mark.parametrize("limit", [0, WORKERS])
+def test_requests_wait_while_a_single_server_moves(app: Application, limit: int) -> None:
+    proxy = Proxy(
+        app, is_single=True, max_requests=limit, idle_timeout=SECOND, response_timeout=60 * SECOND
+    )
+    last = proxy.pool[-1]
+    proxy.haproxy.expect_backend(proxy.pool, is_expected=True)
+    proxy.remove(*NODES)
+    bodies = [b"form", bytes(50_000)]
+    held = [proxy.send(body=body) for body in bodies] + [proxy.send("/routed")]
+    app.proceed.set()
+    assert select.select([each.sock for each in held], [], [], 1.5)[0] == []
+    proxy.haproxy.apply((*proxy.pool[:-1], last))
+    responses = [each.getresponse() for each in held]
+    assert [(each.status, each.read()) for each in responses] == [(200, b) for b in (*bodies, b"")]
+
+    proxy.remove(*NODES)
+    refused = proxy.send()
+    proxy.haproxy.expect_backend(proxy.pool, is_expected=False)
+    assert refused.getresponse().read() == b"maintenance"

@@ -16,7 +16,7 @@ import pytest
 from hamgr.drivers.replicated_directory.volume import unit_name
 from tests.integration.app.backups import moment, restore_command
 from tests.integration.app.harness import App
-from tests.integration.files import adopted
+from tests.integration.files import adopted, single_server
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 
@@ -138,3 +138,55 @@ def test_restore_writes_only_the_files_that_differ(app: App) -> None:
         kept = max(node.file(adopted.BRICK).glob(".hamgr-restore-*/old/uploads"))
         assert (kept / damaged).read_bytes().startswith(b"damage") and (kept / "added").exists()
     app.log_in().upload(b"after the restore")
+
+
+@pytest.fixture(scope="class")
+def solo(adopted_app: App) -> Iterator[App]:
+    adopted_app.cluster.site.heal()
+    adopted_app.cluster.wait_healthy()
+    with single_server.installed(adopted_app.cluster) as second:
+        yield second
+
+
+@pytest.mark.usefixtures("app")
+class TestSingleServer:
+    """The second application exists only during these cases."""
+
+    def test_cache_is_local_and_a_restart_empties_it_without_an_error(self, solo: App) -> None:
+        node = solo.holder("app")
+        assert [each for each in solo.cluster.site.nodes if each.processes("solo serve")] == [node]
+        write = f"hamgr app run --name solo -- touch {single_server.CACHE}/page"
+        node.run(write)
+        other = solo.cluster.others(node)[0]
+        assert other.attempt(f"test -e {single_server.CACHE}/page").returncode
+        assert other.attempt(write).returncode
+        with solo.judged() as staff:
+            node.run("hamgr app restart solo --yes", 300)
+        staff.assert_no_failure()
+        assert not solo.holder("app").run(f"ls {single_server.CACHE}/")
+
+    def test_server_leaves_broken_code_and_returns_without_an_error(self, solo: App) -> None:
+        node = solo.holder("app")
+        node.write(single_server.BROKEN_CODE, "")
+        try:
+            wait_for(lambda: solo.holder("jobs") != node, "the move")
+            assert single_server.answering(solo) == solo.holder("jobs")
+            wait_for(lambda: f"--to {node}" in node.attempt("hamgr status").stdout, "the advice")
+        finally:
+            node.file(single_server.BROKEN_CODE).unlink()
+        back = f"hamgr switchover solo-app --to {node} --yes"
+        with solo.judged() as staff:
+            wait_for(lambda: not node.attempt(back).returncode, "the return")
+        staff.assert_no_failure()
+
+    def test_upgrade_fails_no_request(self, solo: App) -> None:
+        upgrade = "hamgr app upgrade solo --yes --no-migration --set settings.greeting=new"
+        with solo.judged() as staff:
+            solo.holder("app").run(upgrade, 600)
+        staff.assert_no_failure()
+        assert solo.browser().request("/health") == b"new"
+
+    def test_power_cut_loses_no_upload_and_no_login(self, solo: App) -> None:
+        with solo.judged() as staff:
+            solo.holder("app").power_off()
+            staff.wait_served()

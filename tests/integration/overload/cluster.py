@@ -23,7 +23,7 @@ from tests.lab import netns
 from tests.soak import health
 
 WORKERS = 2
-"""The concurrency of each node's server."""
+"""The concurrency of each node's server. A single server has that of all nodes together."""
 SERVER_UNIT = "hamgr-app-crm.web.service"
 MOUNT_PROCESS = "glusterfs .* /srv/hamgr/crm"
 START_DELAY = "/etc/notes-start-delay"
@@ -78,7 +78,7 @@ def end_faults(app: App) -> None:
         app.product.repair_code(node)
         node.signal(node.processes(f"{MOUNT_PROCESS}|notes serve"), signal.SIGCONT)
     wait_for(lambda: problems(app) <= {SATURATED}, "a healthy cluster", 300)
-    wait_for_pool(app, nodes)
+    wait_for_pool(app, app.servers())
 
 
 def trust_balancer(app: App) -> None:
@@ -98,7 +98,8 @@ def all_workers(app: App) -> int:
 
 def fully_used(app: App) -> dict[str, int]:
     """Return the `peaks` of requests that have used all workers, and never more."""
-    return {node.name: WORKERS for node in app.cluster.site.nodes}
+    servers = app.servers()
+    return {node.name: all_workers(app) // len(servers) for node in servers}
 
 
 def problems(app: App) -> set[str]:
@@ -184,12 +185,14 @@ def work(app: App, seconds: float) -> None:
 def undisturbed(app: App) -> Iterator[None]:
     """Fail if a process of the application is restarted, or a group moves, during the block."""
     site = app.cluster.site
+    servers = app.servers()
 
     def invocations(node: Node) -> set[str]:
         units = "hamgr.service 'hamgr-app-crm.*' 'hamgr-server-*'"
         shown = node.run(f"systemctl show -p Id,InvocationID {units}")
-        assert SERVER_UNIT in shown, f"the server on {node} does not run"
-        return set(shown.strip().split("\n\n"))
+        assert SERVER_UNIT in shown or node not in servers, f"the server on {node} does not run"
+        # systemd unloads and loads the stopped units at will.
+        return {unit for unit in shown.strip().split("\n\n") if re.search(r"ID=\w", unit)}
 
     def grants() -> dict[str, tuple[str, int]]:
         groups = status(site.nodes[0])["groups"]

@@ -58,7 +58,8 @@ def formed(request: pytest.FixtureRequest) -> Iterator[App]:
 @pytest.fixture(scope="class")
 def installed(formed: App, request: pytest.FixtureRequest) -> App:
     if not formed.password:
-        formed.install(f"{FEW_WORKERS} {request.cls.options}")
+        workers = all_workers(formed) if formed.product.single_server else cluster.WORKERS
+        formed.install(f"--set settings.workers={workers} {request.cls.options}")
     elif not KEPT_SITE:
         # After a failed adoption, fail once, so that the cases do not each wait for health.
         await_operation(formed.cluster.site.nodes[0], OPERATION)
@@ -101,7 +102,7 @@ class Cases:
             assert peaks(answers[len(answers) // 2 :]) == fully_used(app)
             for of_node in reported:
                 assert [each["code"] for each in of_node].count(SATURATED) == 1, of_node
-            wait_for_pool(app, app.cluster.site.nodes)
+            wait_for_pool(app, app.servers())
             work(app, 1)
             wait_for(lambda: not problems(app), "the end of the problem")
 
@@ -331,6 +332,21 @@ class TestNotes(CasesWithAllAddresses, AdoptionFirst):
 class TestWordpress(CasesWithAllAddresses):
     product = Wordpress()
     options = f"{CasesWithAllAddresses.options} --set settings.upload_limit=256M"
+
+    def test_node_with_broken_code_gets_no_users_until_its_repair(self, app: App) -> None:
+        broken = app.holder("app")
+        session = app.log_in()
+        app.product.break_code(broken)
+        wait_for(lambda: app.holder("jobs") != broken, "the scheduler to leave", REACTION_S)
+        for node in app.cluster.site.nodes:
+            wait_for_pool(app, [app.holder("jobs")], self.proxy(node))
+        session.write("moved")
+        work(app, self.watch_s)
+        assert problems(app) - {SATURATED}
+        app.product.repair_code(broken)
+        broken.run(f"hamgr switchover crm-app --to {broken} --yes")
+        wait_for_pool(app, [broken])
+        wait_for(lambda: problems(app) <= {SATURATED}, "the end of the problem")
 
 
 class TestOdoo(Cases):

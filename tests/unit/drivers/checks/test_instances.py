@@ -1,10 +1,10 @@
-"""Three nodes check their instances of a clone, and share the results (rules 12.25 and 12.26)."""
+"""Three nodes check their instances of a group, and share the results (rules 12.25 and 12.26)."""
 
 import asyncio
 
 import pytest
 
-from hamgr.drivers.checks import instances, manager
+from hamgr.drivers.checks import instances, manager, node_search
 from hamgr.drivers.checks.instances import CloneInstances
 from hamgr.drivers.checks.manager import CheckManager, Use
 from hamgr.drivers.checks.settings import (
@@ -82,8 +82,9 @@ class Cluster:
 @pytest.fixture(autouse=True)
 def _without_delays(monkeypatch):
     monkeypatch.setattr(manager, "CheckSampler", Server)
-    monkeypatch.setattr(instances, "POLL_S", 0)
-    monkeypatch.setattr(instances, "PROPAGATION_S", 0)
+    for module in (instances, node_search):
+        monkeypatch.setattr(module, "POLL_S", 0)
+        monkeypatch.setattr(module, "PROPAGATION_S", 0)
     monkeypatch.setattr(instances, "BROKEN_AFTER_S", 0)
 
 
@@ -130,5 +131,66 @@ def test_hung_servers_restart_in_turn_unless_they_recover():
         cluster.checks["n1"].end_start(SERVICE, has_failed=False)
         await cluster.answer()
         assert cluster.restarted == ["n1", "n3"]
+
+    asyncio.run(main())
+
+
+class SingleCluster(Cluster):
+    """Moves the group from a marked node to the first one without a mark, as the engine does."""
+
+    def __init__(self):
+        self.holders = ["n1"]
+        super().__init__(Use("web", *SERVICE, selects_backends=True, selects_holder=True))
+        self.topology = ClusterTopology(nodes=NODES, online=NODES, instances=self._instances)
+
+    def _instances(self, group):
+        marked = self.having(BROKEN)
+        return [Instance(node=n, up=n == self.holders[-1], eligible=n not in marked) for n in NODES]
+
+    def _start(self, node, use):
+        search = node_search.NodeSearch(node, self, lambda: self.topology)
+        checks = CheckManager("crm", node, self.restarted.append, search=search)
+        checks.is_service_up = lambda group, service: node == self.holders[-1]
+        checks.configure(ChecksConfig(checks={"web": CHECK}), [use], [])
+        checks.start()
+        return checks
+
+    async def settle(self, **answers):
+        """Return the nodes that then report a failure."""
+        for _ in range(6):
+            await self.answer(**answers)
+            if self.holders[-1] in self.having(BROKEN):
+                self.holders.append(min({*NODES} - {*self.having(BROKEN)}))
+        assert not self.having(BROKEN), "each node must remain able to take over"
+        return [n for n in NODES for each in self.checks[n].statuses() if each.state == "failing"]
+
+
+def test_broken_nodes_are_left_and_reported_until_they_work():
+    async def main():
+        cluster = SingleCluster()
+        assert await cluster.settle(n1=FAILS, n2=FAILS) == ["n1", "n2"]
+        assert cluster.holders == [*NODES]
+        cluster.checks["n1"].begin_start(SERVICE)
+        cluster.holders.append("n1")
+        assert await cluster.settle(n1=WORKS) == ["n2"]
+
+    asyncio.run(main())
+
+
+def test_shared_fault_moves_the_server_once_to_each_node_and_leaves_no_trace():
+    async def main():
+        cluster = SingleCluster()
+        assert await cluster.settle(n1=FAILS, n2=FAILS, n3=FAILS) == ["n3"]
+        assert await cluster.settle(n3=WORKS) == []
+        assert cluster.holders == [*NODES]
+
+    asyncio.run(main())
+
+
+def test_mark_of_an_earlier_agent_is_removed():
+    async def main():
+        cluster = SingleCluster()
+        cluster.values["n2", BROKEN] = "1"
+        assert await cluster.settle() == []
 
     asyncio.run(main())

@@ -1,0 +1,68 @@
+"""The caches of an application with one active server.
+
+Each is a link to a directory on the node's own disk. A node cannot know what has changed since it
+last ran the application, nor whether a crash has left a file half-written. It therefore empties the
+caches before each start of a server, and before a command that runs while the servers are stopped.
+"""
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from hamgr import programs
+from hamgr.config.apps.application import Application
+from hamgr.drivers.replicated_directory.volume import CACHE_S
+from hamgr.programs import Unlimited
+
+
+def local_directory(app: Application) -> Path:
+    """Return the parent of the caches on this node."""
+    return Path(app.home, ".hamgr-caches")
+
+
+def outer_links(app: Application) -> dict[str, str]:
+    """Return the target of each cache's link that is not in a shared directory."""
+    return {
+        str(path): str(local_directory(app) / name)
+        for name, path in app.cache_paths.items()
+        if not path.is_relative_to(app.files)
+    }
+
+
+def script_file(app: Application) -> str:
+    """Return the place of the script that runs `emptying_command` as the application's user."""
+    return f"{app.launcher()}.caches"
+
+
+def unit_name(app: Application) -> str:
+    """Return the unit that runs that script before each start of a server."""
+    return f"hamgr-caches.{app.name}.service"
+
+
+def emptying_command(app: Application) -> str:
+    """Return a shell command that leaves each cache empty. Root must not run it."""
+    return shlex.join(("/bin/sh", "-ec", "\n".join(_emptying_lines(app))))
+
+
+def _emptying_lines(app: Application) -> Iterator[str]:
+    local = local_directory(app)
+    yield from ("umask 022", "cd /", f"mkdir -p {local}")
+    # Rename before deleting, which alone would fail if a scheduler added a file meanwhile.
+    yield f"mv -T {local} $(mktemp -d {local}.XXXXXX)"
+    yield from (f"mkdir -p {local / name}" for name in app.profile.cache)
+    if app.has_replicated_files:
+        # Let the kernel forget the shared files, which the former node may have changed just now.
+        yield f"sleep {CACHE_S} &"
+    yield from (f"rm -rf {local}.* || true", "wait")
+    for name, path in app.cache_paths.items():
+        # A restore removes the link, and the application can replace it with a directory.
+        create = f"rm -rf {path}; mkdir -p {path.parent}; ln -sT {local / name} {path}"
+        # A full disk must not prevent the start, so it is enough that nothing old remains.
+        is_empty = f'[ -z "$(ls -A {path}/)" ]'
+        yield f'[ "$(readlink {path})" = {local / name} ] || {{ {create}; }} || {is_empty}'
+
+
+def empty_caches(app: Application) -> None:
+    """Prepare this node for a command, while the servers are stopped. Raises ProgramError."""
+    if app.profile.single_server:
+        programs.run(("/bin/sh", script_file(app)), limit_s=Unlimited.GROWS_WITH_DATA).check()
