@@ -738,6 +738,8 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     problems: tuple[Finding, ...] = ()
     is_unfinished: bool = False
     """`hamgr app install` has begun, but has not started the servers."""
+    is_returned: bool = False
+    """At the stage RETURNING: Debian's database server answers, and the old units are started."""
     needs_restart: bool = False
     """A process has started before its generated files changed."""
     is_outdated: bool = False

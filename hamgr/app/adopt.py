@@ -7,8 +7,11 @@ The configuration has a *stage*, which decides what runs: the database (RESTARTI
 and the shared files (COPYING), the servers on the other nodes (TESTING), and everything (RUNNING).
 
 The commit is the revision with the stage RUNNING. Before it, any failure returns the users to the
-old installation, whose database server stays under hamgr. After it, users can have uploaded files
-to the new installation, so the old one never starts again.
+old installation. After it, users can have uploaded files to the new installation, so the old one
+never starts again.
+
+A failure at the stage RESTARTING also returns the database server to Debian's unit (rule 35.14).
+From COPYING on, the server has worked under hamgr and can have replicas, so it stays under hamgr.
 """
 
 from collections.abc import Iterator
@@ -20,7 +23,15 @@ from hamgr.app import tasks
 from hamgr.app.install import InstallApp, InstallState, InstallSteps
 from hamgr.app.steps import Step, StepList
 from hamgr.config.apps.application import GROUP_SUFFIXES
-from hamgr.config.apps.table import ADOPTING, COPYING, RESTARTING, RUNNING, TESTING
+from hamgr.config.apps.table import (
+    ADOPTING,
+    COPYING,
+    REMOVED,
+    RESTARTING,
+    RETURNING,
+    RUNNING,
+    TESTING,
+)
 from hamgr.model.errors import HamgrError
 
 
@@ -37,7 +48,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "restarting the database under hamgr; users wait for it",
             self.take_database,
-            undo=[self.alert_if_down, self.resume_old],
+            undo=[self.alert_if_down, self.return_database, self.resume_old],
         )
         yield Step("setting up the nodes and replicating the database", self.replicate_database)
         yield Step("copying the files", self.copy_files)
@@ -46,7 +57,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "switching over; users wait for the last files and the new proxy",
             self.stop_old,
-            undo=[self.alert_if_down, self.resume_old],
+            undo=[self.give_up_cutover, self.alert_if_down, self.resume_old],
         )
         yield Step("opening the new installation", self.open_new, commit=self.is_new_open)
         yield Step("starting the servers", self.await_new)
@@ -58,8 +69,18 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.announce(in_use=(), is_brief=True)
         if setup.stage() not in (COPYING, TESTING):
             setup.enter_stage(RESTARTING)
+            setup.await_adopted_database()
         self.resume_old()
         setup.announce(in_use=("db",))
+
+    def return_database(self) -> None:
+        """Have Debian's unit run the database again, unless replicas may have been added."""
+        setup = self.cluster.setup
+        if setup.settled_stage() in (RESTARTING, RETURNING):
+            # A task needs a primary, so the old server's setup does the work, for this stage.
+            setup.enter_stage(RETURNING)
+            setup.await_returned_database()
+            setup.enter_stage(REMOVED)
 
     def resume_old(self) -> None:
         """Start the old units, which the cutover or a restart of their database has stopped."""
@@ -93,6 +114,18 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
     def stop_old(self) -> None:
         """Stop the old installation, also across a reboot, and copy its last changes."""
         self.cluster.nodes.call(tasks.StopOldInstallation())
+
+    def give_up_cutover(self) -> None:
+        """Go back to the stage COPYING, at which the old server's setup starts the old units.
+
+        `resume_old` is not enough: its task waits for the end of the cutover's task, and a process
+        that hangs on the shared files can survive SIGKILL.
+        """
+        setup = self.cluster.setup
+        if setup.settled_stage() == TESTING:
+            # Ignore a failure, so that `resume_old` is still tried.
+            with suppress(HamgrError):
+                setup.enter_stage(COPYING)
 
     def open_new(self) -> None:
         """Store the revision that gives the old server's ports and users to hamgr's proxy."""

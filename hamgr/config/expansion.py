@@ -82,7 +82,7 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
         if not (is_preview or app.is_installed):
             kept = _EARLY_GROUPS.get(app.state.stage, ())
             groups = {name: groups[name] for name in map(app.group, kept) if name in groups}
-            if app.is_adopting and app.old_server:
+            if groups and app.is_adopting and app.old_server:
                 _spare_old_server(app, groups)
         _add(tree, "group", groups, app, issues)
         _check_directives(tree, app, issues)

@@ -64,6 +64,8 @@ class TaskReport(Struct, frozen=True, kw_only=True):
 
     id: str
     progress: StepProgress | None = None
+    stall_s: float = 0
+    """Unless 0, the leader fails the task after so many seconds without progress."""
     is_finished: bool = False
     result: Any = None
     """A value of the request's result type, if the task has succeeded."""

@@ -115,6 +115,7 @@ class _Call:
         self._last_contact = time.monotonic()
         self._report: TaskReport | None = None
         self._job_run: Run | None = None
+        self._advanced_at = time.monotonic()
 
     def result(self) -> object:
         try:
@@ -185,6 +186,7 @@ class _Call:
         self._missing_report(inputs)
         if is_down(inputs, self._job_run.node):
             return ""
+        self._require_progress()
         try:
             current = jobs.query(self._run.run_dir, self._group, self._task.job, self._job_run)
         except AgentError as error:
@@ -192,6 +194,16 @@ class _Call:
         self._job_run = current
         self._last_contact = time.monotonic()
         return "" if current.is_finished else current.text or f"working on {current.node}"
+
+    def _require_progress(self) -> None:
+        """Enforce the limit that a task has set for itself, which it cannot do while it hangs."""
+        if self._report and self._report.stall_s:
+            limit_s = min(self._report.stall_s, self._run.timeout_s)
+            if time.monotonic() > self._advanced_at + limit_s:
+                raise OperationError(
+                    f"the job {self._group}/{self._task.job} made no progress for {limit_s:.0f} s",
+                    "see `hamgr status`, and check the node's disks and the shared files",
+                )
 
     def _tolerate(self, error: AgentError) -> str:
         """Return an error as an obstacle for as long as a failover can explain it."""
@@ -205,6 +217,8 @@ class _Call:
         assert order is not None and self._job_run is not None
         status = reports(inputs, self._app).get(self._job_run.node)
         if status and status.task and status.task.id == order.id:
+            if self._report is None or _position(status.task) != _position(self._report):
+                self._advanced_at = time.monotonic()
             self._report = status.task
             self._run.progress = status.task.progress
         return "" if self._report and self._report.is_finished else "waiting for the result"
@@ -226,3 +240,8 @@ class _Call:
             remedy = f"read `journalctl -u {unit}` there"
             raise OperationError(f"the job failed on {ended.node}: {ended.text}", remedy)
         return report if report and report.is_finished else None
+
+
+def _position(report: TaskReport) -> tuple[float, int | None]:
+    """Return the values whose change counts as progress. An estimate also changes in a stall."""
+    return report.stall_s, report.progress.done if report.progress else None

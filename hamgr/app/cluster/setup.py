@@ -34,6 +34,8 @@ from hamgr.status.services import RUNNING_STATES
 SETTLE_S = 60.0
 """How long servers that have started may fail their check, or have warnings."""
 FAILURES_MAX = 3
+ADOPTED_START_SHARE = 0.2
+"""The share of a step's timeout that an adopted database gets to restart: 2 minutes by default."""
 FIRST_INSTALLATION_S = 6 * 3600
 """An installation or adoption that takes longer raises an alert. It may have to copy all data."""
 
@@ -94,8 +96,7 @@ class SetupActions:
         """Wait until these groups run, and users are served if that includes the proxies."""
         app = self._application()
         groups = [*map(app.group, suffixes)]
-        for group in failed_groups(self.run.inputs(), groups):
-            self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
+        self._clear_failures(groups)
         self.run.require(partial(missing_group, app, groups, needs_all=True))
 
     def await_old_server(self) -> None:
@@ -103,6 +104,37 @@ class SetupActions:
         node = self._application().old_server
         absent = f"the old installation is on {node}, which does not answer; start that node"
         self.run.poll(lambda inputs: "" if node in inputs.agents else absent, math.inf)
+
+    def await_adopted_database(self) -> None:
+        """Wait for the database's first start under hamgr, during which users have no service."""
+        app = self._application()
+        group = app.group("db")
+        self._clear_failures([group])
+        # The drivers repeat a failed start indefinitely, so only a time limit detects the failure.
+        within_s = self.run.timeout_s * ADOPTED_START_SHARE
+        if cause := self.run.poll(partial(missing_group, app, [group], needs_all=True), within_s):
+            groups = (each for each in build_status(self.run.inputs()).groups if each.name == group)
+            errors = (row.problem or row.last_error for each in groups for row in each.services)
+            cause = next(filter(None, errors), cause)
+            raise OperationError(
+                f"the database has not started under hamgr within {within_s:.0f} s: {cause}",
+                "if it only needs more time, raise --timeout",
+            )
+
+    def await_returned_database(self) -> None:
+        """At the stage RETURNING, wait until the old server runs its database and units itself."""
+        node = self._application().old_server
+        # End the announcement, which would suppress the alert if the old server reports a problem.
+        self.run.save(setup_until=0)
+        self.await_old_server()
+
+        def obstacle(inputs: StatusInputs) -> str:
+            report = reports(inputs, self.name).get(node)
+            if report and report.problems:
+                return f"{node}: {report.problems[0]}"
+            return "" if report and report.is_returned else f"{node} starts its own database server"
+
+        self.run.require(obstacle)
 
     def await_healthy_servers(self) -> None:
         """Wait until each server passes the profile's health check."""
@@ -157,6 +189,10 @@ class SetupActions:
                 "give all nodes the files with which the application is to start, and run "
                 "`systemctl start hamgr-apps` on each",
             )
+
+    def _clear_failures(self, groups: Collection[GroupName]) -> None:
+        for group in failed_groups(self.run.inputs(), groups):
+            self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
 
     def _application(self) -> Application:
         return applied_application(self.run, self.name)

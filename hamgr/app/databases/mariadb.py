@@ -94,6 +94,12 @@ class LocalMariadb(LocalServer):
     def prepare_restart(self) -> None:
         """Do nothing: MariaDB has no statement that writes a checkpoint."""
 
+    def undo_adoption(self) -> None:
+        """Do nothing: the driver passes all of its options on the server's command line."""
+
+    def packaged_unit(self) -> str:
+        return prerequisites.MARIADB_UNIT
+
     def has_role(self, name: str) -> bool:
         return bool(self.sql(f"SELECT 1 FROM mysql.user WHERE user = '{name}';"))
 

@@ -10,6 +10,7 @@ from hamgr.app.secrets import AppError
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import StoredAdoption, StoredApp
+from hamgr.databases.postgresql import layout
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 
 _CHECKPOINT_S = 3600.0
@@ -124,6 +125,14 @@ class LocalPostgresql(LocalServer):
 
     def prepare_restart(self) -> None:
         self._sql_in("postgres", "CHECKPOINT;", _CHECKPOINT_S)
+
+    def undo_adoption(self) -> None:
+        app = self._app
+        found = PostgresqlSettings(version=app.state.database_version, cluster=app.adoption.cluster)
+        layout.undo_adoption(layout.find_layout(found))
+
+    def packaged_unit(self) -> str:
+        return f"postgresql@{self._app.state.database_version}-{self._app.adoption.cluster}.service"
 
     def has_role(self, name: str) -> bool:
         return bool(self.sql(f"SELECT 1 FROM pg_roles WHERE rolname = '{name}';"))

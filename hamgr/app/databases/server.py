@@ -89,6 +89,14 @@ class LocalServer(ABC):
         """Do in advance the part of a shutdown for which users would otherwise wait."""
 
     @abstractmethod
+    def undo_adoption(self) -> None:
+        """Undo the driver's changes to the server's files. Run as `system_user`. Raises OSError."""
+
+    @abstractmethod
+    def packaged_unit(self) -> str:
+        """Return the unit with which Debian's package runs the adopted server."""
+
+    @abstractmethod
     def has_role(self, name: str) -> bool:
         """Return whether a role or an account exists."""
 

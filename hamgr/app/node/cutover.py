@@ -22,7 +22,10 @@ from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import TESTING
 
+STALL_S = 90.0
+"""How long users wait for a cutover that makes no progress. The stop alone can take 40 seconds."""
 QUICK_PASS_S = 3.0
 """A pass over the files that is this short is not repeated before the cutover."""
 
@@ -40,8 +43,6 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
             old.add_login(app, old.database_server(app), context.password)
             await_pooler(app, context.password)
         case tasks.CopyOldFiles():
-            # After a reboot, the old units can have started before the database, and failed.
-            old.resume(app, old.database_server(app))
             _copy(_mirrors(context), context)
         case tasks.StopOldInstallation():
             _stop(context)
@@ -64,11 +65,16 @@ def _require_adopting(app: Application) -> None:
 
 def _stop(context: TaskContext) -> None:
     app = context.app
+    # At an earlier stage, this node's setup would start the old units again after their stop.
+    if app.state.stage != TESTING:
+        raise AppError("this node does not use the latest revision", "see `hamgr status`")
     server = old.database_server(app)
     old.resume(app, server)
     mirrors = _mirrors(context)
     old.verify_directories(app, server, context.password)
-    _copy(mirrors, context)
+    pass_s = _copy(mirrors, context)
+    # A pass reports no progress while it compares the files, which takes longer with more files.
+    context.limit_stall(STALL_S + 2 * pass_s)
     show("stopping the old installation")
     old.stop(app, server)
     for mirror in mirrors:
@@ -87,8 +93,8 @@ def _mirrors(context: TaskContext) -> list[Mirror]:
     ]
 
 
-def _copy(mirrors: list[Mirror], context: TaskContext) -> None:
-    """Copy until the passes no longer get shorter, so that little is left for the final one."""
+def _copy(mirrors: list[Mirror], context: TaskContext) -> float:
+    """Copy until the passes no longer get shorter. Return the seconds of the last pass."""
     previous_s = math.inf
     while mirrors:
         show("copying the files")
@@ -97,5 +103,6 @@ def _copy(mirrors: list[Mirror], context: TaskContext) -> None:
             mirror.update(progress=context.progress)
         seconds = time.monotonic() - began
         if seconds <= QUICK_PASS_S or seconds > 0.8 * previous_s:
-            return
+            return seconds
         previous_s = seconds
+    return 0

@@ -5,6 +5,7 @@ It runs on this node. The functions raise HamgrError or OSError.
 
 import glob
 import os
+import pwd
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,11 +17,13 @@ from hamgr import systemctl
 from hamgr.app import databases
 from hamgr.app.databases import LocalServer
 from hamgr.app.databases.server import repeat_until_accepted
-from hamgr.app.node.generated import replaced_unit_file
+from hamgr.app.node.generated import UNITS, replaced_unit_file
+from hamgr.app.node.mirror import as_user
 from hamgr.app.secrets import AppError
-from hamgr.config.apps.application import DATABASE_PASSWORD, Application
-from hamgr.config.apps.table import StoredApp
-from hamgr.files import directory_of, make_directory, sync_directory, write_file
+from hamgr.config.apps.application import DATABASE, DATABASE_PASSWORD, Application
+from hamgr.config.apps.table import COPYING, StoredApp
+from hamgr.drivers.units.definition import unit_name
+from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
@@ -181,7 +184,7 @@ def resume(app: Application, server: LocalServer) -> None:
         # Retry, because right after a reboot the server may not accept writes yet.
         repeat_until_accepted(lambda: server.set_lock(app.adoption.login, is_locked=False))
         for file in files:
-            file.unlink()
+            file.unlink(missing_ok=True)
             sync_directory(file.parent)
     # Reload even if no file was left: an interrupted call may have removed them without a reload,
     # and systemd would then silently skip the start.
@@ -189,3 +192,43 @@ def resume(app: Application, server: LocalServer) -> None:
     # Ignore an error: `reset-failed` fails for a stopped unit that systemd has unloaded.
     systemctl.attempt("reset-failed", *app.adoption.units)
     systemctl.run("start", "--no-block", *app.adoption.units)
+
+
+def keep_serving(app: Application) -> None:
+    """Start the old units that should run. The node's setup calls this throughout an adoption."""
+    if not stop_files(app):
+        # After a reboot, a unit can start before hamgr has started the database, and fail.
+        for unit in app.adoption.units:
+            if systemctl.attempt("is-failed", unit).ok:
+                systemctl.attempt("reset-failed", unit)
+                systemctl.attempt("start", "--no-block", "--job-mode=fail", unit)
+    elif app.state.stage == COPYING:
+        # A cutover stops the units only at the stage TESTING, so this one has been given up.
+        server = database_server(app)
+        # Fail at once if the database is down. `resume` would wait for it, and delay the agent.
+        server.has_database()
+        resume(app, server)
+
+
+def return_database(app: Application) -> bool:
+    """Run the database with Debian's unit again, and start the old units.
+
+    Returns False, and changes nothing, while hamgr's own server still uses the data directory.
+    The agent must have dropped the database's service, or it could start that server again.
+    """
+    own = systemctl.show(unit_name((app.group("db"), DATABASE)), "ActiveState")
+    if own["ActiveState"] not in ("inactive", "failed"):
+        return False
+    server = database_server(app)
+    # Drop root's privileges, because the database's user can replace its files with links.
+    with as_user(pwd.getpwnam(server.system_user)):
+        server.undo_adoption()
+    if server.conflicting_unit:
+        systemctl.run("unmask", server.conflicting_unit)
+        systemctl.run("enable", server.conflicting_unit)
+        sync_tree(Path(UNITS))
+    systemctl.attempt("reset-failed", server.packaged_unit())
+    systemctl.run("start", "--no-block", server.packaged_unit())
+    repeat_until_accepted(server.has_database)
+    resume(app, server)
+    return True

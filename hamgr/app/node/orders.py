@@ -45,6 +45,8 @@ class TaskContext:
     secrets: AppSecrets
     operation_id: str
     progress: ProgressSink
+    limit_stall: Callable[[float], None] = lambda _: None
+    """Has the leader fail the task if, from now on, it reports no progress for so many seconds."""
 
     @property
     def password(self) -> str:
@@ -96,6 +98,7 @@ def run_order(
             secrets=secrets,
             operation_id=operation_id,
             progress=reports.show_progress,
+            limit_stall=reports.limit_stall,
         )
         hidden += context.secret_values.values()
         hidden += (text.strip() for text in secrets.copies.values())
@@ -171,6 +174,7 @@ class _ReportFile:
     def __init__(self, app: str, order_id: str) -> None:
         self._file = task_report_file(app)
         self._id = order_id
+        self._stall_s = 0.0
 
     def read(self) -> TaskReport | None:
         """Return the stored report, if it is about this order."""
@@ -184,7 +188,11 @@ class _ReportFile:
 
     def show_progress(self, progress: StepProgress | None) -> None:
         with suppress(OSError):
-            self.update(TaskReport(id=self._id, progress=progress))
+            self.update(TaskReport(id=self._id, progress=progress, stall_s=self._stall_s))
+
+    def limit_stall(self, seconds: float) -> None:
+        self._stall_s = seconds
+        self.update(TaskReport(id=self._id, stall_s=seconds))
 
     def fail(self, error: Finding) -> NoReturn:
         self.update(TaskReport(id=self._id, is_finished=True, error=error))

@@ -22,7 +22,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
-from hamgr.app.node import generated, shipped
+from hamgr.app.node import generated, old_installation, shipped
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
@@ -38,7 +38,7 @@ from hamgr.config.apps.application import (
     Application,
 )
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import INITIALIZING
+from hamgr.config.apps.table import INITIALIZING, RETURNING
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.model.errors import Finding, HamgrError
@@ -49,6 +49,8 @@ from hamgr.ports import AppReport
 _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
+_FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
+"""Shortens the timer on the old server during an adoption, where each run restarts failed units."""
 
 
 class Manifest(Struct, kw_only=True):
@@ -238,6 +240,11 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     reports = {}
     for name, app in config.applications.items():
         try:
+            if app.state.stage == RETURNING:
+                # `may_delete` shows that the agent has stopped and dropped the database's service.
+                is_due = may_delete and node == app.old_server
+                reports[name] = _return_database(app) if is_due else AppReport()
+                continue
             key = secrets_key(config)
             secrets = unseal(app.state.secrets, key, name)
             text = f"{key.hex()}\n".encode()
@@ -258,6 +265,18 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         # unit, so systemd refuses it for a copy that still runs.
         _attempt(*systemctl.in_unit(("rm", "-rf", str(copy)), f"--unit={copy.name}.service"))
     return reports
+
+
+def _return_database(app: Application) -> AppReport:
+    # Forget that Debian's unit was masked before unmasking it, so that the next adoption masks it.
+    own = NodeFiles(app.name)
+    own.manifest.disabled.clear()
+    own.save()
+    try:
+        return AppReport(is_returned=old_installation.return_database(app))
+    except (HamgrError, OSError) as error:
+        cause = "users have no service, because Debian's database server does not start"
+        return AppReport(problems=(explained(cause, error),))
 
 
 def _set_up_witness(name: str, secrets: AppSecrets) -> None:
@@ -294,6 +313,8 @@ def _set_up_member(
         links = {}
         prefix = f"{app.directory}/"
         wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
+        wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
+        old_installation.keep_serving(app)
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
     elif not (app.is_installed and prerequisites.is_set_up(app)):

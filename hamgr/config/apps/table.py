@@ -30,8 +30,10 @@ REMOVED = "removed"
 RESTARTING = "restarting"
 COPYING = "copying"
 TESTING = "testing"
+RETURNING = "returning"
+"""Undoes RESTARTING: no group exists, and the old server starts its database with Debian's unit."""
 
-ADOPTING = (RESTARTING, COPYING, TESTING)
+ADOPTING = (RESTARTING, COPYING, TESTING, RETURNING)
 PORTS = 20
 """The number of ports that belong to one application."""
 SQL_NAME = Pattern(r"[a-z_][a-z0-9_]{0,31}", "a name of lowercase letters, digits and _")

@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from hamgr.databases.postgresql import tls as default_tls
 from hamgr.databases.postgresql import tls_files
 from hamgr.databases.postgresql.layout import (
+    HBA_BLOCK,
+    MANUAL_START,
     Layout,
     find_layout,
     parameter_name,
@@ -57,7 +59,6 @@ DEFAULTS = {
 """Values that `postgresql.conf` may override."""
 _BEGIN = "# BEGIN hamgr: this block is generated; use the service's pg_hba key to add lines"
 _END = "# END hamgr"
-_BLOCK = re.compile(f"(?ms)^# BEGIN hamgr.*?^{_END}\n")
 _LAST_RULE = f"host replication,all {REPLICATION_USER} all reject"
 """The last of hamgr's own rules. The lines of the key `pg_hba` follow it."""
 _PASSFILE = "passfile-worker"
@@ -276,8 +277,7 @@ class ServerFiles:
         """Keep Debian from starting the server at boot. Return whether it would have."""
         if not starts_at_boot(self.layout):
             return False
-        text = "# hamgr starts this cluster. See pg_createcluster(1).\nmanual\n"
-        return _update(self.layout.config / "start.conf", text, durable=True)
+        return _update(self.layout.config / "start.conf", MANUAL_START, durable=True)
 
     def tls_files(self) -> list[Path]:
         """Return the operator's certificates and keys, which need not exist."""
@@ -379,7 +379,7 @@ class ServerFiles:
             # Whoever may create a database chooses its name, which must not become a rule.
             quoted = f'"{name}"' if re.fullmatch(r"[\w .-]+", name, re.ASCII) else "all"
             lines += [f"local {quoted} all reject", f"host {quoted} all all reject"]
-        lines += [_LAST_RULE, *settings.pg_hba, _END, _BLOCK.sub("", text)]
+        lines += [_LAST_RULE, *settings.pg_hba, _END, HBA_BLOCK.sub("", text)]
         return _update(file, "\n".join(lines), durable=True)
 
 

@@ -24,6 +24,10 @@ ANALYZE_FILE = "hamgr.analyze"
 """Exists in a data directory that lacks statistics."""
 PREDECESSOR_FILE = "hamgr.predecessor"
 """A file in the data directory. It names the entry of the stanza that the data may follow."""
+HBA_BLOCK = re.compile("(?ms)^# BEGIN hamgr.*?^# END hamgr\n")
+"""Matches the rules that hamgr adds to pg_hba.conf."""
+MANUAL_START = "# hamgr starts this cluster. See pg_createcluster(1).\nmanual\n"
+"""The text with which hamgr replaces a start.conf that says `auto`."""
 _INCLUDE_DEPTH_MAX = 10
 MINIMAL_WAL = (
     "the server last ran with wal_level = minimal, so it cannot start as a replica",
@@ -312,6 +316,24 @@ def starts_at_boot(layout: Layout) -> bool:
 def is_adopted(layout: Layout) -> bool:
     """Return whether the data is marked as a replica's, as all data that hamgr has run is."""
     return (layout.data / "standby.signal").exists()
+
+
+def undo_adoption(layout: Layout) -> None:
+    """Let Debian start the data as a writable server again, also at boot. Raises OSError.
+
+    Run it as the server's user, and only if hamgr's server has stopped and never had a replica.
+    """
+    rules = (layout.config / "pg_hba.conf").resolve()
+    text, count = HBA_BLOCK.subn("", rules.read_text(errors="surrogateescape"))
+    if count:
+        write_file(rules, text.encode(errors="surrogateescape"), rules.stat().st_mode & 0o777)
+    layout.opening_marker.unlink(missing_ok=True)
+    (layout.data / "standby.signal").unlink(missing_ok=True)
+    sync_directory(layout.data)
+    # Change start.conf last, or a reboot in between would start a read-only server.
+    start = (layout.config / "start.conf").resolve()
+    if start.exists() and start.read_bytes() == MANUAL_START.encode():
+        write_file(start, b"auto\n", 0o644)
 
 
 def is_changed_by_rewind(layout: Layout) -> bool | None:

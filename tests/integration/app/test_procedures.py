@@ -32,6 +32,7 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 REPOSITORY = STORAGE / "backups"
 RESTORE_S = 900
+RETURN_S = 500
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +47,33 @@ def app(formed: App) -> Iterator[App]:
     formed.cluster.site.heal()
     yield formed
     print(formed.cluster.journals())  # noqa: T201 - pytest shows this only for a failed test
+
+
+def test_database_that_does_not_start_under_hamgr_returns_to_debian(app: App) -> None:
+    adoption = Adoption(app, SingleNotes())
+    adoption.start_single_server()
+    node = app.cluster.site.nodes[0]
+    session = adoption.log_in()
+    session.write("before-return")
+    fault = "/run/systemd/system/hamgr-server-crm-db:db.service.d"
+    node.run(
+        f"mkdir -p {REPOSITORY} {fault}; "
+        f"printf '[Service]\\nExecStartPre=/bin/false\\n' >{fault}/fault.conf; "
+        "systemctl daemon-reload"
+    )
+    try:
+        result = node.attempt(
+            adoption.command(f"--backup {REPOSITORY} --timeout 200 2>&1"), RETURN_S
+        )
+    finally:
+        node.run(f"rm -r {fault}; systemctl daemon-reload")
+    print(result.stdout)  # noqa: T201 - pytest shows this only for a failed test
+    assert result.returncode == 1
+    # Debian's own file has comments, so this text shows that hamgr had taken the server.
+    assert node.run("cat /etc/postgresql/*/main/start.conf").strip() == "auto"
+    node.run("systemctl is-active postgresql@$(ls /etc/postgresql)-main")
+    adoption.log_in().write("after-return")
+    assert {"before-return", "after-return"} <= session.records()
 
 
 def test_adoption_finishes_by_itself_after_a_power_cut_at_its_cutover(app: App) -> None:

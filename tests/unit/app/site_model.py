@@ -11,7 +11,15 @@ from typing import Any
 from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.app import tasks
-from hamgr.config.apps.table import ADOPTING, RESTARTING, RUNNING, StoredRelease
+from hamgr.config.apps.table import (
+    ADOPTING,
+    COPYING,
+    REMOVED,
+    RESTARTING,
+    RETURNING,
+    RUNNING,
+    StoredRelease,
+)
 from hamgr.model.database.state import Ballot
 from hamgr.model.records import StopOrder
 
@@ -51,6 +59,9 @@ class Site:
     is_closed: bool = False
     old_files: set[int] = field(default_factory=set)
     is_old_running: bool = False
+    is_database_taken: bool = False
+    """Debian's unit cannot run the adopted database."""
+    has_replicas: bool = False
     replaced_files: set[int] | None = None
     installed: set[str] = field(default_factory=set)
     migrations: int = 0
@@ -100,7 +111,24 @@ class Setup(_Part):
     def enter_stage(self, stage: str) -> None:
         if stage == RESTARTING != self.site.stage:
             self.site.is_old_running = False  # Its units can fail while the database restarts.
+            self.site.is_database_taken = True
+        if stage == COPYING:
+            self.site.has_replicas = True
+            self.site.is_old_running = True
+        if stage == RETURNING != self.site.stage:
+            require(not self.site.has_replicas, "Debian gets a database that has replicas")
+            self.site.is_old_running = False
+        require(stage != REMOVED or not self.site.is_database_taken, "nobody runs the database")
         self.site.stage = stage
+
+    def await_adopted_database(self) -> None:
+        if not self.site.has_primary:
+            raise OperationError("the database does not start")
+
+    def await_returned_database(self) -> None:
+        require(self.site.stage == RETURNING, "two servers use one data directory")
+        self.site.is_database_taken = False
+        self.site.is_old_running = True
 
     def settled_stage(self) -> str:
         self.site.late_write = None
@@ -218,7 +246,7 @@ class Nodes(_Part):
     """See `NodeCalls`."""
 
     def call(self, task: tasks.NodeTask[Any], meanwhile: object = None) -> object:
-        if not self.site.has_primary:
+        if not self.site.has_primary or self.site.stage == RETURNING:
             raise OperationError("no node runs the job")
         return getattr(self, f"_{type(task).__name__}")(task)
 

@@ -1,5 +1,6 @@
 """The revisions through which `hamgr app adopt` goes."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -7,14 +8,26 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.agent.reconfigure.config_test import examine_adoption
+from hamgr.app.node import old_installation, setup
 from hamgr.app.node.old_installation import database_server, verify_directories
 from hamgr.app.node.setup import NodeFiles
 from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import COPYING, RESTARTING, RUNNING, TESTING, StoredAdoption
+from hamgr.config.apps.table import (
+    COPYING,
+    REMOVED,
+    RESTARTING,
+    RETURNING,
+    RUNNING,
+    TESTING,
+    StoredAdoption,
+)
 from hamgr.config.diff import moved_services, unsupported_changes
+from hamgr.config.jobs import job_configs
 from hamgr.config.load import parse
+from hamgr.config.probes import probe_plan
 from hamgr.config.schema import Config
 from hamgr.databases.mariadb.driver import MariadbDriver
+from hamgr.databases.postgresql import layout
 from hamgr.databases.runtime.adoption import unit_obstacles
 from hamgr.drivers.settings import Diagnosis
 from hamgr.model.spec import FORBIDDEN
@@ -122,7 +135,7 @@ def test_new_node_may_have_debians_unit_only_for_an_adopted_mariadb(
 
     def diagnose(service: Any, *_: object) -> list[Diagnosis]:
         obstacles = unit_obstacles("mariadb.service", unit, 7)
-        return [Diagnosis(service.key, each.key, each.message, each.remedy) for each in obstacles]
+        return [Diagnosis(service.key, *each) for each in obstacles]
 
     monkeypatch.setattr(MariadbDriver, "test_adoption", diagnose)
     monkeypatch.setattr(MariadbDriver, "missing_prerequisites", lambda _: ())
@@ -133,3 +146,45 @@ def test_new_node_may_have_debians_unit_only_for_an_adopted_mariadb(
     assert len(examine_adoption(installed, "n3").errors) == 2
     unit["MainPID"] = "8"  # Masking the unit would not end this other manager of the server.
     assert len(examine_adoption(config, "n3").errors) == 1
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_debians_server_starts_only_after_hamgrs_has_ended(
+    product: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    before, config, after = (
+        parse(single(s, product)).config for s in (RESTARTING, RETURNING, REMOVED)
+    )
+    assert before and config and after
+    assert not config.group and not job_configs(config) and probe_plan(config)
+    assert_applicable(before, config)
+    assert_applicable(config, after)
+    (tmp_path / "standby.signal").touch()
+    (tmp_path / "start.conf").write_text(layout.MANUAL_START)
+    (tmp_path / "pg_hba.conf").write_text("# BEGIN hamgr\nlocal all all reject\n# END hamgr\nown\n")
+    found = layout.Layout(tmp_path, tmp_path, tmp_path, tmp_path, None)
+    monkeypatch.setattr(layout, "find_layout", lambda _: found)
+    monkeypatch.setattr("pwd.getpwnam", lambda _: None)
+    monkeypatch.setattr(old_installation, "as_user", nullcontext)
+    monkeypatch.setattr(old_installation, "UNITS", str(tmp_path))
+    monkeypatch.setattr(setup, "ROOT", str(tmp_path))
+    started = []
+
+    def is_returned(node: str, state: str, may_delete: bool) -> bool:
+        def run(argv: list[str], **_: Any) -> ProgramResult:
+            if "start" in argv:
+                started.append(argv[-1])
+            return ProgramResult(argv[0], 0, f"ActiveState={state}")
+
+        monkeypatch.setattr("hamgr.programs.run", run)
+        return setup.set_up(config, node, may_delete=may_delete)["crm"].is_returned
+
+    assert not is_returned("n1", "inactive", may_delete=True)
+    assert not is_returned("n2", "inactive", may_delete=False)
+    assert not is_returned("n2", "deactivating", may_delete=True)
+    assert not started and layout.is_adopted(found)
+    assert is_returned("n2", "inactive", may_delete=True)
+    assert started[0].startswith(product) and started[1:] == ["old.service"]
+    if product == "postgresql":
+        texts = {file.name: file.read_text() for file in tmp_path.iterdir()}
+        assert texts == {"start.conf": "auto\n", "pg_hba.conf": "own\n"}

@@ -83,7 +83,7 @@ class Site(OperatedSite):
 
     def command(self, run_dir, command, *rest):
         is_new = command["do"] == "apply" and command["config"].revision > self.record.revision
-        if is_new and not self.is_old_serving:
+        if is_new and valid_config(command["config"].document).application("crm").is_installed:
             self.at_commit(command["config"])
         return super().command(run_dir, command, *rest)
 

@@ -25,7 +25,7 @@ from hamgr.app.recover import RecoverApp
 from hamgr.app.restore import RestoreApp, RestoreSteps
 from hamgr.app.steps import AppProcedure
 from hamgr.app.upgrade import DowngradeApp, DowngradeSteps, UpgradeApp, UpgradeSteps
-from hamgr.config.apps.table import REMOVED, RUNNING, StoredRelease
+from hamgr.config.apps.table import REMOVED, RETURNING, RUNNING, StoredRelease
 from hamgr.model.operation import Checkpoint, OperationState
 from hamgr.model.records import Request, StopOrder
 from hamgr.procedures import PROCEDURES
@@ -236,6 +236,7 @@ def test_procedure_ends_in_the_old_state_or_the_new_one(scenario):
         ("upgrade", RestoreSteps, "replace_files", lambda self: None),
         ("upgrade", UpgradeSteps, "stop_again", lambda self: None),
         ("adopt", AdoptSteps, "resume_old", lambda self: None),
+        ("adopt", AdoptSteps, "return_database", lambda s: s.cluster.setup.enter_stage(RETURNING)),
         ("adopt", AdoptSteps, "is_new_open", lambda self: False),
     ],
 )
@@ -257,3 +258,16 @@ def test_model_has_the_actions_of_the_real_cluster(part):
         return {n: [*inspect.signature(f).parameters] for n, f in found if not n.startswith("_")}
 
     assert actions(PARTS[part]) == actions(get_type_hints(AppCluster)[part])
+
+
+def test_database_that_does_not_start_under_hamgr_returns_to_debian(monkeypatch):
+    monkeypatch.setitem(SCENARIOS, "broken", (AdoptApp("crm"), replace(ADOPTED, has_primary=False)))
+    plain = tried("broken", {})
+    for number, moment in enumerate(plain.moments):
+        for fault in (Fault.KILL, Fault.ERROR if moment.can_fail else Fault.CANCEL):
+            site = tried("broken", {number: fault}).site
+            assert site.is_old_running and site.stage == REMOVED
+    monkeypatch.setitem(
+        SCENARIOS, "again", (AdoptApp("crm"), replace(plain.site, has_primary=True))
+    )
+    assert tried("again", {}).state is OperationState.DONE
