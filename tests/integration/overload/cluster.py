@@ -66,6 +66,10 @@ def formed(product: Product) -> Iterator[App]:
         password = cluster.site.directory / f"password-{type(product).__name__}"
         if password.exists():
             cluster.app.password = password.read_text()
+        else:
+            # This is the state after `apt-get install nginx`. The start fails beside Apache.
+            cluster.site.each(lambda node: node.run("systemctl enable nginx.service"))
+            cluster.site.nodes[1].attempt("systemctl start nginx.service")
         yield cluster.app
         password.write_text(cluster.app.password)
 
