@@ -64,7 +64,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step("verifying the result", install.verify)
 
     def take_database(self) -> None:
-        """Have hamgr run the old database server, unless an earlier attempt has done that."""
+        """Restart the old database server under hamgr, unless hamgr runs it already."""
         setup = self.cluster.setup
         setup.announce(in_use=(), is_brief=True)
         if setup.stage() not in (COPYING, TESTING):
@@ -77,7 +77,8 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Have Debian's unit run the database again, unless replicas may have been added."""
         setup = self.cluster.setup
         if setup.settled_stage() in (RESTARTING, RETURNING):
-            # A task needs a primary, so the old server's setup does the work, for this stage.
+            # No task can run without a primary. Instead, hamgr-apps.service on the old server
+            # starts Debian's unit when it reads this stage.
             setup.enter_stage(RETURNING)
             setup.await_returned_database()
             setup.enter_stage(REMOVED)
@@ -150,7 +151,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
             self._allow_alerts()
 
     def _allow_alerts(self) -> None:
-        """Stop treating outages as planned, and enable the receivers before `verify` would."""
+        """Stop treating outages as planned, and enable alerts now instead of in the last step."""
         self.cluster.setup.announce(in_use=GROUP_SUFFIXES)
         if self.request.enables_alerts:
             # Ignore a failure, which must not end the attempts to serve the users again.

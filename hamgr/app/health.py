@@ -30,7 +30,7 @@ def check_health(app: Application, origin: str) -> str:
 
 
 def check_server(app: Application, node: NodeName) -> str:
-    """Send that request straight to a node's main server. Return its error, or ""."""
+    """Send the health request to a node's main server, not its proxy. Return the error, or ""."""
     address = bracketed(str(app.nodes[node][0]))
     error = check_health(app, f"http://{address}:{app.ports[MAIN_SERVER]}")
     return f"{node} fails the health check: {error}" if error else ""

@@ -49,7 +49,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         self.state.has_new_database = self.cluster.nodes.call(tasks.InitializeData())
 
     def create_repository(self) -> None:
-        """Create the repository of the files, because a scheduled backup never creates one."""
+        """Create the repository for backups of the files; a scheduled backup never creates it."""
         if self.cluster.setup.has_backups():
             self.cluster.nodes.call(tasks.CreateRepository())
 
@@ -59,7 +59,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         self.cluster.setup.await_groups(*GROUP_SUFFIXES)
 
     def verify(self) -> None:
-        """Let the warnings of the first start pass, and only then send alerts to the receivers."""
+        """Wait for the first start's temporary warnings to end, and only then enable alerts."""
         self.cluster.setup.await_no_problem()
         if self.request.enables_alerts:
             self.cluster.setup.enable_alerts()

@@ -41,14 +41,22 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
     def note_stop_order(self) -> None:
-        """Record whether the application is stopped already, and why."""
+        """Record why the application is stopped, if it is. Refuse to keep half-restored files."""
         order = self.cluster.downtime.order()
         self.state.former_order = order
-        if order and order.until not in ("", self.request.command):
+        if not (order and order.until):
+            return
+        if self.request.database_only and not order.until.endswith(_DATABASE_ONLY):
+            raise OperationError(
+                f"`hamgr {order.until}` has not finished, and may have replaced the files",
+                "restore without --database-only",
+            )
+        unfinished = order.until.removesuffix(_DATABASE_ONLY)
+        if unfinished != self.request.command.removesuffix(_DATABASE_ONLY):
             self.state.follows_unfinished = True
 
     def await_target(self) -> None:
-        """Wait until a target of a moment ago is in the database's archive."""
+        """Wait until the database has archived its log up to the time that is to be restored."""
         self.cluster.database.await_archive(self.request.target)
 
     def stage(self) -> None:
@@ -86,12 +94,12 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.cluster.downtime.abandon(self.state.former_order)
 
     def replace_files_early(self) -> None:
-        """Replace the files before the database, if there is a primary to run that task."""
+        """Replace the files before the database, unless no primary exists to run the task."""
         if self.cluster.database.has_primary():
             self.replace_files()
 
     def replace_files(self) -> None:
-        """Put the restored files into place, unless that has been done, and keep the others."""
+        """Put the restored files into place, once. The replaced files are kept for an undo."""
         if self.request.database_only or self.state.file_notes is not None:
             return
         self.state.may_have_new_files = True
@@ -112,8 +120,9 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
     def _replace_database(self, member: RestoreDatabase) -> None:
         self.state.replica_warning = self.cluster.database.install(member)
         self.cluster.nodes.call(tasks.SetPassword())
-        # Check again, because a failover can promote the former data until the restored data has
-        # its first commit (rule R14). Setting the password was one, so this answer is final.
+        # A failover can promote a replica with the former data until the restored database has
+        # committed a transaction (rule R14). Setting the password was such a transaction, so if the
+        # primary has the restored data now, no failover can undo the restore.
         self.cluster.database.require_replaced(member)
 
     def is_replaced(self) -> bool:
@@ -143,13 +152,14 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
                 self.state.failovers += 1
 
     def _member(self) -> RestoreDatabase:
-        """Return the order for the member that restores, or a new one if that has failed."""
+        """Return the restore request for a member. After a failure, choose the member anew."""
         state = self.state
         database = self.cluster.database
         member = state.member
         if member and not state.has_member_failed:
             return member
-        # Keep a failed order that has replaced the data, or the database would be restored twice.
+        # Keep the request if it replaced the data before it failed. A new request would restore the
+        # database a second time.
         if member is None or not database.has_taken_effect(member):
             request = self.request
             member = database.choose(
@@ -196,8 +206,10 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
 
 
 START_REMEDY = "see `hamgr status`, and run `hamgr app start --force` if the application is stopped"
+_DATABASE_ONLY = " --database-only"
 FAILOVERS_MAX = 2
-"""Limits the failovers that a restore follows, because it may itself be crashing each primary."""
+"""How often a restore starts again on a new primary. Without a limit, a restore that crashes each
+primary would never end."""
 
 
 class RestoreState(Struct, forbid_unknown_fields=True):
@@ -208,7 +220,7 @@ class RestoreState(Struct, forbid_unknown_fields=True):
     follows_unfinished: bool = False
     """Another command has left a database and files that may not match."""
     member: RestoreDatabase | None = None
-    """The order for the database's member that restores."""
+    """The restore request, which names the member that executes it."""
     has_member_failed: bool = False
     failovers: int = 0
     former_origin: Ballot | None = None
@@ -241,7 +253,8 @@ class RestoreApp(AppProcedure, frozen=True):
     @property
     def command(self) -> str:
         """The command that repeats this restore, without the word `hamgr`."""
-        return f"{self.name} --to {'latest' if self.target is None else format_time(self.target)}"
+        target = "latest" if self.target is None else format_time(self.target)
+        return f"{self.name} --to {target}{_DATABASE_ONLY if self.database_only else ''}"
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, and its database started."""

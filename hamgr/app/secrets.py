@@ -1,8 +1,8 @@
 """The secrets of an application, which a revision contains in encrypted form.
 
 One random key encrypts the secrets of all applications. The revision has that key encrypted with
-the cluster key of the time, and each node keeps it in KEY_FILE. A rotation of the cluster key thus
-changes nothing, and a new node gets the file with its bundle. The functions raise AppError.
+the cluster key. Each node also keeps it unencrypted in KEY_FILE, so the secrets stay readable after
+a rotation of the cluster key. A new node gets KEY_FILE when it joins. The functions raise AppError.
 """
 
 import hmac
@@ -39,7 +39,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     seed: str = field(default_factory=lambda: os.urandom(32).hex())
     """The source of all generated values, including those that a later profile declares."""
     values: dict[str, str] = {}
-    """The variables that an existing installation has determined."""
+    """The secret variables whose values come from an adopted installation."""
     certificate: str = ""
     """The users' certificate chain with its key."""
     authority_key: str = ""
@@ -50,7 +50,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 
     @property
     def identity(self) -> str:
-        """What tells this installation's backups from those of another with the same passphrase."""
+        """An identifier that separates the backups of installations with the same passphrase."""
         return self.value("backup.identity")
 
     def value(self, name: str) -> str:

@@ -98,7 +98,10 @@ class AppProcedure(Procedure, frozen=True):
         return _Runner(self, run).undo()
 
     def must_finish(self, run: OperationAttempt) -> bool:
-        """Return whether the commit may have taken effect, and the step has attempts left."""
+        """Return whether to ignore a cancellation.
+
+        It is ignored once the commit may have taken effect, until a step has used all its attempts.
+        """
         try:
             position = msgspec.convert(run.checkpoint.data.get("position"), _Position)
         except msgspec.ValidationError:
@@ -114,10 +117,11 @@ class _Commit(StrEnum):
 
 class _Position(Struct, forbid_unknown_fields=True):
     actions: list[str]
-    """The names of all actions, by which a leader with other steps detects the difference."""
+    """The names of all actions. A new leader compares them with its own, because the counts below
+    would mean other steps in another version of hamgr."""
     begun: int = 0
     finished: int = 0
-    """The numbers of steps."""
+    """How many steps have begun, and how many have finished."""
     undone: int = 0
     """The number of undoing actions that have finished."""
     failures: int = 0
@@ -145,7 +149,8 @@ class _Runner:
     def finish(self) -> str:
         position = self._position
         if failure := self._run.checkpoint.failure:
-            # The agent asks for the way back after several crashes, but does not know the commit.
+            # The agent records a failure after several workers have crashed, even after the commit.
+            # Undo the steps only if the commit has not been made; otherwise continue.
             self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
             self._run.save(failure="")
         while position.finished < len(self._steps()):
@@ -198,7 +203,7 @@ class _Runner:
         self._save()
 
     def _require_commit(self, step: Step, error: OperationError) -> None:
-        """Raise `error` if the way back is still open, so that the worker calls `undo`."""
+        """Raise `error` if the commit has not been made, so that the worker calls `undo`."""
         position = self._position
         self._run.is_cancellable = False
         if step.commit and position.commit is _Commit.IN_DOUBT:
@@ -208,8 +213,8 @@ class _Runner:
                 return  # The next attempt of the step may remove the doubt.
         if position.commit is _Commit.NOT_MADE:
             position.failures = 0
-            # Store the failure in the same write. A new leader would otherwise try the commit
-            # again, although the checkpoint says that it has not been made.
+            # Store the failure together with NOT_MADE. A new leader that found only NOT_MADE would
+            # try the commit again without recording that it is in doubt.
             self._run.fail(error, data=self._data())
             raise error
 
@@ -251,7 +256,8 @@ class _Runner:
             raise OperationError(cause, "report this as a bug") from None
 
     def _data(self) -> dict[str, Any]:
-        # Pass the values through JSON, so that they equal those that the agent has stored.
+        # Pass the values through JSON, which turns tuples into lists. An unchanged checkpoint then
+        # compares equal to the one that the agent has stored.
         text = msgspec.json.encode({"position": self._position, "state": self._list.state})
         return msgspec.json.decode(text, type=dict[str, Any])
 

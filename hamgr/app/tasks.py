@@ -73,7 +73,8 @@ class FileSelection(Struct, frozen=True, kw_only=True):
     accepts_version: bool = False
     """The data may be that of another version of the application."""
     needs_later_backup: bool = False
-    """Refuse unless a backup follows the target: the present files may not match the database."""
+    """Refuse unless the files have a backup from after the target. An unfinished command may have
+    replaced the present files, so they cannot stand in for such a backup."""
     snapshot: str = ""
     """A backup since which no user has been served. If the files still equal it, they are kept."""
 
@@ -97,7 +98,7 @@ class ReplaceFiles(NodeTask[str], frozen=True):
 
 
 class ReturnFiles(NodeTask[None], frozen=True):
-    """Undoes all or a part of `ReplaceFiles`. It does nothing if that has changed nothing."""
+    """Undoes as much of `ReplaceFiles` as has been done, which may be nothing."""
 
     files: FileSelection
 
@@ -132,6 +133,6 @@ class BackUpFiles(NodeTask[str], frozen=True):
 
 
 class MigrateData(NodeTask[None], frozen=True):
-    """Runs the profile's migration. Half of a migration may not be repeatable."""
+    """Runs the profile's migration, at most once: a second run could damage half-migrated data."""
 
     is_repeatable = False

@@ -79,8 +79,9 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         if not self.cluster.setup.has_backups():
             return
         if request.release.install:
-            # The rehearsal installs the new software on the primary's node, which stops the
-            # processes there. Move the single ones first, so that they do not fail over.
+            # The rehearsal installs the new software on the primary's node, and stops the
+            # application there. First move the schedulers and services, which run on only one node,
+            # so that they get a planned move instead of a failover.
             self.cluster.releases.vacate_primary()
         seconds = self.cluster.nodes.call(tasks.RehearseUpgrade(request.release, request.migrates))
         if seconds is not None:
@@ -92,7 +93,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
 
     def check_present_version(self) -> None:
-        """Refuse if the health check fails already, which would undo even a good upgrade."""
+        """Refuse if the health check fails now: it would also fail, and undo, a good upgrade."""
         self.cluster.releases.await_servers(self.state.back.serving)
 
     def stop(self) -> None:
@@ -106,7 +107,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.nodes.begin_backup()
 
     def stop_again(self) -> None:
-        """Stop what later steps have started, and the backups, which must not see a restore."""
+        """Stop the servers again, and the backups, which could save half-restored files."""
         self.cluster.downtime.begin(UpgradeApp.name)
 
     def choose_restore_point(self) -> None:
@@ -213,12 +214,12 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         return RestoreSteps(request, self.state.restore, self.cluster, self.save)
 
     def note_servers(self) -> None:
-        """Record which nodes serve users, or else why the application is stopped."""
+        """Record the nodes that serve users, and the order that has stopped them, if any."""
         self.state.serving = self.cluster.releases.serving_nodes()
         self.state.restore.former_order = self.cluster.downtime.order()
 
     def roll_back(self) -> None:
-        """Return one node at a time, in reverse order, so that a failed one is repaired first."""
+        """Revert one node at a time. The last upgraded one may have failed, so it goes first."""
         self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
         self.state.is_withdrawn = True
 
@@ -251,7 +252,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
 
 
 OVERHEAD_S = 15
-"""What hamgr's own steps add to the downtime."""
+"""The seconds that hamgr's own steps add to the downtime that the rehearsal has measured."""
 MARGIN_S = 120
 """The downtime is planned for twice the prediction, plus this time."""
 _UNFINISHED = (
@@ -300,7 +301,7 @@ class UpgradeApp(AppProcedure, frozen=True):
     only_rehearses: bool = False
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse unless the nodes have one version, and there can be a way back."""
+        """Refuse unless the nodes have one version, and a failed upgrade could be undone."""
         checks.require_changeable(inputs, self.app)
         servers = f"{self.app}-app"
         order = inputs.group_plan(servers).stop

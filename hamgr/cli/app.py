@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from hamgr import systemctl
 from hamgr.admin.operations.groups import StartGroup
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
@@ -441,7 +442,7 @@ def configure(
         # Even without a difference, these steps finish what an interrupted command has begun.
         draft = cluster.share_files(draft)
         _have_passphrase_saved(draft, yes)
-        problems = cluster.configure(draft)
+        problems = cluster.configure(draft, names_backup="backup.repository" in keys)
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
     for line in _advice(draft, problems):
         screen.echo(line)
@@ -527,10 +528,10 @@ def run(name: str, command: tuple[str, ...], run_dir: Path) -> None:
         found = select(cluster.applied()[1], name)
         if not prerequisites.is_set_up(found):
             raise AppError(f"this node is not set up for {found.name}; use one of its nodes")
-    # A unit has no access to root's terminal and environment. systemd would expand a single $.
-    arguments = (found.render(each).replace("$", "$$") for each in command)
-    unit = ("systemd-run", "--quiet", "--wait", "--collect", "--pty", "--pipe")
-    os.execvp(unit[0], [*unit, "/bin/sh", found.launcher(), *arguments])
+    # A unit has no access to root's terminal and environment.
+    launched = ("/bin/sh", found.launcher(), *map(found.render, command))
+    argv = systemctl.in_unit(launched, "--wait", "--pty", "--pipe")
+    os.execvp(argv[0], argv)
 
 
 @app.command(short_help="Show the log of the servers and jobs.")

@@ -64,6 +64,10 @@ class RestartDatabase(Procedure, frozen=True):
         """A member finishes its restart by itself, so nothing has to be undone."""
         return "" if self.node else "no further member is restarted"
 
+    def has_pending(self, inputs: StatusInputs) -> bool:
+        """Return whether a member has changes that only a restart applies."""
+        return any(self._is_pending(inputs, each) for each in self._members(inputs).values())
+
     def _next(self, run: OperationAttempt, done: list[NodeName], pending: bool) -> NodeName:
         run.require(partial(self.obstacle, tolerated=State.WAITING))
         inputs = run.inputs()

@@ -129,9 +129,10 @@ class _Call:
                 f"the job {self._group}/{self._task.job} was interrupted", "see `hamgr job list`"
             )
         except OperationError:
-            # Withdraw the order before the cancellation, which may not arrive. A run that is still
-            # queued then finds nothing to do. Work that runs only once leaves an empty order, or a
-            # new leader would begin it again if this one fails before it has stored the error.
+            # Remove the order from the checkpoint before cancelling the job, because the
+            # cancellation can be lost. A queued job then finds nothing to do. For a task that must
+            # run only once, store an empty order as a record of the attempt. If this leader fails
+            # before it has stored the error, the next one then does not start the task again.
             spent = TaskOrder(id="", caller=self._caller, request={})
             self._run.save(task=None if self._task.is_repeatable else spent)
             if not (self._job_run and self._job_run.is_finished):
@@ -148,7 +149,8 @@ class _Call:
         order = self._run.inherited_task
         if order is None or order.caller != self._caller or order != self._run.checkpoint.task:
             return False
-        # The step may send the same request again after a failover, and then needs a new result.
+        # Take the run over only once. If the step sends the same request again, as after a failover
+        # of the database, the task must run again.
         self._run.inherited_task = None
         if order.run is None and not self._task.is_repeatable:
             raise OperationError("the leader has failed during work that runs only once")
@@ -169,7 +171,8 @@ class _Call:
             try:
                 self._job_run = jobs.start(run.run_dir, self._group, self._task.job, arguments)
             except AgentError as error:
-                # The job may have started although its answer was lost.
+                # The job may have started although its answer was lost, so a second request could
+                # run the task twice.
                 if not self._task.is_repeatable:
                     raise OperationError(error.cause, error.remedy) from None
                 return self._tolerate(error)
@@ -206,7 +209,7 @@ class _Call:
                 )
 
     def _tolerate(self, error: AgentError) -> str:
-        """Return an error as an obstacle for as long as a failover can explain it."""
+        """Return the error's text to keep waiting. Raise it if it has outlasted a failover."""
         if time.monotonic() > self._last_contact + max(SILENCE_S, self._run.timeout_s):
             raise OperationError(error.cause, error.remedy) from None
         return str(error)

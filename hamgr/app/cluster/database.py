@@ -46,7 +46,7 @@ class DatabaseActions:
         return int(max(clocks)) + 1
 
     def await_archive(self, target: float | None) -> None:
-        """Give the primary time to archive a target. If it fails, the restore reports why."""
+        """Wait until the log is archived up to `target`. The restore reports it if it is not."""
 
         def obstacle(inputs: StatusInputs) -> str:
             node = self._primary(inputs)
@@ -62,9 +62,10 @@ class DatabaseActions:
     def choose(
         self, target: float | None, backup: str, *, is_old_site_down: bool
     ) -> RestoreDatabase:
-        """Return a new order to restore for the acting member. Nothing is sent yet."""
-        # Forget the last task. A new leader would otherwise take the commit of a password to the
-        # former member's data for the first commit of this one's.
+        """Return a new order to restore on `acting_node`. Nothing is sent yet."""
+        # Forget the last task. If it was `SetPassword` on the former member, a new leader would
+        # reuse its result. The newly restored data would then lack the first commit, without which
+        # a failover can bring the former data back (rule R14).
         self.run.save(task=None)
         order = self._order(self.acting_node(), target)
         return structs.replace(
@@ -97,7 +98,7 @@ class DatabaseActions:
         return order.cancel(self.run)
 
     def has_taken_effect(self, order: RestoreDatabase) -> bool:
-        """End the member's work, and return whether it still acts, with the restored data."""
+        """Cancel the order. Return whether its member has restored, and is `acting_node`."""
         origin = self.cancel(order)
         return origin not in (None, order.origin) and self.acting_node() == order.node
 

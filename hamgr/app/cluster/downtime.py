@@ -16,9 +16,9 @@ from hamgr.model.records import StopOrder
 from hamgr.model.types import GroupName, RequestKind
 
 RESTORE_S = 600.0
-"""In a restore, users wait for a stop, a promotion, one replica's copy, and a start."""
+"""The planned downtime of a restore: a stop, a promotion, one replica's copy, and a start."""
 _STOPPED = ("app", "services", "jobs", "backup")
-"""The suffixes of the groups that stop. The backups do, or one could save half of a restore."""
+"""The suffixes of the groups that stop. A running backup could save half-restored files."""
 
 
 @dataclass(frozen=True)

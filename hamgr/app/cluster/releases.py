@@ -96,7 +96,7 @@ class ReleaseChange:
         self.run.remember("restart", self._restart_outdated)
 
     def vacate_primary(self) -> None:
-        """Move the processes that run only once away from the node of the database's primary."""
+        """Move the schedulers and services away from the node of the database's primary."""
         with self.run.part("rehearsal"):
             for node in running_on(self.run.inputs(), self.app.group("db")):
                 self._vacate(node)
@@ -109,8 +109,9 @@ class ReleaseChange:
         return applied_record(self.run.run_dir).digest
 
     def _remove(self, number: str) -> None:
-        # A write of `add` whose answer was lost could otherwise arrive after we have found nothing
-        # to remove, and the new version would then run on data that was never migrated.
+        # Make sure that no earlier write can still succeed. A delayed write of `add` could
+        # otherwise arrive after we have found no release to remove, and the new version would run
+        # on data that was never migrated.
         settled_record(self.run)
         change = partial(edits.without_release, name=self.name, number=number)
         await_revision(self.run, store_revision(self.run, change))
@@ -137,7 +138,7 @@ class ReleaseChange:
                 RestartApp(self.name).run(self.run)
 
     def _vacate(self, node: NodeName) -> None:
-        """Move the processes that run only once away, because they would otherwise fail over."""
+        """Move the schedulers and services away, so that their stop causes no failover."""
         for group in self.app.process_groups:
             if group != self._servers and node in running_on(self.run.inputs(), group):
                 text = f"moving {group} away"

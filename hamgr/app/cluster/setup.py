@@ -89,7 +89,7 @@ class SetupActions:
         client.amend(record, proposal=None)
 
     def enable_alerts(self) -> None:
-        """Name the stored receivers in the configuration."""
+        """Enable alerts, by setting `alerts.urls_file` to the file from the option --alerts."""
         self._apply(edits.with_alerts)
 
     def await_groups(self, *suffixes: str) -> None:
@@ -167,7 +167,7 @@ class SetupActions:
             before = copied
 
     def await_no_problem(self) -> None:
-        """Wait for a while if the status has a problem of the application. One may remain."""
+        """Wait at most SETTLE_S for the application's problems to end. Never fail for one."""
         app = self._application()
         within_s = min(self.run.timeout_s, SETTLE_S)
         self.run.poll(lambda inputs: "waiting" if problems_of(app, inputs) else "", within_s)
@@ -212,7 +212,8 @@ class _Client(ConfigClient):
         self._run = run
 
     def inputs(self) -> StatusInputs:
-        # Repeat the checkpoint during a long test, or the agent would take the worker for hung.
+        # Store the unchanged checkpoint as a sign of life. The nodes' test of a revision can take
+        # minutes, and the agent kills a worker that stays silent for so long.
         self._run.save()
         return self._run.inputs()
 
@@ -226,7 +227,7 @@ def applied_application(run: OperationAttempt, name: str) -> Application:
 
 
 def failed_groups(inputs: StatusInputs, groups: Collection[GroupName]) -> list[GroupName]:
-    """Return those of the groups whose start an earlier attempt's failure would delay."""
+    """Return the groups with a recorded failure, which delays a start until it is cleared."""
     rows = (row for row in build_status(inputs).groups if row.name in groups)
     return [row.name for row in rows if any(each.last_error for each in row.services)]
 

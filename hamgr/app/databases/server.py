@@ -22,7 +22,7 @@ class LocalServer(ABC):
     system_user: ClassVar[str]
     """The user that Debian's package creates for the server."""
     conflicting_unit: ClassVar[str] = ""
-    """A unit of that package which would start a second server on the adopted data."""
+    """A unit of Debian's package that would start a second server on the adopted data."""
 
     def __init__(self, app: Application, settings: Any) -> None:
         """`settings` are those of the database's service."""
@@ -30,8 +30,9 @@ class LocalServer(ABC):
         self.settings = settings
         self._name = app.database_name
         self.marker = f"hamgr_initializing_{self._name}"
-        """This role exists while the database is unfinished. It has the database's name, so that
-        a later attempt with another name does not drop a database that has data."""
+        """The name of a role that exists until the database is initialized, and allows a further
+        attempt to drop it. The name includes the database's, so the role never allows another
+        database to be dropped."""
 
     @staticmethod
     @abstractmethod
@@ -118,10 +119,11 @@ class LocalServer(ABC):
 
     @abstractmethod
     def logins(self, database: str, given: str, new: str) -> list[str]:
-        """Return the login `given` if it exists or, if that is "", those of a database.
+        """Return `given` if this login exists. Without `given`, return the database's logins.
 
         The result never has the built-in superusers: the cutover locks the login, and hamgr needs
-        those itself. `new` is the login that an earlier attempt may have added for the new servers.
+        the superusers itself. `new` is the login that an earlier attempt may have added for the new
+        servers.
         """
 
     @abstractmethod

@@ -37,7 +37,7 @@ class AppAdoption(AppChanges):
         state = config.stored.app.get(name) or StoredApp(adoption=adoption)
         app = self.draft(name, keys, alerts, state=state).app
         if len(app.nodes) < 2 or adoption.node not in app.nodes:
-            raise AppError(f"{name} needs this node and at least one other; correct its nodes")
+            raise AppError(f"{name} needs this node and at least one other", "correct its nodes")
         if not adoption.product:
             app = replace(app, state=old.with_server(app))
         app = replace(app, state=old.with_facts(app, given))
@@ -52,15 +52,15 @@ class AppAdoption(AppChanges):
         for each in app.profile.adopt.secrets:
             if f"secret.{each}" not in draft.secrets.values:
                 raise AppError(
-                    f"the old installation's secret {each} was not found, or not only once; name "
-                    f"its configuration file with --config, or give --secret {each}=FILE"
+                    f"the old installation's secret {each} was not found, or not only once",
+                    f"name its configuration file with --config, or give --secret {each}=FILE",
                 )
         if not app.is_adopting:
             server = old.database_server(app)
             old.verify_directories(app, server, values.get(DATABASE_PASSWORD, ""))
             for path in (Path(app.files, each) for each in app.profile.directory):
                 if any(path.glob("*")):
-                    raise AppError(f"{path} has files, which the copy would replace; move them")
+                    raise AppError(f"{path} has files, which the copy would replace", "move them")
         return draft
 
 
@@ -76,7 +76,7 @@ def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str,
     is_only_stored = name in config.app and not state.profile
     is_removed = state.stage == REMOVED and not is_only_stored
     if not state.adoption.node or state.stage == INITIALIZING or is_removed:
-        raise AppError(f"the name {name} has data of its own; give another --name")
+        raise AppError(f"the name {name} has data of its own", "give another --name")
     if state.adoption.node != node:
-        raise AppError(f"the adoption has begun on {state.adoption.node}; run this command there")
+        raise AppError(f"the adoption has begun on {state.adoption.node}", "run this command there")
     return state.adoption, {}

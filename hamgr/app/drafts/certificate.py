@@ -33,14 +33,14 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
     try:
         text = "".join(f"{Path(name).read_text(errors='replace').strip()}\n" for name in files)
     except OSError as error:
-        raise AppError(f"{error.filename}: {error.strerror}; correct the path") from None
+        raise AppError(f"{error.filename}: {error.strerror}", "correct the path") from None
     if defect := _defect(text, host):
         raise AppError(f"{table.certificate}: {defect}")
     return replace(secrets, certificate=text)
 
 
 def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets:
-    """Browsers trust the CA, so whoever steals its key must not be able to pose as other sites."""
+    """Limit the names for which the CA may sign, so that a stolen key cannot forge other sites."""
     key = secrets.authority_key
     authority = secrets.authority
     names = [*dict.fromkeys(filter(None, (host, app.vip)))]

@@ -59,7 +59,8 @@ NODES_WAIT_S = 120.0
 POLL_S = 1.0
 BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
 PASSPHRASE_CHARS_MIN = 20
-"""The database's user has a hash of the passphrase, and must be unable to guess it."""
+"""The key of the database's backups is a hash of the passphrase. The database's system user can
+read this key, and could find a short passphrase by trying candidates."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +109,7 @@ class AppChanges:
         """Return the text, the value and the revision of the applied configuration."""
         applied = self._client().read_from_agent()
         if applied.parsed.config is None:
-            raise AppError("the applied configuration is invalid; see `hamgr config diff`")
+            raise AppError("the applied configuration is invalid", "see `hamgr config diff`")
         text = split_header(applied.record.document).document
         return text, applied.parsed.config, applied.record.revision
 
@@ -157,7 +158,7 @@ class AppChanges:
         key = secrets_key(old)
         if app.state.stage == REMOVED and app.state.profile not in ("", app.table.profile):
             raise AppError(
-                f"the data of {name} belongs to {app.state.profile}; choose another name"
+                f"the data of {name} belongs to {app.state.profile}", "choose another name"
             )
         before = unseal(app.state.secrets, key, name) if app.state.secrets else AppSecrets()
         secrets = with_certificate(app, before, renew=renew)
@@ -178,7 +179,8 @@ class AppChanges:
         adds_backup = bool(app.database_backup and former and not former.backup)
         is_same = former and former.is_installed and former.backup == app.backup
         is_new = bool(app.backup) and not (is_same and secrets.copies == before.copies)
-        # Skip this test if restic is missing; `check` reports that later.
+        # Refuse a repository of another installation. Without restic this cannot be tested, and
+        # `check` reports the missing program later.
         if is_new and app.backup and shutil.which(restic.PROGRAM):
             with suppress(restic.MissingRepository):
                 AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
@@ -195,7 +197,7 @@ class AppChanges:
             if app.is_installed:
                 # Keep the present size: the absent node may be the smallest.
                 return draft
-            raise AppError(f"the size of {unknown} is not known; repeat this command")
+            raise AppError(f"the size of {unknown} is not known", "repeat this command")
         size = sizing.fitted(draft.config, app.name, machines)
         stored = draft.config.stored
         states = stored.app | {app.name: structs.replace(app.state, size=size)}
@@ -252,8 +254,12 @@ class AppChanges:
         """Apply a draft that has passed `check`. Its stage stays, so nothing starts yet."""
         self._apply(draft, draft.text, test=False)
 
-    def configure(self, draft: AppDraft) -> list[str]:
-        """Apply a draft of an installed application, and return the problems that remain."""
+    def configure(self, draft: AppDraft, *, names_backup: bool = False) -> list[str]:
+        """Apply a draft of an installed application, and return the problems that remain.
+
+        `names_backup` says that the command has --backup. An interrupted command may have stored
+        that option without restarting the database, so pending restarts are then performed.
+        """
         app = draft.app
         # The limit allows for the revision, and for the restart of each database member.
         within_s = self.timeout_s * (1 + len(app.nodes))
@@ -265,8 +271,9 @@ class AppChanges:
             self.progress("updating the nodes")
             applied = self._apply(draft, draft.text, rollback=True)
             self._await_groups(app)
-            if draft.adds_backup:
-                self._restart_database(app)
+            restart = RestartDatabase(app.group("db"), pending=not draft.adds_backup)
+            if draft.adds_backup or (names_backup and restart.has_pending(self._client().inputs())):
+                self._restart_database(restart)
             self.progress("verifying the result")
             problems = self.problems(app, min(self.timeout_s, SETTLE_S))
             if draft.enables_alerts:
@@ -295,8 +302,8 @@ class AppChanges:
         tree: Any = tomlkit.parse(without_stored(text))
         if config.application(name).is_adopting:
             raise AppError(
-                "the old installation needs the database that hamgr now runs; repeat `hamgr app "
-                "adopt`, or give it up as docs/how-to/application.md says"
+                "the old installation needs the database that hamgr now runs",
+                "repeat `hamgr app adopt`, or give it up as docs/how-to/application.md says",
             )
         own = generated_names(structs.replace(config, app={name: config.app[name]}))
         for kind, names in (*own.items(), ("app", {name})):
@@ -312,12 +319,12 @@ class AppChanges:
             return "; ".join(f"{node} {cause}" for node, cause in causes if cause)
 
         if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
-            raise AppError(f"nothing was changed, because {cause}; bring all nodes online first")
+            raise AppError(f"nothing was changed, because {cause}", "bring all nodes online first")
 
-    def _restart_database(self, app: Application) -> None:
-        """Turn archiving on. If that fails, the status asks for the restart."""
+    def _restart_database(self, restart: RestartDatabase) -> None:
+        """Restart the members so that they archive. A failed restart stays in the status."""
         self.progress("restarting the database on one node at a time, which backups need")
-        operation = RestartDatabase(app.group("db")).as_operation(self.timeout_s)
+        operation = restart.as_operation(self.timeout_s)
         *_, last = tracking.follow(self.run_dir, tracking.begin(self.run_dir, operation))
         self.progress(f"  {last.state}: {last.reason}")
 
@@ -396,14 +403,14 @@ def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
     copies = {}
     for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
         if not texts.get(path, "").strip():
-            raise AppError(f"{path} is empty or cannot be read; create it on this node")
+            raise AppError(f"{path} is empty or cannot be read", "create it on this node")
         copies[path] = texts[path]
     if app.backup:
         passphrase = copies[app.backup.encryption_key_file].strip()
         if len(passphrase) < PASSPHRASE_CHARS_MIN:
             raise AppError(
-                f"the passphrase in {app.backup.encryption_key_file} is too short; write at least "
-                f"{PASSPHRASE_CHARS_MIN} random characters"
+                f"the passphrase in {app.backup.encryption_key_file} is too short",
+                f"write at least {PASSPHRASE_CHARS_MIN} random characters",
             )
         copies[backup_file(app.name, "database_key")] = f"{database_key(passphrase)}\n"
     return copies
@@ -426,7 +433,7 @@ def _require_unused_groups(config: Config, name: str) -> None:
     for group in (f"{name}-{suffix}" for suffix in GROUP_SUFFIXES):
         if group in config.group:
             raise AppError(
-                f"{name} needs the name of the existing group {group}; give another --name"
+                f"{name} needs the name of the existing group {group}", "give another --name"
             )
 
 
@@ -440,7 +447,7 @@ def validated(text: str) -> Config:
 
 def _usable(diff: ConfigDiff, revision: int) -> ConfigDiff:
     if diff.applied.record.revision != revision:
-        raise ChangeRefused("the configuration has just changed; repeat this command")
+        raise ChangeRefused("the configuration has just changed", "repeat this command")
     if diff.errors:
         raise ChangeRefused("\n".join(diff.errors))
     return diff

@@ -38,7 +38,8 @@ from hamgr.options.issues import Issues
 
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
 _PORTABLE_TABLES = ("alerts", "log", "upgrades")
-"""The other tables can name addresses, devices or programs that only the old machines had."""
+"""The tables that a new site takes over. The others can name addresses, devices or programs that
+only the old machines had."""
 _SITE_TABLES = ("cluster", "node", "zookeeper", "heartbeat", "address")
 """`hamgr init` writes these anew."""
 
@@ -50,12 +51,12 @@ class LostSite:
     access: Mapping[str, Any]
     """The keys of the `backup` table by which the new nodes reach the repository."""
     texts: Mapping[str, str]
-    """The files that those name, by path."""
+    """The text of each file that the `backup` table names, by path."""
     saved: SavedConfiguration
     config: Config
     saved_at: float
     site: int
-    """The number with which the new cluster takes over the repository."""
+    """The new `StoredApp.site`. Only the site with the highest number may write backups."""
 
     @classmethod
     def read(cls, access: Mapping[str, Any], texts: Mapping[str, str]) -> "LostSite":
@@ -69,7 +70,7 @@ class LostSite:
         saved = repository.configuration()
         if (config := parse(saved.document, placeholders=True).config) is None:
             version = saved.packages.get("hamgr")
-            raise AppError(f"the saved configuration is not valid here; install hamgr {version}")
+            raise AppError("the saved configuration is not valid here", f"install hamgr {version}")
         site = max(int(time.time()), repository.site + 1)
         return cls(access, texts, saved, config, repository.saved_at, site)
 
@@ -79,7 +80,7 @@ class LostSite:
         return tomllib.loads(without_stored(self.saved.document))
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
-        """Return the tables that the new cluster takes over, by path. No fence device is."""
+        """Return the tables that the new cluster takes over, by path, without fence devices."""
         name = self.saved.app
         tree = self.tree
         app = self.config.application(name)
@@ -158,7 +159,7 @@ class AppRecovery(AppChanges):
         if present := old.stored.app.get(name):
             known = unseal(present.secrets, key, name)
             if known.identity != lost.saved.secrets.identity:
-                raise AppError(f"this cluster has another application {name}; use fresh nodes")
+                raise AppError(f"this cluster has another application {name}", "use fresh nodes")
             if name in old.app and old.application(name).is_installed:
                 return AppDraft(name, text, old, known, revision)
             state = structs.replace(state, stage=present.stage)

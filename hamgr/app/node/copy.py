@@ -102,7 +102,7 @@ class AppCopy:
 
     config: Config
     app: Application
-    """It may have other settings or images than production."""
+    """The application as the copy runs it, possibly with other settings or images."""
     secrets: AppSecrets
     progress: Progress
     kind: str = "copy"
@@ -110,7 +110,7 @@ class AppCopy:
     listener: tuple[str, int] | None = None
     """The address and port of this node at which people can use the copy."""
     hostname: str = ""
-    """The name of that address."""
+    """The host name under which people reach `listener`."""
     properties: Sequence[str] = ()
     """Further settings for the application's units, such as a BindPaths= with other software."""
     file_progress: ProgressSink | None = None

@@ -57,9 +57,10 @@ def _require_adopting(app: Application) -> None:
     if not (config and config.application(app.name).is_adopting):
         raise AppError(f"the new installation of {app.name} may have had users already")
     if old.stop_files(app):
-        # After a stop, a write of the stage RUNNING may be under way, or not be known here yet.
-        # Rewrite the record to settle that. If the other write has succeeded, this one fails.
-        # Otherwise, the other one can no longer succeed.
+        # The old units have been stopped, so the leader may have sent the stage RUNNING without
+        # this node knowing yet. Rewrite the configuration's record, which is a compare-and-set. If
+        # the leader's write came first, ours fails and ends the task. Otherwise, the leader's write
+        # can no longer succeed.
         client.amend(applied.record, proposal=None)
 
 

@@ -37,5 +37,5 @@ def query_as_owner(
 
 
 def await_pooler(app: Application, password: str) -> None:
-    """Wait until a login works. A pooler rejects clients for a moment after one has failed."""
+    """Wait until a login works. After a failed login, a pooler briefly rejects all clients."""
     repeat_until_accepted(lambda: query_as_owner(app, password, "SELECT 1;", _LOGIN_S))

@@ -69,7 +69,7 @@ def regular_files(directory: Path) -> list[Path]:
 
 
 def _find_named_file(copy: AppCopy, directory: str) -> None:
-    """Require a file that a restored row names."""
+    """Require that a file which the restored database refers to has been restored too."""
     app = copy.app
     if query := app.profile.directory[directory].sample:
         with copy.network():
@@ -108,7 +108,7 @@ def _writing_s(copy: AppCopy, sample: list[Path]) -> float:
 
 
 def _await_first_backup(config: Config, app: Application) -> None:
-    """Wait for a backup of the files, because the first drill starts with the first backup."""
+    """Wait for a backup of the files: the first drill can start before the first one has ended."""
     if not app.is_installed:
         raise AppError(f"{app.name} is not installed", "run `hamgr app install`")
 

@@ -59,8 +59,8 @@ def generated_files(
     values = {name: secrets.value(name) for name in app.secret_names}
     files = copied_files(secrets)
     for name in values.keys() - {ADMIN_PASSWORD}:
-        # Strip the value: an adopted secret can begin with a space, and a job would refuse a file
-        # that does.
+        # Strip the value: an adopted secret can begin with a space, and a job refuses a secret file
+        # with leading space.
         files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
     files[app.certificate_file] = GeneratedFile(secrets.certificate, 0o600, needs_restart=False)
     if secrets.authority:

@@ -95,8 +95,9 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     """Run the profile's steps, after the restore point of the latest release."""
     if agent.status(RUN_DIR).apps[app.name].is_outdated:
         raise AppError("this node does not have the new version")
-    # Wait until the restore point, a whole second, has passed on this node, whose clock dates the
-    # commits. A restore to that point then contains nothing of the migration.
+    # The restore point is rounded up to a whole second, so it can still be in the future on this
+    # node, whose clock dates the commits. Wait for it, or a restore to that point would contain the
+    # beginning of the migration.
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
     for step in app.profile.commands.migrate:

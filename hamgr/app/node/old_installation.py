@@ -161,7 +161,7 @@ def add_login(app: Application, server: LocalServer, password: str) -> None:
 
 
 def stop(app: Application, server: LocalServer) -> None:
-    """Stop the old installation durably. Locking its login also stops its commands in cron."""
+    """Stop the old units, also across a reboot, and lock their login, which cron jobs use too."""
     units = app.adoption.units
     for file in map(replaced_unit_file, units):
         make_directory(file.parent, 0o755)
@@ -174,7 +174,7 @@ def stop(app: Application, server: LocalServer) -> None:
 
 
 def stop_files(app: Application) -> list[Path]:
-    """Return the files that `stop` writes first, and `resume` removes last."""
+    """Return the drop-ins that keep the old units from starting, from `stop` until `resume`."""
     return [*filter(Path.exists, map(replaced_unit_file, app.adoption.units))]
 
 

@@ -62,7 +62,7 @@ class Manifest(Struct, kw_only=True):
     """The paths in `hashes` that belong to the operator."""
     links: dict[str, str] = {}
     disabled: list[str] = []
-    """The units that were stopped once. The operator may enable them again."""
+    """The units that hamgr has disabled. It does so only once, so the operator can enable them."""
 
 
 class NodeFiles:
@@ -135,7 +135,7 @@ class NodeFiles:
                 _set_aside(path, SHIPPED_SUFFIX)
 
     def retain(self, paths: Container[str]) -> None:
-        """Delete the other files and links, unless they have been edited or are the operator's."""
+        """Delete generated files and links outside `paths`, except edited and copied files."""
         manifest = self.manifest
         for name in [each for each in manifest.hashes if each not in paths]:
             path = self._root / name[1:]
@@ -261,8 +261,8 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
-        # Remove the copies that a reboot has left behind. The command uses the name of the copy's
-        # unit, so systemd refuses it for a copy that still runs.
+        # Remove the restored copies (see `copy`) that a reboot has left behind. `rm` runs under the
+        # name of the copy's unit, so systemd refuses to start it while the copy still runs.
         _attempt(*systemctl.in_unit(("rm", "-rf", str(copy)), f"--unit={copy.name}.service"))
     return reports
 
@@ -299,8 +299,8 @@ def _set_up_member(
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
-    # On a node without a record, the operator has installed the software, so record all stored
-    # releases as present.
+    # A node without a record of its releases is new, and the operator has installed the current
+    # software on it. Record all releases as present, so that their commands do not run.
     if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
     _create_database_directories(config, app)
@@ -354,8 +354,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
     if app.old_server and database and database not in disabled:
         # Ignore the result: `disable` fails if an earlier run has masked the unit.
         systemctl.attempt("disable", database)
-        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop it:
-        # the old installation uses its server until hamgr restarts that.
+        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop the
+        # unit: the old installation needs the database until the driver restarts it.
         systemctl.run("mask", database)
         disabled.append(database)
     for unit in prerequisites.unused_units(app):
@@ -403,7 +403,7 @@ def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
 
 
 def image_files(app: Application) -> dict[str, GeneratedFile]:
-    """Return the files by which a pull under the same tag counts as a new version."""
+    """Return a file with each image's ID, which changes even if a new image has the same tag."""
     found = {}
     for name in ("", *(name for name, each in app.processes.items() if each.image)):
         if image := app.image(name):

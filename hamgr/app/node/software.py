@@ -122,7 +122,8 @@ class SoftwareSwitch:
         status = agent.status(RUN_DIR, peers=True)
         inputs = StatusInputs.from_agent(status)
         own = status.apps[name]
-        # After a failed attempt, the first problem is that failure, which this attempt replaces.
+        # After a failed change, the report's first problem describes that failure. Ignore it, or no
+        # further attempt could succeed.
         problems = own.problems[1:] if own.has_failed else own.problems
         if problems:
             raise AppError(problems[0].cause, problems[0].remedy)

@@ -1,5 +1,6 @@
 """A task on another node gives one result, whatever happens to its job, its node or the worker."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,6 +14,7 @@ from hamgr.app.cluster.database import DatabaseActions
 from hamgr.app.install import InstallApp
 from hamgr.client.agent import AgentDown
 from hamgr.model.jobs import JobReply, Run, RunState, Trigger
+from hamgr.model.operation import StepProgress
 from tests.unit.app.operated_site import OperatedSite
 
 pytestmark = pytest.mark.quick
@@ -124,3 +126,17 @@ def test_end_of_a_task_is_awaited_although_a_cancellation_is_lost(site):
     site.answers = {"cancel": [AgentDown("no answer"), RunState.RUNNING, RunState.RUNNING]}
     site.new_worker().end_tasks()
     assert not site.answers["cancel"]
+
+
+@pytest.mark.parametrize("advances", [False, True])
+def test_task_with_a_limit_fails_only_without_progress(site, advances):
+    site.answers["query"] = [RunState.RUNNING] * 10
+
+    def report():
+        if last := site.reports.get("n1"):
+            done = 10 - len(site.answers["query"]) if advances else 0
+            progress = StepProgress(done=done, total=10, unit="files")
+            site.reports["n1"] = replace(last, stall_s=1, progress=progress)
+
+    with nullcontext() if advances else pytest.raises(OperationError):
+        site.new_worker().call(tasks.StopOldInstallation(), report)

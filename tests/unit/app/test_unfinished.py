@@ -6,6 +6,8 @@ from hamgr.admin.operations import worker
 from hamgr.admin.operations.execution import DETAIL_LENGTH_MAX, OperationError
 from hamgr.app.adopt import AdoptApp
 from hamgr.app.cluster.actions import AppCluster
+from hamgr.app.restore import RestoreApp
+from hamgr.model.records import StopOrder
 from hamgr.procedures import PROCEDURES
 from tests.unit.app.test_interruptions import Attempt, Trial
 
@@ -58,3 +60,12 @@ def test_failed_start_does_not_advise_replacing_the_data_again(scenario):
     trial = Trial(scenario, {})
     trial.cluster.downtime.end = fail
     assert "do not repeat" in result_of(trial)
+
+
+@pytest.mark.parametrize("has_kept_files", [False, True])
+def test_database_alone_is_not_restored_beside_files_of_an_unfinished_restore(has_kept_files):
+    trial = Trial("restore", {})
+    trial.procedure = RestoreApp("crm", database_only=True)
+    trial.site.order = StopOrder(until=RestoreApp("crm", database_only=has_kept_files).command)
+    result_of(trial)
+    assert trial.site.is_served == bool(trial.site.installed) == has_kept_files
