@@ -115,6 +115,7 @@ class _Call:
         self._last_contact = time.monotonic()
         self._report: TaskReport | None = None
         self._job_run: Run | None = None
+        self._advanced_at = time.monotonic()
 
     def result(self) -> object:
         try:
@@ -128,9 +129,10 @@ class _Call:
                 f"the job {self._group}/{self._task.job} was interrupted", "see `hamgr job list`"
             )
         except OperationError:
-            # Withdraw the order before the cancellation, which may not arrive. A run that is still
-            # queued then finds nothing to do. Work that runs only once leaves an empty order, or a
-            # new leader would begin it again if this one fails before it has stored the error.
+            # Remove the order from the checkpoint before cancelling the job, because the
+            # cancellation can be lost. A queued job then finds nothing to do. For a task that must
+            # run only once, store an empty order as a record of the attempt. If this leader fails
+            # before it has stored the error, the next one then does not start the task again.
             spent = TaskOrder(id="", caller=self._caller, request={})
             self._run.save(task=None if self._task.is_repeatable else spent)
             if not (self._job_run and self._job_run.is_finished):
@@ -147,7 +149,8 @@ class _Call:
         order = self._run.inherited_task
         if order is None or order.caller != self._caller or order != self._run.checkpoint.task:
             return False
-        # The step may send the same request again after a failover, and then needs a new result.
+        # Take the run over only once. If the step sends the same request again, as after a failover
+        # of the database, the task must run again.
         self._run.inherited_task = None
         if order.run is None and not self._task.is_repeatable:
             raise OperationError("the leader has failed during work that runs only once")
@@ -168,7 +171,8 @@ class _Call:
             try:
                 self._job_run = jobs.start(run.run_dir, self._group, self._task.job, arguments)
             except AgentError as error:
-                # The job may have started although its answer was lost.
+                # The job may have started although its answer was lost, so a second request could
+                # run the task twice.
                 if not self._task.is_repeatable:
                     raise OperationError(error.cause, error.remedy) from None
                 return self._tolerate(error)
@@ -185,6 +189,7 @@ class _Call:
         self._missing_report(inputs)
         if is_down(inputs, self._job_run.node):
             return ""
+        self._require_progress()
         try:
             current = jobs.query(self._run.run_dir, self._group, self._task.job, self._job_run)
         except AgentError as error:
@@ -193,8 +198,18 @@ class _Call:
         self._last_contact = time.monotonic()
         return "" if current.is_finished else current.text or f"working on {current.node}"
 
+    def _require_progress(self) -> None:
+        """Enforce the limit that a task has set for itself, which it cannot do while it hangs."""
+        if self._report and self._report.stall_s:
+            limit_s = min(self._report.stall_s, self._run.timeout_s)
+            if time.monotonic() > self._advanced_at + limit_s:
+                raise OperationError(
+                    f"the job {self._group}/{self._task.job} made no progress for {limit_s:.0f} s",
+                    "see `hamgr status`, and check the node's disks and the shared files",
+                )
+
     def _tolerate(self, error: AgentError) -> str:
-        """Return an error as an obstacle for as long as a failover can explain it."""
+        """Return the error's text to keep waiting. Raise it if it has outlasted a failover."""
         if time.monotonic() > self._last_contact + max(SILENCE_S, self._run.timeout_s):
             raise OperationError(error.cause, error.remedy) from None
         return str(error)
@@ -205,6 +220,8 @@ class _Call:
         assert order is not None and self._job_run is not None
         status = reports(inputs, self._app).get(self._job_run.node)
         if status and status.task and status.task.id == order.id:
+            if self._report is None or _position(status.task) != _position(self._report):
+                self._advanced_at = time.monotonic()
             self._report = status.task
             self._run.progress = status.task.progress
         return "" if self._report and self._report.is_finished else "waiting for the result"
@@ -226,3 +243,8 @@ class _Call:
             remedy = f"read `journalctl -u {unit}` there"
             raise OperationError(f"the job failed on {ended.node}: {ended.text}", remedy)
         return report if report and report.is_finished else None
+
+
+def _position(report: TaskReport) -> tuple[float, int | None]:
+    """Return the values whose change counts as progress. An estimate also changes in a stall."""
+    return report.stall_s, report.progress.done if report.progress else None

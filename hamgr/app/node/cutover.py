@@ -22,7 +22,10 @@ from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import TESTING
 
+STALL_S = 90.0
+"""How long users wait for a cutover that makes no progress. The stop alone can take 40 seconds."""
 QUICK_PASS_S = 3.0
 """A pass over the files that is this short is not repeated before the cutover."""
 
@@ -40,8 +43,6 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
             old.add_login(app, old.database_server(app), context.password)
             await_pooler(app, context.password)
         case tasks.CopyOldFiles():
-            # After a reboot, the old units can have started before the database, and failed.
-            old.resume(app, old.database_server(app))
             _copy(_mirrors(context), context)
         case tasks.StopOldInstallation():
             _stop(context)
@@ -56,19 +57,25 @@ def _require_adopting(app: Application) -> None:
     if not (config and config.application(app.name).is_adopting):
         raise AppError(f"the new installation of {app.name} may have had users already")
     if old.stop_files(app):
-        # After a stop, a write of the stage RUNNING may be under way, or not be known here yet.
-        # Rewrite the record to settle that. If the other write has succeeded, this one fails.
-        # Otherwise, the other one can no longer succeed.
+        # The old units have been stopped, so the leader may have sent the stage RUNNING without
+        # this node knowing yet. Rewrite the configuration's record, which is a compare-and-set. If
+        # the leader's write came first, ours fails and ends the task. Otherwise, the leader's write
+        # can no longer succeed.
         client.amend(applied.record, proposal=None)
 
 
 def _stop(context: TaskContext) -> None:
     app = context.app
+    # At an earlier stage, this node's setup would start the old units again after their stop.
+    if app.state.stage != TESTING:
+        raise AppError("this node does not use the latest revision", "see `hamgr status`")
     server = old.database_server(app)
     old.resume(app, server)
     mirrors = _mirrors(context)
     old.verify_directories(app, server, context.password)
-    _copy(mirrors, context)
+    pass_s = _copy(mirrors, context)
+    # A pass reports no progress while it compares the files, which takes longer with more files.
+    context.limit_stall(STALL_S + 2 * pass_s)
     show("stopping the old installation")
     old.stop(app, server)
     for mirror in mirrors:
@@ -100,8 +107,8 @@ def _caches_in(app: Application, name: str) -> list[str]:
     return [str(each.relative_to(name)) for each in caches if each.is_relative_to(name)]
 
 
-def _copy(mirrors: list[Mirror], context: TaskContext) -> None:
-    """Copy until the passes no longer get shorter, so that little is left for the final one."""
+def _copy(mirrors: list[Mirror], context: TaskContext) -> float:
+    """Copy until the passes no longer get shorter. Return the seconds of the last pass."""
     previous_s = math.inf
     while mirrors:
         show("copying the files")
@@ -110,5 +117,6 @@ def _copy(mirrors: list[Mirror], context: TaskContext) -> None:
             mirror.update(progress=context.progress)
         seconds = time.monotonic() - began
         if seconds <= QUICK_PASS_S or seconds > 0.8 * previous_s:
-            return
+            return seconds
         previous_s = seconds
+    return 0

@@ -22,7 +22,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
-from hamgr.app.node import caches, generated, shipped
+from hamgr.app.node import caches, generated, old_installation, shipped
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
@@ -38,7 +38,7 @@ from hamgr.config.apps.application import (
     Application,
 )
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import INITIALIZING
+from hamgr.config.apps.table import INITIALIZING, RETURNING
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.model.errors import Finding, HamgrError
@@ -49,6 +49,8 @@ from hamgr.ports import AppReport
 _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
+_FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
+"""Shortens the timer on the old server during an adoption, where each run restarts failed units."""
 
 
 class Manifest(Struct, kw_only=True):
@@ -60,7 +62,7 @@ class Manifest(Struct, kw_only=True):
     """The paths in `hashes` that belong to the operator."""
     links: dict[str, str] = {}
     disabled: list[str] = []
-    """The units that were stopped once. The operator may enable them again."""
+    """The units that hamgr has disabled. It does so only once, so the operator can enable them."""
 
 
 class NodeFiles:
@@ -133,7 +135,7 @@ class NodeFiles:
                 _set_aside(path, SHIPPED_SUFFIX)
 
     def retain(self, paths: Container[str]) -> None:
-        """Delete the other files and links, unless they have been edited or are the operator's."""
+        """Delete generated files and links outside `paths`, except edited and copied files."""
         manifest = self.manifest
         for name in [each for each in manifest.hashes if each not in paths]:
             path = self._root / name[1:]
@@ -238,6 +240,11 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     reports = {}
     for name, app in config.applications.items():
         try:
+            if app.state.stage == RETURNING:
+                # `may_delete` shows that the agent has stopped and dropped the database's service.
+                is_due = may_delete and node == app.old_server
+                reports[name] = _return_database(app) if is_due else AppReport()
+                continue
             key = secrets_key(config)
             secrets = unseal(app.state.secrets, key, name)
             text = f"{key.hex()}\n".encode()
@@ -261,6 +268,18 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     return reports
 
 
+def _return_database(app: Application) -> AppReport:
+    # Forget that Debian's unit was masked before unmasking it, so that the next adoption masks it.
+    own = NodeFiles(app.name)
+    own.manifest.disabled.clear()
+    own.save()
+    try:
+        return AppReport(is_returned=old_installation.return_database(app))
+    except (HamgrError, OSError) as error:
+        cause = "users have no service, because Debian's database server does not start"
+        return AppReport(problems=(explained(cause, error),))
+
+
 def _set_up_witness(name: str, secrets: AppSecrets) -> None:
     """Write only the receivers of alerts, which any node can send."""
     copies = generated.copied_files(secrets).items()
@@ -281,8 +300,8 @@ def _set_up_member(
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
-    # On a node without a record, the operator has installed the software, so record all stored
-    # releases as present.
+    # A node without a record of its releases is new, and the operator has installed the current
+    # software on it. Record all releases as present, so that their commands do not run.
     if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
     _create_database_directories(config, app)
@@ -295,6 +314,8 @@ def _set_up_member(
         links = {}
         prefix = f"{app.directory}/"
         wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
+        wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
+        old_installation.keep_serving(app)
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
     elif not (app.is_installed and prerequisites.is_set_up(app)):
@@ -344,8 +365,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
     if app.old_server and database and database not in disabled:
         # Ignore the result: `disable` fails if an earlier run has masked the unit.
         systemctl.attempt("disable", database)
-        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop it:
-        # the old installation uses its server until hamgr restarts that.
+        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop the
+        # unit: the old installation needs the database until the driver restarts it.
         systemctl.run("mask", database)
         disabled.append(database)
     for unit in prerequisites.unused_units(app):
@@ -393,7 +414,7 @@ def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
 
 
 def image_files(app: Application) -> dict[str, GeneratedFile]:
-    """Return the files by which a pull under the same tag counts as a new version."""
+    """Return a file with each image's ID, which changes even if a new image has the same tag."""
     found = {}
     for name in ("", *(name for name, each in app.processes.items() if each.image)):
         if image := app.image(name):
