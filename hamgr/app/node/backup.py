@@ -555,7 +555,7 @@ def saved_configuration(
             texts[path] = Path(path).read_text()
     with suppress(OSError, DecodeError, KeyError):
         version = json.decode(REPORT.read_bytes(), type=dict[str, AppReport])[app.name].version
-    software = {name: prerequisites.package_version(name) for name in prerequisites.packages(app)}
+    software = prerequisites.package_versions(prerequisites.packages(app))
     return SavedConfiguration(
         app=app.name,
         document=text,

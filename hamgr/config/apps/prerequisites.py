@@ -47,6 +47,14 @@ def package_version(name: str) -> str:
     return version if state == "installed" else ""
 
 
+def package_versions(names: list[str]) -> dict[str, str]:
+    """Like `package_version` for several packages, whose database is then read only once."""
+    line = "--showformat=${db:Status-Status} ${Package} ${Version}\n"
+    shown = _query("dpkg-query", "--show", line, *names).stdout
+    installed = dict(re.findall(r"(?m)^installed (\S+) (\S+)$", shown))
+    return {name: installed.get(name, "") for name in names}
+
+
 def postgresql_versions() -> list[int]:
     """Return the major versions of the servers in Debian's layout, in ascending order."""
     names = (path.split("/")[-3] for path in glob.glob("/usr/lib/postgresql/*/bin/postgres"))

@@ -1,6 +1,6 @@
 """The program that asks the bricks whether the local copy has missed a write (see `local_copy`).
 
-Usage: python brick_client.py OWN_VOLFILE OTHER_VOLFILE...
+Usage: python brick_client.py OWN_DIRECTORY OWN_VOLFILE OTHER_VOLFILE...
 
 Each file connects to one brick, and has the name under which the others mark that brick. Status 0
 means that the copy is current; otherwise the standard error says why it may not be. This is a
@@ -11,12 +11,16 @@ import ctypes
 import errno
 import os
 import queue
+import stat
 import sys
 import threading
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -24,6 +28,8 @@ _CONNECT_S = 10.0
 _LAST_CONNECT_S = 1.0
 """How long the third brick is awaited. The answer is safe without it."""
 _PASSES_MAX = 8
+_THREADS = 16
+"""While a node is down, the index lists each changed file, and each costs two round trips."""
 _ID_BYTES = 16
 _MARK_BYTES = 12
 _NAME_OFFSET = 19
@@ -81,6 +87,35 @@ def _has_marked(brick: MarkSource, copy: str) -> bool:
     return True
 
 
+def _file_ids(names: Iterable[str]) -> Iterator[uuid.UUID]:
+    return (uuid.UUID(name) for name in names if not name.startswith((".", "xattrop-")))
+
+
+class OwnMarks:
+    """The marks of the local brick, read from `Volume.directory`."""
+
+    def __init__(self, name: str, directory: Path) -> None:
+        self.name = name
+        self._directory = directory
+
+    def backlog(self, copy: str) -> Iterator[BacklogEntry]:
+        """See `MarkSource`."""
+        with os.scandir(self._directory / "indices/xattrop") as index:
+            for file in _file_ids(each.name for each in index):
+                with suppress(FileNotFoundError):
+                    yield self._entry(copy, file)
+
+    def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry:
+        handle = self._directory / f"brick/.glusterfs/{file.hex[:2]}/{file.hex[2:4]}/{file}"
+        status = handle.lstat()
+        # A directory's handle is a symbolic link. A user's own link has a second name.
+        is_directory = stat.S_ISLNK(status.st_mode) and status.st_nlink == 1
+        key = f"trusted.afr.{copy}"
+        has_key = key in os.listxattr(handle, follow_symlinks=is_directory)
+        is_marked = has_key and any(os.getxattr(handle, key, follow_symlinks=is_directory))
+        return BacklogEntry(file, is_directory, is_marked)
+
+
 class BrickClient:
     """A connection to one brick. The methods raise OSError."""
 
@@ -101,20 +136,19 @@ class BrickClient:
 
     def backlog(self, copy: str) -> Iterator[BacklogEntry]:
         """See `MarkSource`."""
-        for name in self._index_names():
-            if name.startswith((".", "xattrop-")):
-                continue
-            file = uuid.UUID(name)
-            try:
-                with self._opened(file.bytes) as handle:
-                    entry = BacklogEntry(
-                        file, self._is_directory(handle), self._is_marked(handle, copy)
-                    )
-            except OSError as error:
-                if error.errno not in _DELETED:
-                    raise
-            else:
-                yield entry
+        files = _file_ids(self._index_names())
+        with ThreadPoolExecutor(_THREADS) as pool:
+            while batch := [*islice(files, _THREADS * 16)]:
+                yield from filter(None, pool.map(partial(self._entry, copy), batch))
+
+    def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
+        try:
+            with self._opened(file.bytes) as handle:
+                return BacklogEntry(file, self._is_directory(handle), self._is_marked(handle, copy))
+        except OSError as error:
+            if error.errno not in _DELETED:
+                raise
+        return None
 
     def _index_names(self) -> Iterator[str]:
         with self._opened(self._index.raw) as handle:
@@ -123,7 +157,7 @@ class BrickClient:
             found = c_void_p()
             while True:
                 self._number("glfs_readdir_r", listing, entry, ctypes.byref(found))
-                if not found:
+                if not found.value:
                     break
                 yield ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET).decode()
             self._number("glfs_closedir", listing)
@@ -194,7 +228,7 @@ def _answering(own: BrickClient, others: Sequence[BrickClient]) -> list[BrickCli
     return found
 
 
-def _ask(volfiles: Sequence[str]) -> str:
+def _ask(directory: str, *volfiles: str) -> str:
     try:
         own, *others = (BrickClient(Path(each)) for each in volfiles)
         answering = _answering(own, others)
@@ -202,12 +236,13 @@ def _ask(volfiles: Sequence[str]) -> str:
         # has lost by a return to a snapshot (see `copies`).
         if own not in answering:
             return f"{own.name} does not run"
-        return currency_obstacle(own, [each for each in others if each in answering])
+        marks = OwnMarks(own.name, Path(directory))
+        return currency_obstacle(marks, [each for each in others if each in answering])
     except OSError as error:
         return f"the copies cannot be asked: {error}"
 
 
 if __name__ == "__main__":
-    obstacle = _ask(sys.argv[1:])
+    obstacle = _ask(*sys.argv[1:])
     os.write(sys.stderr.fileno(), obstacle.encode())
     os._exit(1 if obstacle else 0)  # The library's threads could crash during an ordinary exit.

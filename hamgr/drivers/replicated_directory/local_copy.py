@@ -108,7 +108,14 @@ def _obstacle(volume: Volume) -> str:
             file.write_text(volumes.client_volfile(volume, node))
         # The ping timeout ends each call to a brick that has stopped answering.
         result = programs.attempt(
-            (sys.executable, "-I", "-S", brick_client.__file__, *volfiles.values()),
+            (
+                sys.executable,
+                "-I",
+                "-S",
+                brick_client.__file__,
+                volume.directory,
+                *volfiles.values(),
+            ),
             limit_s=Unlimited.GROWS_WITH_DATA,
         )
     return "" if result.ok else result.reason

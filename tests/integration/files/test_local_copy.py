@@ -57,6 +57,9 @@ def test_only_a_copy_that_has_missed_nothing_is_read() -> None:
         assert not source(n3).is_local
         with n3.entered(), pytest.raises(OutdatedCopy):
             before.verify()
+        n2.kill("brick")
+        assert not source(n1).is_local, "only an outdated copy has answered"
+        n2.start("brick")
         n1.start("heal")
         assert source(n3, within_s=120).is_local
         assert n3.contents()["missed"] == b"text"
