@@ -93,7 +93,7 @@ def await_revision(run: OperationAttempt, wanted: str) -> None:
             if not (
                 is_down(inputs, node) or own and (own.config_refused or own.config_digest == wanted)
             ):
-                return f"{node} has not adopted the revision"
+                return f"waiting for {node} to apply the configuration"
         return ""
 
     run.require(obstacle)

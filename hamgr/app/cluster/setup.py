@@ -183,7 +183,8 @@ class SetupActions:
         """Wait at most SETTLE_S for the application's problems to end. Never fail for one."""
         app = self._application()
         within_s = min(self.run.timeout_s, SETTLE_S)
-        self.run.poll(lambda inputs: "waiting" if problems_of(app, inputs) else "", within_s)
+        text = "waiting for the first checks and backups"
+        self.run.poll(lambda inputs: text if problems_of(app, inputs) else "", within_s)
 
     def require_same_shipped_files(self) -> None:
         """Refuse if the nodes' software differs in the files with which new directories start.
