@@ -18,6 +18,8 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from hamgr.app.node.mirror import as_user
+
 
 class Permissions(Struct, frozen=True):
     """The permission bits and the owner's ID of a directory."""
@@ -64,8 +66,9 @@ def opened_below(
             if name == b"..":
                 raise PermissionError(f"{path!r} leaves the shared files")
             if creator and not status_of(top, name):
-                os.mkdir(name, 0o700, dir_fd=top)
-                os.chown(name, creator.pw_uid, creator.pw_gid, dir_fd=top, follow_symlinks=False)
+                # Act as the user, who could give this name to a directory of root's before a chown.
+                with as_user(creator):
+                    os.mkdir(name, 0o700, dir_fd=top)
                 os.fsync(top)
             top = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=top)
             stack.callback(os.close, top)
@@ -102,9 +105,11 @@ def copy_entry(
         os.fsync(descriptor)
 
     if stat.S_ISLNK(status.st_mode):
-        os.symlink(os.readlink(source), name, dir_fd=directory)
-        os.chown(name, owner.pw_uid, owner.pw_gid, dir_fd=directory, follow_symlinks=False)
-        os.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
+        text = os.readlink(source)
+        # Act as the user, who could rename the link before a chown. Root follows its own links.
+        with as_user(owner):
+            os.symlink(text, name, dir_fd=directory)
+            os.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
     elif stat.S_ISDIR(status.st_mode):
         with opened_below(directory, os.fsencode(name), owner) as copy, os.scandir(source) as found:
             for entry in found:

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from hamgr.app.node.file_changes import EntryChange, copy_entry
+from hamgr.app.node.file_changes import EntryChange, copy_entry, opened_below
 from hamgr.app.node.file_comparison import FileComparison
 from hamgr.app.node.repository import covering_paths
 from hamgr.app.node.restore_directory import PlanHeader, RestoreDirectory
@@ -133,3 +133,30 @@ def test_plan_of_another_user_is_refused(tmp_path):
 def test_many_paths_are_covered_by_their_directories():
     paths = ["a/single", *(f"a/{number % 2}/{number}" for number in range(2000))]
     assert covering_paths(paths) == ["a/0", "a/1", "a/single"]
+
+
+def test_user_who_renames_staged_entries_gets_no_link_of_roots(tmp_path):
+    user = pwd.getpwnam("nobody")
+    (tmp_path / "saved").symlink_to("/etc")
+    os.chown(tmp_path, user.pw_uid, user.pw_gid)
+
+    def symlink(text, name, *, dir_fd, real=os.symlink):
+        real(text, name, dir_fd=dir_fd)
+        os.rename(name, "taken", src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+
+    with opened_below(tmp_path) as top, patch("os.symlink", symlink), suppress(FileNotFoundError):
+        copy_entry(tmp_path / "saved", top, "staged", user, lambda: None)
+    assert (tmp_path / "taken").lstat().st_uid == user.pw_uid
+
+
+def test_user_who_renames_staged_entries_gets_no_directory_of_roots(tmp_path):
+    user = pwd.getpwnam("nobody")
+    (tmp_path / "transfer").mkdir(0o700)
+    os.chown(tmp_path, user.pw_uid, user.pw_gid)
+
+    def mkdir(name, mode, *, dir_fd, real=os.mkdir):
+        real(name, mode, dir_fd=dir_fd)
+        os.rename("transfer", name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
+
+    with patch("os.mkdir", mkdir), opened_below(tmp_path, b"restore", user) as opened:
+        assert os.fstat(opened).st_uid == 0
