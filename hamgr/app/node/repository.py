@@ -456,19 +456,18 @@ def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) ->
 
 def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]) -> None:
     """Move entries without following a link. `is_better` compares two modification times."""
-    pending = [Path(name) for name in os.listdir(source)]
-    for path in pending:
-        new = (source / path).lstat()
+    for name in os.listdir(source):
+        new = (source / name).lstat()
         try:
-            present = (target / path).lstat()
+            present = (target / name).lstat()
         except FileNotFoundError:
-            os.rename(source / path, target / path)
+            os.rename(source / name, target / name)
             continue
         if stat.S_ISDIR(new.st_mode) and stat.S_ISDIR(present.st_mode):
-            pending += (path / name for name in os.listdir(source / path))
+            _merge(source / name, target / name, is_better)
         elif is_better(new.st_mtime, present.st_mtime):
-            (shutil.rmtree if stat.S_ISDIR(present.st_mode) else os.unlink)(target / path)
-            os.rename(source / path, target / path)
+            (shutil.rmtree if stat.S_ISDIR(present.st_mode) else os.unlink)(target / name)
+            os.rename(source / name, target / name)
 
 
 def _raise(error: OSError) -> None:
