@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _INTERNAL = (".glusterfs", ".hamgr-")
@@ -11,13 +11,15 @@ _INTERNAL = (".glusterfs", ".hamgr-")
 @contextmanager
 def opened(root: Path, path: Path) -> Iterator[int]:
     """Yield an O_PATH descriptor. The application owns the names, so no link is followed."""
-    with ExitStack() as stack:
-        descriptor = os.open(root, os.O_PATH)
-        stack.callback(os.close, descriptor)
+    descriptor = os.open(root, os.O_PATH)
+    try:
         for name in path.parts:
-            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=descriptor)
-            stack.callback(os.close, descriptor)
+            parent = descriptor
+            descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent)
+            os.close(parent)  # `entries` would otherwise need the square of its depth.
         yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def path_of(descriptor: int) -> Path:

@@ -69,6 +69,23 @@ def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
     assert not compare(n1).finding(n1.volume, time.time())
 
 
+def test_outdated_copy_brings_back_neither_a_file_nor_its_content() -> None:
+    with running_volume() as nodes:
+        n1, _, n3 = nodes
+        (n1.mount / "tree").mkdir()
+        for name in ("deleted", "changed", "replaced", "moved", "tree/file"):
+            (n1.mount / name).write_text(name)
+        n3.kill("brick")
+        (n1.mount / "deleted").unlink()
+        (n1.mount / "changed").write_text("newer")
+        (n1.mount / "moved").rename(n1.mount / "replaced")
+        shutil.rmtree(n1.mount / "tree")
+        n3.start("brick")
+        assert not compare(n3).differing
+        for node in nodes[:2]:
+            assert node.contents() == {"changed": b"newer", "replaced": b"moved"}
+
+
 def test_changing_files_are_left_alone(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
     mount = nodes[1].mount
 
