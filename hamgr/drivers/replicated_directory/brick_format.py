@@ -14,7 +14,7 @@ import os
 import stat
 import struct
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -32,6 +32,10 @@ _TIMES = struct.Struct("!BQ6q")
 """Version, flags, and the seconds and nanoseconds of the last change, modification and access."""
 _MARK_PREFIX = "trusted.afr."
 _BLOCK_BYTES = 1 << 20
+_UNFLUSHED_BYTES_MAX = 128 << 20
+"""A flush of gigabytes would stall the database's commits, on all hosts at once. Each agent could
+also take its disk for hung, and suspend its brick."""
+_ENTRY_BYTES = 4096
 _HANDLES_PER_DIRECTORY = 1000
 # See ioctl_iflags(2).
 _GET_FLAGS = 0x80086601
@@ -158,8 +162,14 @@ def sync_file_system(path: Path) -> None:
 class StagedTree:
     """A tree with its handles, in an empty directory beside the brick that only root can enter."""
 
-    def __init__(self, directory: Path, parent_id: bytes) -> None:
-        """`parent_id` is the ID of the brick's directory that is to get the entries of depth 0."""
+    def __init__(
+        self, directory: Path, parent_id: bytes, on_step: Callable[[], None] = lambda: None
+    ) -> None:
+        """`parent_id` is the ID of the brick's directory that is to get the entries of depth 0.
+
+        `on_step` is called for each entry in the work that follows the last item.
+        """
+        self._on_step = on_step
         self._directory = directory
         self._tree = directory / "tree"
         self._handles = directory / "handles"
@@ -168,21 +178,26 @@ class StagedTree:
         """The latest entry and the directories above it, with their paths."""
 
     def write(self, items: Iterable[TreeItem]) -> None:
-        """Write all files without waiting for the disk, and then flush them at once."""
+        """Write all files durably, with one flush for thousands of them."""
         _set_synchronous(self._directory, is_set=False)
         self._tree.mkdir()
         self._handles.mkdir()
         is_created = False
+        unflushed = 0
         for item in items:
             if isinstance(item, BrickEntry):
                 self._finish(item.depth)
                 has_parent = item.depth == len(self._unfinished)
                 is_created = has_parent and self._create(item)
             elif is_created:
-                _append(self._unfinished[-1][0], item)
+                _append(*self._unfinished[-1], item)
+            unflushed += len(item) if isinstance(item, bytes) else _ENTRY_BYTES
+            if unflushed >= _UNFLUSHED_BYTES_MAX:
+                sync_file_system(self._directory)
+                unflushed = 0
         self._finish(0)
         # Set the attribute last: with it, even the removal of an incomplete tree would be slow.
-        _make_synchronous(self._tree)
+        _make_synchronous(self._tree, self._on_step)
         for directory in itertools.chain(self._handles.glob("*"), self._handles.glob("*/*")):
             _set_synchronous(directory, is_set=True)
         sync_file_system(self._directory)
@@ -191,12 +206,14 @@ class StagedTree:
         """Move the tree into a brick's empty directory `parent`, which no client may be using."""
         if os.listdir(parent) not in ([], [_HANDLES]):
             raise OSError(f"{brick} already has files in the place of the new ones")
-        _merge(self._handles, brick / _HANDLES)
-        _merge(self._tree, parent)
+        _merge(self._handles, brick / _HANDLES, self._on_step)
+        _merge(self._tree, parent, self._on_step)
         sync_file_system(brick)
 
     def _create(self, entry: BrickEntry) -> bool:
         """Create an entry. Return False if its content is to be skipped."""
+        if b"/" in entry.name:
+            raise PermissionError("the received tree has a path in the place of a name")
         parent = bytes(self._tree)
         parent_id = self._parent_id
         if self._unfinished:
@@ -246,7 +263,9 @@ def _handle(identity: bytes) -> bytes:
     return f"{text[:2]}/{text[2:4]}/{text}".encode()
 
 
-def _append(path: bytes, block: bytes) -> None:
+def _append(path: bytes, entry: BrickEntry, block: bytes) -> None:
+    if not stat.S_ISREG(entry.mode):
+        raise PermissionError("the received tree has content for an entry that is not a file")
     with open(path, "ab") as file:
         if block == bytes(len(block)):  # Keep a sparse file from filling the disk.
             file.truncate(file.tell() + len(block))
@@ -254,12 +273,13 @@ def _append(path: bytes, block: bytes) -> None:
             file.write(block)
 
 
-def _make_synchronous(directory: Path | str) -> None:
+def _make_synchronous(directory: Path | str, on_step: Callable[[], None]) -> None:
     with os.scandir(directory) as children:
         for child in children:
+            on_step()
             is_directory = child.is_dir(follow_symlinks=False)
             if is_directory:
-                _make_synchronous(child.path)
+                _make_synchronous(child.path, on_step)
             if is_directory or child.is_file(follow_symlinks=False):
                 _set_synchronous(child.path, is_set=True)
 
@@ -275,11 +295,12 @@ def _set_synchronous(path: Path | str, *, is_set: bool) -> None:
         os.close(descriptor)
 
 
-def _merge(source: Path, target: Path) -> None:
+def _merge(source: Path, target: Path, on_step: Callable[[], None]) -> None:
     """Move the entries. Existing directories stay, because a running brick keeps them open."""
     with os.scandir(source) as children:
         for child in children:
+            on_step()
             if os.path.lexists(target / child.name):
-                _merge(Path(child), target / child.name)
+                _merge(Path(child), target / child.name, on_step)
             else:
                 os.rename(child, target / child.name)

@@ -18,6 +18,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from hamgr.drivers.replicated_directory import brick_format, marking
@@ -134,7 +135,9 @@ def _serve_fill(volume: Volume, transfer: Transfer) -> None:
         if parent_id != os.getxattr(transfer.directory / _PLACED, "glusterfs.gfid"):
             raise OSError(f"{FILL} has been replaced")
         (volume.directory / INCOMING).mkdir(0o700)
-        staged = StagedTree(volume.directory / INCOMING, parent_id)
+        # In a brick that has had many files, placing takes one synchronous rename for each file.
+        on_step = partial(transfer.note_progress, volume.node)
+        staged = StagedTree(volume.directory / INCOMING, parent_id, on_step)
         staged.write(itertools.chain([top], items))
         transfer.answer(volume.node, TransferAnswer(TransferPhase.STAGED))
         # Wait for the others, because only the mount can remove placed files, one by one.

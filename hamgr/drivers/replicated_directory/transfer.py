@@ -10,12 +10,14 @@ All functions raise OSError, also if a participant has failed or stays silent.
 import itertools
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, json, msgpack
+from msgspec.structs import replace
 
 from hamgr.drivers.replicated_directory.brick_format import TreeItem, pinned
 from hamgr.model.types import NodeName
@@ -24,8 +26,9 @@ from hamgr.waiting import wait_while
 ANSWER_S = 60.0
 """The time in which the other nodes must notice a transfer."""
 SILENCE_S = 300.0
-"""The longest wait for any later step, such as the flush of a busy disk."""
+"""The longest wait for any later sign of progress, as during the flush of a busy disk."""
 DISCARDED_PREFIX = ".hamgr-discarded-"
+_PROGRESS_S = 10.0
 _SEGMENT_BYTES = 8 << 20
 _ENTRY_BYTES = 2000
 """About the memory that an entry takes."""
@@ -58,6 +61,8 @@ class TransferAnswer(Struct, frozen=True):
     received: int = 0
     """The number of segments that it has read."""
     error: str = ""
+    steps: int = 0
+    """It grows while the host works on the received tree."""
 
 
 class Transfer:
@@ -65,12 +70,28 @@ class Transfer:
 
     def __init__(self, directory: Path) -> None:
         """`directory` must be `pinned`, because the application's user can rename it."""
+        # The attributes alone prove nothing: the user can give a transfer the name of a shared
+        # directory, which a restore then hands to that user.
+        if not _is_private(directory):
+            raise PermissionError("another user has access to the transfer")
         self.directory = directory
+        self._last_answer = TransferAnswer(TransferPhase.READY)
+        self._answered_at = time.monotonic()
         self.order = json.decode(os.getxattr(directory, _ORDER), type=TransferOrder)
 
     def answer(self, node: NodeName, answer: TransferAnswer) -> None:
         """Publish a host's state."""
         os.setxattr(self.directory, _ANSWER_PREFIX + node, json.encode(answer))
+        self._last_answer = answer
+        self._answered_at = time.monotonic()
+
+    def note_progress(self, node: NodeName) -> None:
+        """Keep the others waiting for a host that still works. It is cheap at any call rate."""
+        if time.monotonic() - self._answered_at >= _PROGRESS_S:
+            self._answered_at = time.monotonic()
+            # Ignore a failure: a placement that ended halfway would leave handles without names.
+            with suppress(OSError):
+                self.answer(node, replace(self._last_answer, steps=self._last_answer.steps + 1))
 
     def fail(self, node: NodeName, error: OSError) -> None:
         """End the waits of all participants, if they can still be reached."""
@@ -90,9 +111,16 @@ class Transfer:
         return found
 
     def await_phase(self, phase: TransferPhase, count: int) -> None:
-        """Wait until `count` hosts have reached a phase."""
+        """Wait until `count` hosts have reached a phase, for as long as any makes progress."""
         limit_s = ANSWER_S if phase is TransferPhase.READY else SILENCE_S
-        _wait(lambda: sum(each.phase >= phase for each in self.answers().values()) < count, limit_s)
+        known = self.answers()
+
+        def is_unchanged() -> bool:
+            return self.answers() == known
+
+        while sum(each.phase >= phase for each in known.values()) < count:
+            _wait(is_unchanged, limit_s)
+            known = self.answers()
 
     def send(self, items: Iterable[TreeItem], receivers: int) -> None:
         """Write a tree. Only a few segments take space in the volume at any time."""
@@ -100,7 +128,8 @@ class Transfer:
             if (oldest := number - _SEGMENTS_AHEAD) > 0:
                 self._await_received(oldest, receivers)
                 (self.directory / str(oldest)).unlink()
-            (self.directory / str(number)).write_bytes(msgpack.encode(segment))
+            with (self.directory / str(number)).open("xb") as file:
+                file.write(msgpack.encode(segment))
             os.setxattr(self.directory, _SENT, str(number).encode())
 
     def receive(self, node: NodeName) -> Iterator[list[TreeItem]]:
@@ -138,8 +167,7 @@ def new_transfer(path: Path, order: TransferOrder) -> Iterator[Transfer]:
     path.mkdir(0o700)
     try:
         with pinned(path) as directory:
-            status = directory.stat()
-            if status.st_uid or status.st_mode & 0o077 or os.listdir(directory):
+            if not _is_private(directory) or os.listdir(directory):
                 raise OSError(f"another user has replaced {path}")
             os.setxattr(directory, _SENT, b"0")
             os.setxattr(directory, _ORDER, json.encode(order))
@@ -147,6 +175,11 @@ def new_transfer(path: Path, order: TransferOrder) -> Iterator[Transfer]:
     finally:
         with suppress(OSError):
             _discard(path)
+
+
+def _is_private(directory: Path) -> bool:
+    status = directory.stat()
+    return not (status.st_uid or status.st_mode & 0o077)
 
 
 def _discard(path: Path) -> None:
