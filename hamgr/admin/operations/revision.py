@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -30,8 +31,12 @@ def applied_record(run_dir: Path) -> ConfigRecord:
     raise OperationError("the leader has not read the configuration; see `hamgr status`")
 
 
+@lru_cache(maxsize=2)
 def valid_config(text: str) -> Config:
-    """Return the configuration in a text. Raises OperationError."""
+    """Return the configuration in a text. Raises OperationError.
+
+    The result is cached, because a worker asks at each poll. The caller must not change it.
+    """
     if (parsed := parse(text, placeholders=True)).config is None:
         raise OperationError("; ".join(map(str, parsed.errors)))
     return parsed.config

@@ -48,7 +48,11 @@ class OperatedSite:
 
     def __init__(self, start, monkeypatch, services="s:unit", **settings):
         self.cluster = start(
-            groups=",".join(GROUPS), services=services, clone="crm-app", **settings
+            groups=",".join(GROUPS),
+            services=services,
+            clone="crm-app",
+            reuses_boot=True,
+            **settings,
         )
         self.record = ConfigRecord(revision=1, document=stored_text(TABLES))
         self.primary, self.replicas, self.details = "n1", (), {}

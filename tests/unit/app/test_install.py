@@ -30,7 +30,7 @@ from tests.unit.admin.operations.outcomes import done
 from tests.unit.app.operated_site import TABLES, OperatedSite
 from tests.unit.config.applications import stored_text
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 def test_command_waits_for_an_agent_that_is_starting(

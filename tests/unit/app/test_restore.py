@@ -20,7 +20,7 @@ from hamgr.status.inputs import StatusInputs
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.app.operated_site import OperatedSite
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 
 class Site(OperatedSite):

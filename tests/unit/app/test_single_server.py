@@ -17,7 +17,7 @@ from tests.unit.app.operated_site import GROUPS, TABLES, OperatedSite
 from tests.unit.config.applications import MINIMAL, stored_text, valid
 from tests.unit.engine.script_runner import _spec
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 RELEASE = StoredRelease(install="new", revert="old")
 TEXT = stored_text(TABLES, f'single_server = true\nscheduler.loop.command = "/bin/loop"\n{MINIMAL}')

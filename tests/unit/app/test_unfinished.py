@@ -9,7 +9,7 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.app.restore import RestoreApp
 from hamgr.model.records import StopOrder
 from hamgr.procedures import PROCEDURES
-from tests.unit.app.test_interruptions import Attempt, Trial
+from tests.unit.app.trials import Attempt, Trial
 
 pytestmark = pytest.mark.quick
 

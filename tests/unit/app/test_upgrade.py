@@ -13,7 +13,7 @@ from hamgr.model.types import SECOND
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.app.operated_site import OperatedSite
 
-pytestmark = pytest.mark.quick
+pytestmark = pytest.mark.ci
 
 RELEASE = StoredRelease(install="new", revert="old")
 

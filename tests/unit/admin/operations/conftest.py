@@ -16,7 +16,7 @@ from hamgr.engine.inspect import leader_term, snapshot
 from hamgr.model.records import Request
 from hamgr.model.types import MILLISECOND, SECOND, Role
 from hamgr.procedures import PROCEDURES
-from tests.unit.engine.cluster import Cluster, settled
+from tests.unit.engine.cluster import Cluster, copied, settled
 from tests.unit.engine.script_runner import _spec
 
 
@@ -102,12 +102,18 @@ class Operated(Cluster):
         return str(self.request(name).operation.cancelled_by)
 
 
+_BOOTED: dict[str, Operated] = {}
+
+
 @pytest.fixture
 def start(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Operated]:
     """Return a function that takes the settings of the scenario scripts' command `cluster`."""
 
-    def create(**settings: str) -> Operated:
-        cluster = settled(Operated(_spec(**settings)))
+    def create(*, reuses_boot: bool = False, **settings: str) -> Operated:
+        spec = _spec(**settings)
+        if reuses_boot and repr(spec) not in _BOOTED:
+            _BOOTED[repr(spec)] = settled(Operated(spec))
+        cluster = copied(_BOOTED[repr(spec)]) if reuses_boot else settled(Operated(spec))
         cluster.lines.clear()
         clock = SimpleNamespace(
             monotonic=lambda: cluster.now / SECOND, sleep=lambda s: cluster.advance(int(s * SECOND))
