@@ -133,6 +133,8 @@ class CheckManager:
         self._is_started = True
         for use in [use for use in self._entries if use not in self._wanted]:
             self._drop(use)
+            if use.selects_holder and self._search is not None:
+                self._search.set_local_fault((use.group, use.service), is_set=False)
         self.sampler.prepare(check for check, _ in self._wanted.values())
         for use, (check, repeats) in self._wanted.items():
             if use in self._entries and _target(self._entries[use].check) != _target(check):
@@ -215,18 +217,28 @@ class CheckManager:
 
     def statuses(self) -> tuple[CheckStatus, ...]:
         """Return the state of every check that is being sampled here, or has made a group leave."""
-        left = self._search.local_faults if self._search else set()
         return tuple(
-            replace(
-                entry.history.status(use.check, entry.check, use.group, use.service),
-                selects_backends=use.selects_backends,
-                is_unanswered=entry.is_unanswered,
-            )
+            self._status(use, entry)
             for use, entry in self._entries.items()
             if entry.is_awaited
             or (entry.task is not None and self._applies(use))
-            or (use.selects_holder and (use.group, use.service) in left)
+            or self._has_left(use)
         )
+
+    def _has_left(self, use: Use) -> bool:
+        search = self._search if use.selects_holder else None
+        return search is not None and search.has_local_fault((use.group, use.service))
+
+    def _status(self, use: Use, entry: _Entry) -> CheckStatus:
+        status = replace(
+            entry.history.status(use.check, entry.check, use.group, use.service),
+            selects_backends=use.selects_backends,
+            is_unanswered=entry.is_unanswered,
+        )
+        if status.state is CheckState.PENDING and self._has_left(use):
+            error = "it failed when the service last ran there"
+            return replace(status, state=CheckState.FAILING, last_error=error)
+        return status
 
     async def close(self) -> None:
         """Stop all checks."""

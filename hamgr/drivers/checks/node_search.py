@@ -25,8 +25,14 @@ class NodeSearch:
         self._attributes = attributes
         self._topology = topology
         self._searches: dict[CheckedService, asyncio.Task[None]] = {}
-        self.local_faults: set[CheckedService] = set()
-        """The services that failed when they last ran here, and then worked on another node."""
+
+    def has_local_fault(self, service: CheckedService) -> bool:
+        """Return whether a service failed when it last ran here, and then worked elsewhere."""
+        return bool(self._attributes.get(self._node, _fault_attribute(service), Lifetime.FOREVER))
+
+    def set_local_fault(self, service: CheckedService, *, is_set: bool) -> None:
+        """Store that fact permanently, because neither a restart nor a reboot repairs code."""
+        self._set(_fault_attribute(service), Lifetime.FOREVER, is_set=is_set)
 
     def close(self) -> None:
         """End the background work."""
@@ -36,7 +42,7 @@ class NodeSearch:
     def publish(self, service: CheckedService, state: CheckState) -> None:
         """Announce the combined state of a service's `pool_checks`."""
         self._set(passing_attribute(service), is_set=state is CheckState.PASSING)
-        self.local_faults.discard(service)
+        self.set_local_fault(service, is_set=False)
         if state is CheckState.FAILING and service not in self._searches:
             self._searches[service] = asyncio.create_task(self._search(service))
         elif state in (CheckState.PASSING, CheckState.RECOVERING):
@@ -67,7 +73,7 @@ class NodeSearch:
                 unserved_at = time.monotonic()
             elif time.monotonic() - unserved_at >= PROPAGATION_S:
                 if working.isdisjoint(failed):
-                    self.local_faults.add(service)
+                    self.set_local_fault(service, is_set=True)
                 break
             untried = {each.node for each in instances if each.eligible and not each.leaving}
             untried -= tried
@@ -80,11 +86,15 @@ class NodeSearch:
         nodes = self._topology().nodes
         return {node for node in nodes if self._attributes.get(node, name, Lifetime.REBOOT)}
 
-    def _set(self, name: str, *, is_set: bool) -> None:
+    def _set(self, name: str, lifetime: Lifetime = Lifetime.REBOOT, *, is_set: bool) -> None:
         value = "1" if is_set else None
-        if self._attributes.get(self._node, name, Lifetime.REBOOT) != value:
-            self._attributes.set(self._node, name, value, Lifetime.REBOOT)
+        if self._attributes.get(self._node, name, lifetime) != value:
+            self._attributes.set(self._node, name, value, lifetime)
 
 
 def _tried_attribute(service: CheckedService) -> str:
     return f"tried-{'@'.join(service)}"
+
+
+def _fault_attribute(service: CheckedService) -> str:
+    return f"faulty-{'@'.join(service)}"

@@ -155,6 +155,11 @@ class SingleCluster(Cluster):
         checks.start()
         return checks
 
+    def restart_agent(self, node):
+        [(use, entry)] = self.checks[node]._entries.items()
+        entry.task.cancel()
+        self.checks[node] = self._start(node, use)
+
     async def settle(self, **answers):
         """Return the nodes that then report a failure."""
         for _ in range(6):
@@ -170,6 +175,8 @@ def test_broken_nodes_are_left_and_reported_until_they_work():
         cluster = SingleCluster()
         assert await cluster.settle(n1=FAILS, n2=FAILS) == ["n1", "n2"]
         assert cluster.holders == [*NODES]
+        cluster.restart_agent("n1")
+        assert await cluster.settle() == ["n1", "n2"]
         cluster.checks["n1"].begin_start(SERVICE)
         cluster.holders.append("n1")
         assert await cluster.settle(n1=WORKS) == ["n2"]
