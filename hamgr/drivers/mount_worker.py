@@ -8,6 +8,8 @@ from functools import partial
 from msgspec import Struct
 
 from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.drivers.disk_usage import disk_shortage
+from hamgr.model.errors import Finding
 
 HANDLER = f"{__name__}:MountHandler"
 _SECTOR_BYTES = 512
@@ -29,6 +31,7 @@ class MountResult(Struct, frozen=True):
     needs_mount: bool = False
     is_mounted: bool = True
     is_readable: bool = True
+    shortage: Finding | None = None
 
 
 class MountHandler(Handler):
@@ -57,7 +60,7 @@ def _probe(request: WriteProbe) -> MountResult:
     failure = f"user {request.user} cannot write to {request.path}"
     file = f"{request.path}/{request.name}"
     try:
-        os.statvfs(request.path)
+        shortage = disk_shortage(request.path, os.statvfs(request.path))
     except OSError as error:
         return MountResult(f"{failure}: {error.strerror}", needs_mount=True)
     try:
@@ -65,8 +68,10 @@ def _probe(request: WriteProbe) -> MountResult:
             stream.write(bytes(_SECTOR_BYTES))
             os.fsync(stream)
     except OSError as error:
-        return MountResult(f"{failure}: {error.strerror}", is_readable=_is_readable(file))
-    return MountResult()
+        return MountResult(
+            f"{failure}: {error.strerror}", is_readable=_is_readable(file), shortage=shortage
+        )
+    return MountResult(shortage=shortage)
 
 
 def _is_readable(file: str) -> bool:

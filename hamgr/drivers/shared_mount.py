@@ -215,6 +215,7 @@ class MountDriver(AsyncDriver[MountT]):
             fails_requests=result is None or bool(result.error),
             # Without its files, an application may lose uploads, or offer its installer.
             forbids_requests=is_lost,
+            disk_shortage=result.shortage if result else None,
         )
         self.report_details(service.key, details)
         return result

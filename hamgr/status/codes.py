@@ -261,7 +261,7 @@ DESCRIPTIONS = {
         "`systemctl kill --signal=KILL systemd-journald`, which restarts it",
     ),
     ProblemCode.DISK_NEARLY_FULL: Description(
-        "Each disk with a copy of a replicated directory has a fifth of its space and inodes free.",
+        "Each disk with shared files has a fifth of its space and inodes free.",
         "enlarge that disk or delete files, but never inside a copy; `df -h` and `df -i` show what "
         "is used",
         Trait.UNRELATED_TO_FAILOVER,

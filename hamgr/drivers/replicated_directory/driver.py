@@ -113,6 +113,7 @@ class _Directory:
     error: str = ""
     has_backlog: bool = False
     disk_shortage: Finding | None = None
+    lacks_inodes: bool = False
     unverified_files: Finding | None = None
     compare_at: float = 0.0
     """The monotonic time before which the comparison of the copies is not started again."""
@@ -329,7 +330,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             # Do nothing while the agent is cleaning up: it knows nothing of the other nodes.
             return _STEP_S
         await self._volfiles.open()
-        volume = self._volume(service)
+        volume = replace(self._volume(service), lacks_inodes=directory.lacks_inodes)
         reports = self._reports(service)
         request = RepairRequest(
             volume=volume,
@@ -545,6 +546,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         if state.comparison is None:
             return
         directory.disk_shortage = state.shortage
+        directory.lacks_inodes = state.lacks_inodes
         directory.unverified_files = state.comparison.finding(volume, time.time())
         is_due = state.comparison.is_due(time.time()) and time.monotonic() >= directory.compare_at
         # A node in standby may have no mount, and then cannot tell whether all copies work.

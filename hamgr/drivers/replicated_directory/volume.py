@@ -38,6 +38,9 @@ SOURCE = "hamgr-files"
 RESERVE_PERCENT = 10
 """A brick keeps this part of its disk free. Uploads could otherwise fill the disks of all nodes at
 once, and stop their databases."""
+_WHOLE_DISK = "1PB"
+"""The reserve of a brick that lacks inodes. GlusterFS has no reserve for those, but with this one
+it acts as on a full disk: files can be read and deleted, and none can be added."""
 _CONNECTION = {
     # End a dead client's connection early: its locks block the other clients until then, by default
     # for 42 s.
@@ -107,6 +110,8 @@ class Volume(Struct, frozen=True, kw_only=True):
     run_dir: str
     single_client: bool = False
     """Only one node at a time uses the files."""
+    lacks_inodes: bool = False
+    """Less than RESERVE_PERCENT of the inodes of the local copy's disk are free."""
 
     @property
     def name(self) -> str:
@@ -139,9 +144,9 @@ def client_name(node: NodeName) -> str:
 
 def brick_volfile(volume: Volume) -> str:
     """Return the volume file of the local brick."""
-    posix = {
+    posix: dict[str, object] = {
         "directory": volume.directory / "brick",
-        "reserve": RESERVE_PERCENT,
+        "reserve": _WHOLE_DISK if volume.lacks_inodes else RESERVE_PERCENT,
     }
     index = {
         "index-base": volume.directory / "indices",

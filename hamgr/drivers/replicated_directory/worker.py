@@ -15,6 +15,7 @@ from msgspec import Struct, json
 from hamgr import files
 from hamgr.adapters.process import syscalls
 from hamgr.adapters.process.worker_server import Handler, run_blocking
+from hamgr.drivers.disk_usage import disk_shortage, lacks_inodes
 from hamgr.drivers.replicated_directory import check_state
 from hamgr.drivers.replicated_directory.check_state import ComparisonState
 from hamgr.drivers.replicated_directory.volume import (
@@ -31,7 +32,6 @@ from hamgr.model.types import NodeName
 HANDLER = f"{__name__}:DirectoryHandler"
 _CONNECTED = re.compile(rb"^connected = (.*)$", re.MULTILINE)
 _SECTOR_BYTES = 512
-_LOW_PERCENT = 2 * RESERVE_PERCENT
 
 
 class CheckDisk(Struct, frozen=True, tag=True):
@@ -52,6 +52,8 @@ class DiskState(Struct, frozen=True, kw_only=True):
     """The change times, in nanoseconds, of the directories that `bulk.serve` has to look at."""
     shortage: Finding | None = None
     """The disk is running out of space or inodes."""
+    lacks_inodes: bool = False
+    """Only the reserve of inodes is left."""
     comparison: ComparisonState | None = None
     """None if the disk could not be examined."""
 
@@ -99,11 +101,19 @@ def _check_disk(request: CheckDisk) -> DiskState:
         is_written = True
     with suppress(OSError), os.scandir(directory / "indices/xattrop") as index:
         has_backlog = any(not entry.name.startswith((".", "xattrop-")) for entry in index)
+    shortage = None
+    is_at_reserve = False
+    with suppress(OSError):
+        usage = os.statvfs(directory)
+        is_at_reserve = lacks_inodes(usage, RESERVE_PERCENT)
+        if found := disk_shortage(request.directory, usage):
+            shortage = Finding(f"{found.cause}, and takes no files below {RESERVE_PERCENT}%")
     return DiskState(
         is_written=is_written,
         has_backlog=has_backlog,
         transfers=_transfers(directory),
-        shortage=_shortage(directory),
+        shortage=shortage,
+        lacks_inodes=is_at_reserve,
         comparison=check_state.load(directory),
     )
 
@@ -124,18 +134,6 @@ def _transfers(directory: Path) -> tuple[int, ...]:
                 if status.st_uid == 0:
                     times.append(status.st_ctime_ns)
     return tuple(times)
-
-
-def _shortage(directory: Path) -> Finding | None:
-    """Count the blocks that only root may use as free, as the brick does for its reserve."""
-    with suppress(OSError):
-        space = os.statvfs(directory)
-        cause = f"the disk of {directory} has less than {_LOW_PERCENT}% of its"
-        if space.f_bfree * 100 < space.f_blocks * _LOW_PERCENT:
-            return Finding(f"{cause} space left, and takes no files below {RESERVE_PERCENT}%")
-        if space.f_ffree * 100 < space.f_files * _LOW_PERCENT:
-            return Finding(f"{cause} inodes left")
-    return None
 
 
 def _flush_sector(file: Path) -> None:

@@ -116,17 +116,22 @@ class LoopbackNode:
         with self.entered():
             return shell(script)
 
-    def start(self, *roles: Role) -> None:
-        """Start processes with the options of their units, and wait for a brick or a mount."""
+    def start(self, *roles: Role, is_served: bool = False) -> None:
+        """Start processes with the options of their units, and wait for a brick or a mount.
+
+        With `is_served`, they get their volume files from the caller's `VolfileServer`.
+        """
         for role in roles:
             volfile = self.volume.run_file(f"{role}.vol")
             volfile.write_text(getattr(volumes, f"{role}_volfile")(self.volume))
             line = volumes.units(self.volume)[role].split("ExecStart=")[1].splitlines()[0]
             program, *words = shlex.split(line)
             options = [str(self.mount) if word == PATH else word for word in words]
-            options = [each for each in options if not each.startswith("--volfile")]
+            if not is_served:
+                options = [each for each in options if not each.startswith("--volfile")]
+                options.insert(0, f"--volfile={volfile}")
             with self.entered(), (self.home / f"{role}.log").open("a") as log:
-                argv = ["setpriv", "--pdeathsig=KILL", program, f"--volfile={volfile}", *options]
+                argv = ["setpriv", "--pdeathsig=KILL", program, *options]
                 self.processes[role] = subprocess.Popen(argv, stdout=log, stderr=log)
             if role == "brick":
                 wait_for(lambda: self.run("ss -Hltn"), f"the brick on {self.name}")

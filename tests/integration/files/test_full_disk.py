@@ -1,14 +1,19 @@
 """A disk that fills up is reported while writes still work, and loses no acknowledged one."""
 
+import asyncio
 import os
 import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.drivers.replicated_directory import handles, worker
+from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
+from hamgr.drivers.replicated_directory.volume import brick_volfile
 from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
 from tests.support.limitations import expect, known_limitation
@@ -38,7 +43,7 @@ def assert_readable(nodes: list[LoopbackNode], acknowledged: dict[str, bytes]) -
 
 
 @pytest.mark.parametrize("use", [use_blocks, use_inodes])
-@pytest.mark.parametrize("full", [pytest.param(1, marks=pytest.mark.affected), 2, 3])
+@pytest.mark.parametrize("full", [1, 2, 3])
 def test_full_disk_loses_nothing(use: Callable[[LoopbackNode, float], None], full: int) -> None:
     with running_volume(disk_mib=32, inodes=640) as nodes:
         acknowledged = {}
@@ -84,6 +89,55 @@ def test_full_disk_loses_nothing(use: Callable[[LoopbackNode, float], None], ful
             stored = node.contents()
             assert all(stored[name].startswith(content) for name, content in acknowledged.items())
         assert_readable(nodes, acknowledged)
+
+
+def can_create(node: LoopbackNode) -> bool:
+    file = node.mount / os.urandom(8).hex()
+    try:
+        file.touch()
+    except OSError:
+        return False
+    file.unlink()
+    return True
+
+
+def test_running_bricks_keep_a_reserve_of_inodes_and_allow_deletions() -> None:
+    async def scenario(nodes: list[LoopbackNode]) -> None:
+        def reconfigure() -> None:
+            for node, server in servers.items():
+                state = worker._check_disk(worker.CheckDisk(str(node.directory)))
+                volume = replace(node.volume, lacks_inodes=state.lacks_inodes)
+                volume.run_file("brick.vol").write_text(brick_volfile(volume))
+                server.reload()
+
+        servers = {node: VolfileServer(Path(node.volume.run_dir)) for node in nodes}
+        for node, server in servers.items():
+            await server.open()
+            await asyncio.to_thread(node.start, "brick", is_served=True)
+        client = nodes[0]
+        client.start("mount")
+        client.wait_connected()
+        for node in nodes:
+            (node.disk / "ballast").mkdir()
+            use_inodes(node, 0.11)
+        uploads = [client.mount / str(number) for number in range(40)]
+        for upload in uploads:
+            upload.write_text("kept")
+        reconfigure()
+        await asyncio.to_thread(wait_for, lambda: not can_create(client), "the refusal", 30)
+        for upload in uploads:
+            assert upload.read_text() == "kept"
+            upload.unlink()
+        for node in nodes:
+            shutil.rmtree(node.disk / "ballast")
+        reconfigure()
+        await asyncio.to_thread(wait_for, lambda: can_create(client), "a new file", 30)
+        assert all(node.processes["brick"].poll() is None for node in nodes)
+        for server in servers.values():
+            server.close()
+
+    with running_volume((), inodes=4096) as nodes:
+        asyncio.run(scenario(nodes))
 
 
 @known_limitation("L355")

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from hamgr.drivers import shared_mount
+from hamgr.drivers import mount_worker, shared_mount
 from hamgr.drivers.mount_worker import MountResult
 from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.effects import RunService
@@ -92,4 +92,24 @@ def test_monitors_share_one_process_and_notice_faults(monkeypatch, tmp_path):
         await driver.close()
 
     monkeypatch.setattr(shared_mount, "is_mounted", AsyncMock(return_value=True))
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "blocks, inodes, free_inodes, is_reported",
+    [(20, 100, 20, False), (19, 100, 20, True), (20, 100, 19, True), (20, 0, 0, False)],
+)
+def test_nearly_full_file_server(blocks, inodes, free_inodes, is_reported, monkeypatch, tmp_path):
+    usage = SimpleNamespace(f_blocks=100, f_bfree=blocks, f_files=inodes, f_ffree=free_inodes)
+    monkeypatch.setattr(os, "statvfs", lambda _: usage)
+    result = mount_worker._probe(mount_worker.WriteProbe(path=str(tmp_path), name="a", user="crm"))
+    service = ServiceConfig(group="a", name="s", driver="", settings=SETTINGS)
+
+    async def scenario():
+        driver = shared_mount.SharedMountDriver(driver_context(Mock(), state_dir=tmp_path))
+        driver._test = AsyncMock(return_value=result)
+        driver.configure([service])
+        await driver.execute(service, Mock(action=ServiceAction.MONITOR, timeout=600 * SECOND))
+        assert bool(driver.details[service.key].disk_shortage) == is_reported
+
     asyncio.run(scenario())
