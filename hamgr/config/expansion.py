@@ -314,6 +314,8 @@ def _schedulers(app: Application) -> Table:
             }
             if app.image(name):
                 job["environment"] = {"HAMGR_CONTAINER": app.container(name)}
+            elif app.has_scheduler_lock:
+                job["environment"] = {names.SCHEDULER_VARIABLE: "1"}
             table["job"].append(job)
         else:
             restart = {"restart_with_primary": app.group("db")}

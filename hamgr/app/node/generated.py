@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from hamgr.app import databases
-from hamgr.app.node import caches
+from hamgr.app.node import caches, scheduler_lock
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import (
     ADMIN_PASSWORD,
@@ -15,6 +15,7 @@ from hamgr.config.apps.application import (
     APACHE_SPARE_WORKERS,
     DATABASE_PASSWORD,
     RUN_ROOT,
+    SCHEDULER_VARIABLE,
     SHIPPED_SUFFIX,
     Application,
 )
@@ -159,6 +160,7 @@ def _container_lines(variables: Mapping[str, str]) -> Iterator[str]:
 def _cache_files(app: Application) -> dict[str, GeneratedFile]:
     script = [
         *_script_start(app, "Empties the application's caches on this node."),
+        *_wait_for_schedulers(app),
         f"exec {_AS_USER} {caches.emptying_command(app)}",
     ]
     unit = [_NOTICE, "[Unit]", f"Description=Emptying of the caches of {app.name}"]
@@ -169,6 +171,13 @@ def _cache_files(app: Application) -> dict[str, GeneratedFile]:
         caches.script_file(app): GeneratedFile(_joined(script), 0o700),
         f"{UNITS}/{caches.unit_name(app)}": GeneratedFile(_joined(unit), 0o644),
     }
+
+
+def _wait_for_schedulers(app: Application) -> Iterator[str]:
+    if app.has_scheduler_lock:
+        units = shlex.join(scheduler_lock.scheduler_units(app))
+        script = shlex.quote(scheduler_lock.waiting_script(scheduler_lock.lock_file(app)))
+        yield f"systemctl --quiet is-active {units} || {_AS_USER} /bin/sh -c {script}"
 
 
 def _script_start(app: Application, purpose: str) -> Iterator[str]:
@@ -188,7 +197,10 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         yield f"cd {app.home}"
         # Read the environment only after dropping privileges: with a variable such as
         # LD_LIBRARY_PATH, setpriv could run the user's code as root.
-        script = shlex.quote('set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-')
+        script = 'set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-'
+        if app.has_scheduler_lock:
+            script = f"{scheduler_lock.holding_script(scheduler_lock.lock_file(app))}; {script}"
+        script = shlex.quote(script)
         yield f'exec {_AS_USER} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
     # Leave the caller's directory: Podman's monitor creates files as root where it is started.
@@ -256,6 +268,8 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         yield from ("ProtectSystem=full", "PrivateTmp=yes")
     if name in app.profile.scheduler:
         yield "Nice=10"
+        if app.has_scheduler_lock:
+            yield f"Environment={SCHEDULER_VARIABLE}=1"
 
 
 def _exec(argv: list[str]) -> str:

@@ -50,6 +50,8 @@ NEXT_REVISION = Path("/run/hamgr-apps.toml")
 """UNIT's input while the agent prepares for a revision. /run is in memory."""
 REPORT = Path("/run/hamgr-apps.json")
 """UNIT's output."""
+SCHEDULER_VARIABLE = "HAMGR_SCHEDULER"
+"""Tells the launcher to take the lock of `app.node.scheduler_lock`."""
 RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
@@ -351,6 +353,12 @@ class Application:
     def files(self) -> str:
         """The mount point of the shared directories."""
         return self.table.files.mount or f"/srv/hamgr/{self.name}"
+
+    @property
+    def has_scheduler_lock(self) -> bool:
+        """Whether a starting server waits for the schedulers of its former node."""
+        profile = self.profile
+        return bool(profile.single_server and profile.scheduler and profile.directory)
 
     @property
     def has_replicated_files(self) -> bool:
