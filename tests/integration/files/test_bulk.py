@@ -19,7 +19,7 @@ from tests.integration.files.loopback import USER, LoopbackNode, running_volume,
 from tests.integration.files.transfers import RECEIVE_SEED, SERVE, running
 from tests.integration.install.nodes import wait_for
 
-pytestmark = [pytest.mark.affected, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
@@ -76,6 +76,7 @@ def mirror_to(node: LoopbackNode, old: Path) -> Mirror:
     return Mirror(old, node.mount / "data", pwd.getpwnam(USER), "t", is_replicated=True)
 
 
+@pytest.mark.affected
 def test_adopted_files_reach_all_copies_without_passing_the_mount(nodes, tmp_path, monkeypatch):
     n1, n2, n3 = nodes
     old = create_tree(tmp_path / "old")
@@ -117,6 +118,7 @@ def test_fill_that_one_copy_has_not_placed_is_not_published(nodes, tmp_path):
         assert not (node.directory / INCOMING).exists()
 
 
+@pytest.mark.affected
 def test_user_can_neither_order_nor_read_a_transfer(nodes):
     mount = nodes[0].mount
     with transfer.new_transfer(mount / FILL, transfer.TransferOrder()), as_user(pwd.getpwnam(USER)):

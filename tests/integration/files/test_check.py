@@ -14,7 +14,7 @@ from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
 from tests.soak.background import repeating
 
-pytestmark = [pytest.mark.affected, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 Nodes = list[LoopbackNode]
 
@@ -36,6 +36,7 @@ def reported(nodes: Nodes) -> set[bytes]:
         return {path for state in pool.map(compare, nodes) for path in state.differing}
 
 
+@pytest.mark.affected
 def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
     n1, n2, n3 = nodes
     (n1.mount / "tree/inner").mkdir(parents=True)

@@ -20,7 +20,7 @@ from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
 from tests.soak.background import repeating
 
-pytestmark = pytest.mark.affected
+pytestmark = pytest.mark.nightly
 
 Nodes = list[LoopbackNode]
 WITHIN_S = 30
@@ -76,7 +76,7 @@ def connections(node: LoopbackNode) -> set[str]:
     return {word for word in listing.split() if word.startswith("sk:")}
 
 
-@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("is_frozen", [pytest.param(False, marks=pytest.mark.affected), True])
 def test_nobody_waits_for_the_copy_or_the_locks(nodes: Nodes, is_frozen: bool) -> None:
     victim, n2, n3 = nodes
     session = os.open(victim.mount / "session", os.O_CREAT | os.O_WRONLY)

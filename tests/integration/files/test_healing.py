@@ -6,9 +6,10 @@ from hamgr.drivers.replicated_directory import handles
 from tests.integration.files.loopback import running_volume
 from tests.integration.install.nodes import wait_for
 
-pytestmark = pytest.mark.affected
+pytestmark = pytest.mark.nightly
 
 
+@pytest.mark.affected
 def test_copy_is_healed_after_a_crash() -> None:
     with running_volume() as (n1, n2, n3):
         n3.kill("brick")

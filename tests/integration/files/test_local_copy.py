@@ -11,7 +11,7 @@ from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, Outdated
 from tests.integration.files.joined import as_joined
 from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
 
-pytestmark = pytest.mark.affected
+pytestmark = pytest.mark.nightly
 
 
 def source(node: LoopbackNode, within_s: float = 0) -> CurrentFiles:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from hamgr.drivers.replicated_directory.volume import CACHE_S
 from tests.integration.files.loopback import LoopbackNode, running_volume
 
-pytestmark = pytest.mark.affected
+pytestmark = pytest.mark.nightly
 
 CALLS = 200
 
@@ -21,6 +21,7 @@ def segments(node: LoopbackNode, peers: str) -> int:
     return sum(map(int, re.findall(r"data_segs_out:(\d+)", sockets)))
 
 
+@pytest.mark.affected
 def test_next_request_on_any_node_sees_a_change_and_asks_its_own_copy() -> None:
     with running_volume(count=4) as nodes:
         # The second and third versions differ only in their contents.

@@ -143,7 +143,7 @@ def test_full_disk_changes_nothing_and_node_without_a_copy_restores(volume: Rest
     volume.assert_restored()
 
 
-@pytest.mark.affected
+@pytest.mark.nightly
 def test_lost_site_gets_its_files_in_bulk(
     volume: RestoredVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
