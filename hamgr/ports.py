@@ -735,6 +735,8 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     version: str = ""
     """Empty if it is not known."""
+    changed_code: str = ""
+    """With one active server: the files that differ from their packages. Empty if not compared."""
     user_id: int | None = None
     """The ID of the application's user, if the nodes share files."""
     shipped: str = ""

@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from itertools import chain, product
 
 from hamgr.config.apps.application import FILES_JOB
+from hamgr.config.apps.table import RETURNING
 from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
 from hamgr.drivers.checks.settings import ProbePlan
@@ -114,6 +115,7 @@ def _applications(config: Config) -> Iterator[ExpectedApplication]:
             name=app.name,
             url=app.url,
             is_installed=app.is_installed,
+            returning_to=app.old_server if app.state.stage == RETURNING else "",
             groups=tuple(dict.fromkeys((*groups, *backup))),
             backup_group="".join(backup),
             backup_job=FILES_JOB,

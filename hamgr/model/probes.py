@@ -104,6 +104,8 @@ class ExpectedApplication(Struct, frozen=True, kw_only=True):
     parts: dict[str, tuple[str, ...]]
     """For each part, in the order of display: its groups, its services as "GROUP/SERVICE", and its
     checks. The first of them says where the part runs."""
+    returning_to: NodeName = ""
+    """The old server, while a failed adoption gives its database back."""
     backup_group: GroupName = ""
     backup_job: str = ""
     """They save the configuration and the directories. The group is "" without a `backup` table."""

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from hamgr.model.types import NodeName, RequestState
 from hamgr.ports import AppReport
 from hamgr.status.inputs import StatusInputs
-from hamgr.status.model import ProblemCode, Requirement, degraded, met
+from hamgr.status.model import ProblemCode, Requirement, degraded, failed, met
 
 
 def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
@@ -25,6 +25,17 @@ def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
                 yield met(ProblemCode.APP_SETUP, f"{name}/{node}")
         if found := next(_common_problems(inputs, name, reports), None):
             yield degraded(ProblemCode.APP_SETUP, name, *found)
+    for app in inputs.expected.applications:
+        own = apps.get(app.name, {}).get(app.returning_to, AppReport())
+        if app.returning_to and not own.is_returned:
+            # No group exists at this stage, so no other requirement notices the outage.
+            yield failed(
+                ProblemCode.GROUP_NOT_RUNNING,
+                app.parts["database"][0],
+                f"{app.name} is not served until {app.returning_to} runs its own database again",
+                "read the log of the database server there, remove the cause, and run "
+                "`systemctl start hamgr-apps`",
+            )
 
 
 def _common_problems(
@@ -39,6 +50,12 @@ def _common_problems(
     if listed := _differences({node: each.version for node, each in reports.items()}):
         remedy = "install the same version on all nodes, and run `systemctl start hamgr-apps` there"
         yield f"the nodes have different versions of {name}: {listed}", remedy
+    if listed := _differences({node: each.changed_code for node, each in reports.items()}):
+        remedy = (
+            "list them with `dpkg --verify`, reinstall their package or change them on all nodes, "
+            "and run `systemctl start hamgr-apps` there"
+        )
+        yield f"files of {name} differ from their packages: {listed}", remedy
     if outdated := [node for node, each in reports.items() if each.needs_restart]:
         text = f"{name} runs with its former settings on {', '.join(outdated)}"
         yield text, f"run `hamgr app restart {name}`"

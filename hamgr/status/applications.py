@@ -68,6 +68,8 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
     served = f"served at {application.url}"
     if not can_judge(status):
         return Health.UNKNOWN, "this node cannot tell whether it is served"
+    if application.returning_to and outages:
+        return Health.FAILED, "not served, because its adoption has failed"
     if not application.is_installed:
         return Health.DEGRADED, "not served, because its installation is unfinished"
     if outages and all(each.is_planned for each in own if each.is_outage):

@@ -25,6 +25,7 @@ from hamgr.app import databases
 from hamgr.app.node import caches, generated, old_installation, shipped
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
+from hamgr.app.node.package_changes import changed_code
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
@@ -342,7 +343,13 @@ def _set_up_member(
         problems.append(explained("its version is unknown", error))
     user_id = user.pw_uid if app.profile.directory else None
     content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
-    return AppReport(version=version, user_id=user_id, shipped=content, problems=tuple(problems))
+    return AppReport(
+        version=version,
+        changed_code=changed_code(app),
+        user_id=user_id,
+        shipped=content,
+        problems=tuple(problems),
+    )
 
 
 def _may_delete(user: pwd.struct_passwd, name: str) -> bool:
