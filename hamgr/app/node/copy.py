@@ -150,7 +150,7 @@ class AppCopy:
         make_directory(self.directory.parent, 0o711)
         if problem := unsafe_path(str(self.directory.parent)):
             raise AppError(f"another user controls the place of the copy: {problem}")
-        limit = copy_reserve(self.directory.parent)
+        limit = copy_reserve(self.directory.parent, avoids_alert=True)
         self._start_unit(
             self._unit,
             ("/bin/sh", "-c", _GUARD, "sh", str(self.directory.parent), str(limit), self._unit),

@@ -98,7 +98,7 @@ def restore_files(
 ) -> None:
     """Restore into a new directory, if that leaves the reserve free."""
     _, size = repository.size(point)
-    _require_room(directory.parent, size)
+    _require_room(directory.parent, size, avoids_alert=True)
     repository.restore(point, directory, progress, size)
     app = repository.app
     assert app is not None
@@ -108,8 +108,9 @@ def restore_files(
         shipped.fill(app, directory, name)
 
 
-def _require_room(directory: Path, size: int) -> None:
-    missing = size + copy_reserve(directory) - shutil.disk_usage(directory).free
+def _require_room(directory: Path, size: int, *, avoids_alert: bool = False) -> None:
+    reserve = copy_reserve(directory, avoids_alert=avoids_alert)
+    missing = size + reserve - shutil.disk_usage(directory).free
     if size and missing > 0:
         raise FilesDoNotFit(
             f"the files do not fit into {directory}",

@@ -2,15 +2,19 @@
 
 import asyncio
 import fcntl
+import os
 import shutil
 from collections.abc import Callable, Collection, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from hamgr.databases.runtime.system import ServerError
+from hamgr.drivers.replicated_directory import volume as volumes
 
 _RESERVE_MAX = 4 << 30
+_MARGIN_PERCENT = 2
+"""Room for the uploads that arrive while a copy exists."""
 _POLL_S = 0.1
 
 
@@ -49,9 +53,22 @@ def claim_directory(directory: Path, user: str) -> None:
         raise ServerError(f"{error}", f"run `install -d -o {user} {directory}`") from None
 
 
-def copy_reserve(directory: Path) -> int:
-    """Return the bytes that a copy beside the working database leaves free. Blocks."""
-    return min(shutil.disk_usage(directory).total // 10, _RESERVE_MAX)
+def copy_reserve(directory: Path, *, avoids_alert: bool = False) -> int:
+    """Return the bytes that a copy beside the working database leaves free. Blocks.
+
+    On the disk of the replicated directories, that exceeds the reserve at which they refuse writes.
+    With `avoids_alert`, it also exceeds the threshold of `disk_nearly_full`. Backups and restores
+    go without that, because their failure would be worse than the alert.
+    """
+    disk = shutil.disk_usage(directory)
+    reserve = min(disk.total // 10, _RESERVE_MAX)
+    with suppress(FileNotFoundError):
+        if os.stat(volumes.DATA).st_dev == os.stat(directory).st_dev:
+            percent = volumes.LOW_PERCENT if avoids_alert else volumes.RESERVE_PERCENT
+            # Unlike the callers, both thresholds count the blocks that only root may use as free.
+            root_only = disk.total - disk.used - disk.free
+            return max(reserve, disk.total * (percent + _MARGIN_PERCENT) // 100 - root_only)
+    return reserve
 
 
 async def keeping_free(

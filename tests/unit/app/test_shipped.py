@@ -97,7 +97,7 @@ def test_restore_or_copy_starts_a_directory_without_backups_with_the_files(
     app: Application, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(Application, "saved_directories", [])
-    monkeypatch.setattr(restore, "copy_reserve", lambda _: 0)
+    monkeypatch.setattr(restore, "copy_reserve", lambda *_, **__: 0)
     write(Path(app.shipped_paths["data"]), FILES)
     repository = Mock(
         app=app, size=lambda _: (0, 0), restore=lambda _, target, *rest: target.mkdir()
