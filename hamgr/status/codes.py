@@ -267,7 +267,7 @@ DESCRIPTIONS = {
         Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.FILES_UNVERIFIED: Description(
-        "The copies of a replicated directory are compared regularly, and no difference remains.",
+        "A replicated directory's copies are compared regularly, and no difference awaits review.",
         "read `journalctl -u 'hamgr-files-check-*'` on that node",
         Trait.UNRELATED_TO_FAILOVER,
     ),

@@ -5,7 +5,8 @@ Each host runs it as a unit. It lists its own brick, and for each entry:
 1. It looks the name up in a mount. GlusterFS then creates the entry on a copy that lacks it.
 2. It compares the content with that on the next host. The three hosts thus cover all pairs.
 3. If they differ, it reads all copies twice, to tell damage from a write in progress.
-4. If two copies agree, it marks the third as outdated, and the heal process replaces its content.
+4. If two copies agree, it keeps the content of the third (see `outvoted`) and marks that copy as
+   outdated. The heal process then replaces it.
 5. It reports the entry if the copies still differ.
 
 It never writes to a brick itself, so GlusterFS's locks order a repair with the users' writes. The
@@ -32,6 +33,7 @@ from hamgr.drivers.replicated_directory import check_state, marking
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
 from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S
+from hamgr.drivers.replicated_directory.outvoted import keep_content
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
 from hamgr.waiting import wait_while
@@ -111,8 +113,9 @@ class _CopyComparison:
         """Take steps 3 and 4. Return the entries that still differ."""
         damaged = self._confirm(suspects)
         for node in self._volume.hosts:
-            if outvoted := [path for path in damaged if _is_outvoted(node, damaged[path])]:
-                self._mark(node, outvoted)
+            outvoted = [path for path in damaged if _is_outvoted(node, damaged[path])]
+            if kept := [path for path in outvoted if self._keep(node, path, damaged[path][node])]:
+                self._mark(node, kept)
         # A heal that takes longer is in the backlog, which the status reports.
         wait_while(lambda: any(map(self._has_marks, damaged)), _HEAL_S, _SETTLE_S)
         return list(self._confirm(damaged))
@@ -176,6 +179,22 @@ class _CopyComparison:
             # Drop the pages, so that a second reading is fresh, and the database keeps its cache.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         return digest.digest()
+
+    def _keep(self, node: NodeName, path: Path, reading: _EntryReading) -> bool:
+        """Save the content of a node's file, if it has any. Return whether it may be replaced."""
+        content = reading.content
+        if content.file_type != stat.S_IFREG or not content.digest:
+            return True
+        try:
+            with opened(self._roots[node], path) as entry:
+                if not stat.S_ISREG(os.fstat(entry).st_mode):
+                    return False
+                kept = keep_content(self._volume.directory, path_of(entry), path, content.digest)
+        except OSError as error:
+            log.warning("cannot keep the content of %a on %s: %s", str(path), node, error)
+            return False
+        log.warning("the content of %a on %s is kept in %a", str(path), node, str(kept))
+        return True
 
     def _mark(self, node: NodeName, paths: Iterable[Path]) -> None:
         """Mark files through a mount that seeks the node's brick where nothing listens."""

@@ -1,13 +1,15 @@
 """The progress and result of `check`, which the agent reads to start it and to report on it."""
 
+import os
 import time
 from contextlib import suppress
 from pathlib import Path
 
 from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
 
 from hamgr import files
-from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.drivers.replicated_directory.volume import OUTVOTED, Volume
 from hamgr.model.errors import Finding
 
 DAY_S = 86_400
@@ -24,6 +26,8 @@ class ComparisonState(Struct, frozen=True, kw_only=True):
     """The number of entries that the present pass has compared."""
     differing: tuple[bytes, ...] = ()
     """The relative paths of the first entries that could not be repaired."""
+    has_outvoted: bool = False
+    """Replaced content awaits the administrator. `load` takes this from the disk."""
 
     def is_due(self, now: float) -> bool:
         """Return whether the check should be running. A clock that was set back makes it due."""
@@ -43,11 +47,21 @@ class ComparisonState(Struct, frozen=True, kw_only=True):
                 f"the comparison of the copies of {volume.path} is more than a day overdue",
                 f"read `journalctl -u {unit}` on {volume.node}",
             )
+        if self.has_outvoted:
+            return Finding(
+                f"files in {volume.path} differed on one copy, and got the content of the other two",
+                f"on {volume.node}, {volume.directory / OUTVOTED} has the replaced content; copy it "
+                "over each present file that is damaged, and then delete that directory",
+            )
         return None
 
 
 def load(directory: Path) -> ComparisonState:
     """Return the state in `Volume.directory`. A new copy is due in a day, and an unreadable now."""
+    return replace(_stored_state(directory), has_outvoted=os.path.exists(directory / OUTVOTED))
+
+
+def _stored_state(directory: Path) -> ComparisonState:
     try:
         return json.decode((directory / _FILE).read_bytes(), type=ComparisonState)
     except FileNotFoundError:

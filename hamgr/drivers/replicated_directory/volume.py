@@ -33,6 +33,8 @@ SEED = ".hamgr-seed"
 """The names of the two kinds of transfer (see `bulk`) at the top of a volume."""
 INCOMING = "incoming"
 """The name of the directory beside a brick with files that are not part of the copy."""
+OUTVOTED = "outvoted"
+"""The name of the directory beside a brick with the content that `check` has replaced."""
 SOURCE = "hamgr-files"
 """The name by which the table of mounts shows a volume."""
 RESERVE_PERCENT = 10

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from hamgr.drivers.replicated_directory import check, check_state
+from hamgr.drivers.replicated_directory import check, check_state, outvoted
 from hamgr.drivers.replicated_directory.check_state import ComparisonState
 from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.install.nodes import wait_for
@@ -67,7 +67,28 @@ def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
         assert node.contents() == expected | {"hopeless": node.name.encode()}
 
     (n2.mount / "hopeless").write_text("restored")
+    shutil.rmtree(n1.directory / "outvoted", ignore_errors=True)
     assert not compare(n1).finding(n1.volume, time.time())
+
+
+def test_only_good_content_survives_a_damaged_majority(nodes: Nodes) -> None:
+    n1, n2, n3 = nodes
+    (n1.mount / "file").write_text("right")
+    for node in (n1, n3):
+        (node.brick / "file").write_text("wrong")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(outvoted, "BYTES_MAX", 4)
+        assert compare(n1).differing == (b"file",)
+    assert (n2.brick / "file").read_text() == "right"
+
+    state = compare(n1)
+    kept = n1.directory / "outvoted"
+    assert [each.read_text() for each in kept.glob("*/file")] == ["right"]
+    assert not kept.stat().st_mode & 0o077
+    assert not state.differing
+    assert state.finding(n1.volume, time.time())
+    shutil.rmtree(kept)
+    assert not check_state.load(n1.directory).finding(n1.volume, time.time())
 
 
 def test_outdated_copy_brings_back_neither_a_file_nor_its_content() -> None:

@@ -62,6 +62,8 @@ def test_overdue_comparison_is_reported_and_then_repairs_a_copy(app: App) -> Non
     wait_problem(app, "files_unverified")
     unit = unit_name(adopted.MOUNT, "check")
     wait_for(lambda: "compared" in before.journal("-u", unit), "the comparison", 900)
+    wait_problem(app, "files_unverified")
+    before.run(f"rm -r {adopted.BRICK}/../outvoted")
     app.cluster.wait_healthy()
     wait_for(lambda: (damaged.read_bytes(), missing.read_bytes()) == expected, "the repair")
 

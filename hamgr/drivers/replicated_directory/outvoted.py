@@ -1,0 +1,57 @@
+"""Keeps the content that `check` replaces, beside the brick of the node that runs it.
+
+Two equal copies can both be wrong, because healing and seeding copy a silently damaged file like
+any other. The outvoted content is then the only good one, so only the administrator deletes it.
+"""
+
+import hashlib
+import os
+import shutil
+from pathlib import Path
+
+from hamgr import files
+from hamgr.drivers.replicated_directory.brick_format import blocks
+from hamgr.drivers.replicated_directory.volume import LOW_PERCENT, OUTVOTED
+
+FILES_MAX = 1000
+BYTES_MAX = 4 << 30
+
+
+def keep_content(directory: Path, source: Path, path: Path, digest: bytes) -> Path:
+    """Copy `source`, whose relative path in the volume is `path`, durably. Return the new file.
+
+    `directory` is `Volume.directory`. Raises OSError if there is no room, or if the content no
+    longer has the SHA-256 `digest`.
+    """
+    target = directory / OUTVOTED / digest.hex()[:16] / path
+    if target.is_file():
+        return target
+    _require_room(directory, source.stat().st_size)
+    incomplete = directory / f"{OUTVOTED}.new"
+    copied = hashlib.sha256()
+    try:
+        incomplete.touch(0o600)
+        with source.open("rb") as reader, incomplete.open("wb") as writer:
+            for block in blocks(reader.fileno()):
+                copied.update(block)
+                writer.write(block)
+            writer.flush()
+            os.fsync(writer)
+        if copied.digest() != digest:
+            raise OSError("the file has changed")
+        files.make_directory(directory / OUTVOTED)
+        files.make_directory(target.parent)
+        incomplete.rename(target)
+        files.sync_directory(target.parent)
+    finally:
+        incomplete.unlink(missing_ok=True)
+    return target
+
+
+def _require_room(directory: Path, size: int) -> None:
+    kept = [each.stat().st_size for each in (directory / OUTVOTED).rglob("*") if each.is_file()]
+    if len(kept) >= FILES_MAX or sum(kept) + size > BYTES_MAX:
+        raise OSError(f"{directory / OUTVOTED} takes {FILES_MAX} files and {BYTES_MAX >> 30} GiB")
+    disk = shutil.disk_usage(directory)
+    if (disk.total - disk.used - size) * 100 < disk.total * LOW_PERCENT:
+        raise OSError(f"the disk of {directory} is nearly full")
