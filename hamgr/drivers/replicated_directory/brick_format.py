@@ -11,6 +11,7 @@ import errno
 import fcntl
 import itertools
 import os
+import re
 import stat
 import struct
 import uuid
@@ -22,8 +23,11 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr import programs
+from hamgr.drivers.replicated_directory.volume import SERVER
 from hamgr.programs import Unlimited
 
+TESTED_VERSIONS = (10,)
+"""The major versions of GlusterFS with which tests/integration/files/test_bulk.py has passed."""
 ROOT_ID = uuid.UUID(int=1).bytes
 ID_ATTRIBUTE = "trusted.gfid"
 _HANDLES = ".glusterfs"
@@ -59,6 +63,16 @@ class BrickEntry(Struct, frozen=True, kw_only=True, array_like=True):
 
 TreeItem = BrickEntry | bytes
 """A tree is a sequence of entries. Each regular file is followed by the blocks of its content."""
+
+
+def require_tested_version() -> None:
+    """Raise unless this node's GlusterFS is known to use this format, which is private to it."""
+    result = programs.attempt((SERVER, "--version"), limit_s=30)
+    version = re.match(r"glusterfs (\d+)\.", result.stdout)
+    if not version:
+        raise OSError(f"`{SERVER} --version` has printed no version")
+    if int(version[1]) not in TESTED_VERSIONS:
+        raise OSError(f"bulk transfers have not been tested with GlusterFS {version[1]}")
 
 
 def blocks(descriptor: int) -> Iterator[bytes]:

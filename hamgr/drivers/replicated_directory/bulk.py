@@ -75,6 +75,7 @@ def _lacks_copy(mount: Path) -> bool:
 
 def stage_seed(volume: Volume, directory: Path, report: Callable[[int], None]) -> StagedTree:
     """Receive another copy's files in an empty directory. `report` gets their growing number."""
+    brick_format.require_tested_version()
     # Prefer the group's later node, because the first usually has the database's primary.
     *_, sender = (node for node in [*volume.addresses][:COPIES] if node != volume.node)
     order = TransferOrder(sender=sender, receiver=volume.node)
@@ -115,6 +116,8 @@ def _take_part(volume: Volume, name: str, work: Callable[[Volume, Transfer], Non
         try:
             if former or transfer.order.receiver == volume.node:
                 raise InterruptedError("the transfer was interrupted")
+            # Nothing is sent before each host has answered, so one refusal ends the transfer.
+            brick_format.require_tested_version()
             work(volume, transfer)
         except OSError as error:
             transfer.fail(volume.node, error)

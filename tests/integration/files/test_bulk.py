@@ -193,3 +193,17 @@ def test_seed_ends_when_the_volume_needs_the_new_copy(nodes):
         wait_for(lambda: request.exists() and transfer._ORDER in os.listxattr(request), "the order")
         n2.kill()
     assert not (n3.directory / "seed").exists()
+
+
+def test_one_host_with_an_untested_version_prevents_fill_and_seed(nodes, tmp_path, monkeypatch):
+    n1, n2, n3 = nodes
+    untested = "bulk.brick_format.TESTED_VERSIONS = ()\n"
+    old = create_tree(tmp_path / "old")
+    monkeypatch.delattr(transfer.Transfer, "send")
+    with running(SERVE, n1, n2, waits=False), running(untested + SERVE, n3):
+        mirror_to(n1, old).update()
+    assert described(n3.brick / "data") == described(old)
+    replace_third(nodes)
+    with running(SERVE, n1, n2, waits=False), running(untested + RECEIVE_SEED, n3):
+        pass
+    assert not n3.contents()
