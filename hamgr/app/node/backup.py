@@ -50,6 +50,7 @@ from hamgr.app.node.repository import (
     OPERATION_PREFIX,
     RESTORE_PREFIX,
     RETURNED,
+    VERIFIED,
     AppRepository,
     SavedConfiguration,
 )
@@ -396,9 +397,13 @@ class AppBackupRun:
         try:
             source.verify()
         except OutdatedCopy:
-            self._restic.run("forget", "--quiet", summary.snapshot_id)
+            with suppress(ResticError):  # The snapshot does not count, and a removal includes it.
+                self._restic.run("forget", "--quiet", summary.snapshot_id)
             raise
         self._note_snapshot(command, began, summary)
+        if source.is_local:
+            short_id = summary.snapshot_id[:8]
+            self._save_content(self._backup(part=VERIFIED, snapshot=short_id), VERIFIED.encode())
         self._note_growth(last if detection.parent is last else None, summary)
         self._note_duration()
         return (
@@ -504,7 +509,8 @@ class AppBackupRun:
             and before.began // HOUR_S == each.began // HOUR_S
         ]
         if (is_due and expired) or len(redundant) > REDUNDANT_MAX:
-            self._restic.remove(sorted({each.id for each in (*expired, *redundant)}), _REPACK)
+            removed = {each.id for each in (*expired, *redundant)}
+            self._restic.remove(sorted(removed | self._repository.unused_after(removed)), _REPACK)
 
 
 def _last_message(output: IO[bytes], kind: str) -> str:

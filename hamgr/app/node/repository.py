@@ -48,6 +48,9 @@ FILES = "files"
 CONFIGURATION = "configuration"
 COUNTS = "counts"
 """The values of the tag `part`. A snapshot of COUNTS has a `ContentCount` in its tag `content`."""
+VERIFIED = "verified"
+"""A further part, whose tag `snapshot` names a snapshot of a local copy that was still current after
+the scan. `restic tag` would need an exclusive lock, which any stale lock denies."""
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
 """Each restore has such a directory among the shared ones, with the replaced files in `old`."""
@@ -190,8 +193,19 @@ class AppRepository:
         return self.restic.snapshots()
 
     def part(self, name: str) -> list[ResticSnapshot]:
-        """Return the snapshots of FILES, CONFIGURATION or COUNTS, in order of writing."""
-        return sorted((each for each in self.snapshots if each.value("part") == name), key=_serial)
+        """Return the snapshots of a part in order of writing, without the unverified ones."""
+        found = [each for each in self.snapshots if each.value("part") == name]
+        if name == FILES:
+            verified = {each.value("snapshot") for each in self.part(VERIFIED)}
+            found = [each for each in found if not each.value("source") or each.id[:8] in verified]
+        return sorted(found, key=_serial)
+
+    def unused_after(self, removed: Collection[str]) -> set[str]:
+        """Return the IDs of unverified snapshots, and of verifications that a removal orphans."""
+        kept = {each.id[:8] for each in self.part(FILES) if each.id not in removed}
+        files = (each for each in self.snapshots if each.value("part") == FILES)
+        orphans = {each.id for each in self.part(VERIFIED) if each.value("snapshot") not in kept}
+        return orphans | {each.id for each in files if each.id[:8] not in kept}
 
     def next_serial(self, part: str) -> int:
         """Return the tag `serial` for a new snapshot of a part."""

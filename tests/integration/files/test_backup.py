@@ -13,7 +13,7 @@ from hamgr.app.node.backup import CREATE
 from hamgr.config.apps.application import Application
 from hamgr.drivers.replicated_directory import local_copy
 from tests.integration.files.joined import as_joined
-from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
+from tests.integration.files.loopback import PATH, LoopbackNode, running_volume, shell
 from tests.support.file_backups import SavedApplication
 
 pytestmark = pytest.mark.timeout(600)
@@ -113,3 +113,32 @@ def test_moved_job_reads_only_changes_and_misses_none(
     assert volume.back_up(n2) == 1
     assert volume.latest() == ("n2", {"kept": "old", odd: "old", "changed": "new"})
     assert volume.back_up(n1) == 1
+
+
+@pytest.mark.affected
+def test_unverified_snapshot_never_counts_and_a_dump_links_nothing(volume: SavedVolume) -> None:
+    n1 = volume.nodes[0]
+    (volume.uploads / "file").write_text("torn")
+    crash = patch.object(local_copy.CurrentFiles, "verify", side_effect=SystemExit)
+    with crash, pytest.raises(SystemExit):
+        volume.back_up(n1, CREATE)
+    stored = volume.saved.repository()
+    [unverified] = [each for each in stored.snapshots if each.value("source")]
+    assert not stored.part(repository.FILES)
+
+    (volume.uploads / "file").write_text("whole")
+    os.link(volume.uploads / "file", volume.uploads / "same-inode")
+    volume.back_up(n1)
+    stored = volume.saved.repository()
+    assert unverified not in stored.part(repository.FILES)
+    assert stored.unused_after(()) == {unverified.id}
+    last = stored.part(repository.FILES)[-1]
+    verification = stored.part(repository.VERIFIED)[-1]
+    assert stored.unused_after({last.id}) == {unverified.id, last.id, verification.id}
+
+    target = Path(tempfile.mkdtemp(dir=volume.saved.storage))
+    with (target / "archive").open("wb") as archive:
+        stored.restic.run("dump", last.id, "/", stdout=archive)
+    shell(f"cd {target}; tar -x < archive")
+    found = [(each.read_text(), each.stat().st_nlink) for each in target.glob("uploads/*")]
+    assert found == [("whole", 1)] * 2
