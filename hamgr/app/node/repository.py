@@ -58,8 +58,10 @@ RETURNED = "returned"
 """In that directory, the emptied `old` gets this name when the replacement has been undone."""
 OPERATION_PREFIX = "operation-"
 """In that directory, an empty file names the operation that has replaced the files."""
-_INCLUDES_MAX = 500
+_INCLUDES_MAX = 5000
 """restic compares each file with each pattern, so with more it is faster to restore directories."""
+_INCLUDE_CHARS_MAX = 1 << 20
+"""Half of what Linux allows for a command line by default."""
 
 
 class SavedConfiguration(Struct, frozen=True, kw_only=True):
@@ -405,11 +407,16 @@ def covering_paths(paths: Iterable[str]) -> list[str]:
     """Return relative paths as they are, or their directories if they are too many for restic."""
     found = set[tuple[str, ...]]()
     depth = None
+    chars = 0
     for path in paths:
-        found.add(tuple(path.split("/")[:depth]))
-        while len(found) > _INCLUDES_MAX:
+        parts = tuple(path.split("/")[:depth])
+        if parts not in found:
+            found.add(parts)
+            chars += len("/".join(parts))
+        while len(found) > _INCLUDES_MAX or chars > _INCLUDE_CHARS_MAX:
             depth = max(map(len, found)) - 1
             found = {each[:depth] for each in found}
+            chars = sum(len("/".join(each)) for each in found)
     return sorted("/".join(each) for each in found)
 
 

@@ -27,15 +27,18 @@ def path_of(descriptor: int) -> Path:
     return Path(f"/proc/self/fd/{descriptor}")
 
 
-def entries(brick: Path, directory: Path) -> Iterator[Path]:
-    """Yield the relative paths below a directory, without holding a list of them."""
+def entries(brick: Path, directory: Path, skipped: tuple[str, ...] = _INTERNAL) -> Iterator[Path]:
+    """Yield the relative paths below a directory, without holding a list of them.
+
+    `skipped` has the prefixes of names to leave out of the top directory.
+    """
     with (
         suppress(FileNotFoundError, NotADirectoryError),
         opened(brick, directory) as descriptor,
         os.scandir(path_of(descriptor)) as children,
     ):
         for entry in children:
-            if directory.parts or not entry.name.startswith(_INTERNAL):
+            if directory.parts or not entry.name.startswith(skipped):
                 yield directory / entry.name
                 if entry.is_dir(follow_symlinks=False):
                     yield from entries(brick, directory / entry.name)

@@ -17,7 +17,11 @@ from pathlib import Path
 
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
+from hamgr.drivers.replicated_directory.transfer import DISCARDED_PREFIX
+from hamgr.drivers.replicated_directory.volume import FILL, SEED
 
+_SKIPPED = (".glusterfs", FILL, SEED, DISCARDED_PREFIX)
+"""A restore's directory is examined, because its files are healed like the users'."""
 _SETTLE_S = 2.0
 _ENTRIES_MAX = 10_000
 """Limits the memory. The next run takes the remaining entries."""
@@ -25,7 +29,7 @@ _ENTRIES_MAX = 10_000
 
 def restore_handles(brick: Path) -> None:
     """Scan the local disk once, and create the handles. Raises OSError."""
-    found = ((path, _missing_handle(brick, path)) for path in entries(brick, Path()))
+    found = ((path, _missing_handle(brick, path)) for path in entries(brick, Path(), _SKIPPED))
     missing = ((path, handle) for path, handle in found if handle)
     candidates = list(itertools.islice(missing, _ENTRIES_MAX))
     # Look twice, because an entry also lacks its handle while it is created, renamed or deleted.

@@ -34,3 +34,14 @@ def test_restored_handles_equal_those_of_glusterfs() -> None:
         assert n1.run(listing) != before
         handles.restore_handles(n1.brick)
         assert n1.run(listing) == before
+
+
+def test_files_of_a_restore_get_their_missing_handles() -> None:
+    with running_volume() as (n1, _, _):
+        name = ".hamgr-restore-1/file"
+        (n1.mount / name).parent.mkdir()
+        (n1.mount / name).touch()
+        n1.run(f"find {n1.brick}/.glusterfs -samefile {n1.brick / name} -delete")
+        assert (n1.brick / name).stat().st_nlink == 1
+        handles.restore_handles(n1.brick)
+        assert (n1.brick / name).stat().st_nlink == 2

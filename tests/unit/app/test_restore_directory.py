@@ -131,7 +131,9 @@ def test_plan_of_another_user_is_refused(tmp_path):
 
 
 def test_many_paths_are_covered_by_their_directories():
-    paths = ["a/single", *(f"a/{number % 2}/{number}" for number in range(2000))]
+    paths = ["a/single", *(f"a/{number % 2}/{number}" for number in range(6000))]
+    assert covering_paths(paths[:4000]) == sorted(paths[:4000])
+    assert covering_paths(f"a/{number:0250}" for number in range(4900)) == ["a"]
     assert covering_paths(paths) == ["a/0", "a/1", "a/single"]
 
 
