@@ -23,6 +23,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from hamgr import programs
+from hamgr.drivers.replicated_directory.brick_walk import path_of
 from hamgr.drivers.replicated_directory.volume import SERVER
 from hamgr.programs import Unlimited
 
@@ -34,7 +35,7 @@ _HANDLES = ".glusterfs"
 _TIMES_ATTRIBUTE = "trusted.glusterfs.mdata"
 _TIMES = struct.Struct("!BQ6q")
 """Version, flags, and the seconds and nanoseconds of the last change, modification and access."""
-_MARK_PREFIX = "trusted.afr."
+MARK_PREFIX = "trusted.afr."
 _BLOCK_BYTES = 1 << 20
 _UNFLUSHED_BYTES_MAX = 128 << 20
 """A flush of gigabytes would stall the database's commits, on all hosts at once. Each agent could
@@ -85,7 +86,7 @@ def pinned(path: str | Path, flags: int = os.O_DIRECTORY) -> Iterator[Path]:
     """Yield a path to a file that no rename can redirect. A final symbolic link is not followed."""
     descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | flags)
     try:
-        yield Path(f"/proc/self/fd/{descriptor}")
+        yield path_of(descriptor)
     finally:
         os.close(descriptor)
 
@@ -152,7 +153,7 @@ def _read_attributes(path: Path) -> dict[str, bytes]:
     attributes = {}
     for name in os.listxattr(path):
         try:
-            if not name.startswith(_MARK_PREFIX):
+            if not name.startswith(MARK_PREFIX):
                 attributes[name] = os.getxattr(path, name)
         except OSError as error:
             if error.errno != errno.ENODATA:  # A rename removes an attribute.
@@ -272,9 +273,14 @@ class StagedTree:
             os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)
 
 
+def handle_name(identity: uuid.UUID | str) -> str:
+    """Return the path of a file's handle, relative to `.glusterfs`."""
+    text = str(identity)
+    return f"{text[:2]}/{text[2:4]}/{text}"
+
+
 def _handle(identity: bytes) -> bytes:
-    text = str(uuid.UUID(bytes=identity))
-    return f"{text[:2]}/{text[2:4]}/{text}".encode()
+    return handle_name(uuid.UUID(bytes=identity)).encode()
 
 
 def _append(path: bytes, entry: BrickEntry, block: bytes) -> None:

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from hamgr.drivers.replicated_directory import check_state, marking
 from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.brick_format import MARK_PREFIX
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
 from hamgr.drivers.replicated_directory.check_state import DAY_S, PAUSE_MAX_S
 from hamgr.drivers.replicated_directory.outvoted import keep_content
@@ -152,7 +153,7 @@ class _CopyComparison:
         names = ("dirty", *map(volumes.client_name, self._volume.hosts))
         for root, name in itertools.product(self._roots.values(), names):
             with suppress(OSError), opened(root, path) as entry:
-                if any(os.getxattr(path_of(entry), f"trusted.afr.{name}")):
+                if any(os.getxattr(path_of(entry), MARK_PREFIX + name)):
                     return True
         return False
 

@@ -15,7 +15,7 @@ import time
 import uuid
 from pathlib import Path
 
-from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE
+from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, handle_name
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
 from hamgr.drivers.replicated_directory.transfer import DISCARDED_PREFIX
 from hamgr.drivers.replicated_directory.volume import FILL, SEED
@@ -63,8 +63,8 @@ def _create(brick: Path, path: Path, handle: Path) -> None:
 
 
 def _handle_name(entry: int) -> Path:
-    identity = str(uuid.UUID(bytes=os.getxattr(path_of(entry), ID_ATTRIBUTE)))
-    return Path(identity[:2], identity[2:4], identity)
+    identity = uuid.UUID(bytes=os.getxattr(path_of(entry), ID_ATTRIBUTE))
+    return Path(handle_name(identity))
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from hamgr import programs
 from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.brick_format import MARK_PREFIX, handle_name
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
 from hamgr.programs import Unlimited
@@ -64,7 +65,7 @@ def has_marks(volume: Volume, node: NodeName) -> bool:
     handles = volume.directory / "brick/.glusterfs"
     with os.scandir(volume.directory / "indices/xattrop") as index:
         names = (entry.name for entry in index)
-        return any(any(_marks(handles / name[:2] / name[2:4] / name, node)) for name in names)
+        return any(any(_marks(handles / handle_name(name), node)) for name in names)
 
 
 def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
@@ -86,7 +87,7 @@ def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
 
 def _marks(handle: Path, node: NodeName) -> tuple[int, ...]:
     with suppress(OSError):
-        name = f"trusted.afr.{volumes.client_name(node)}"
+        name = MARK_PREFIX + volumes.client_name(node)
         # Follow only a directory's handle. That of a user's symbolic link has a second name.
         is_directory = handle.lstat().st_nlink == 1
         return _COUNTERS.unpack(os.getxattr(handle, name, follow_symlinks=is_directory))
