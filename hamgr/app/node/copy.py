@@ -151,6 +151,11 @@ class AppCopy:
         if problem := unsafe_path(str(self.directory.parent)):
             raise AppError(f"another user controls the place of the copy: {problem}")
         limit = copy_reserve(self.directory.parent, avoids_alert=True)
+        if shutil.disk_usage(self.directory.parent).free <= limit:
+            raise AppError(
+                f"the disk of {self.directory.parent} is too full for a copy",
+                "free some space, or set `backup.drill_directory`",
+            )
         self._start_unit(
             self._unit,
             ("/bin/sh", "-c", _GUARD, "sh", str(self.directory.parent), str(limit), self._unit),

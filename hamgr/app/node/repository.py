@@ -49,8 +49,8 @@ CONFIGURATION = "configuration"
 COUNTS = "counts"
 """The values of the tag `part`. A snapshot of COUNTS has a `ContentCount` in its tag `content`."""
 VERIFIED = "verified"
-"""A further part, whose tag `snapshot` names a snapshot of a local copy that was still current after
-the scan. `restic tag` would need an exclusive lock, which any stale lock denies."""
+"""A further part, whose tag `snapshot` names a snapshot of a local copy that was still current
+after the scan. `restic tag` would need an exclusive lock, which any stale lock denies."""
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
 """Each restore has such a directory among the shared ones, with the replaced files in `old`."""

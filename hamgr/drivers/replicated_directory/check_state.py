@@ -49,9 +49,9 @@ class ComparisonState(Struct, frozen=True, kw_only=True):
             )
         if self.has_outvoted:
             return Finding(
-                f"files in {volume.path} differed on one copy, and got the content of the other two",
-                f"on {volume.node}, {volume.directory / OUTVOTED} has the replaced content; copy it "
-                "over each present file that is damaged, and then delete that directory",
+                f"files in {volume.path} differed on one copy, and got the others' content",
+                f"on {volume.node}, {volume.directory / OUTVOTED} has the replaced content; copy "
+                "it over each present file that is damaged, and then delete that directory",
             )
         return None
 

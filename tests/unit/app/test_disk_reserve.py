@@ -7,6 +7,8 @@ import pytest
 from hamgr.app.node import staged_files
 from hamgr.drivers.replicated_directory import volume
 
+pytestmark = pytest.mark.quick
+
 GIB = 1 << 30
 
 
