@@ -29,6 +29,7 @@ from hamgr.app.node import repository as stored
 from hamgr.app.node.applied import RUN_DIR, await_mount
 from hamgr.app.node.file_changes import EntryChange, copy_entry, opened_below, remove_entry
 from hamgr.app.node.file_comparison import FileComparison
+from hamgr.app.node.manifest import scan
 from hamgr.app.node.mirror import as_user
 from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.progress import ProgressSink, TaskMeter, show
@@ -365,9 +366,7 @@ def _sizes(path: Path) -> Iterator[int]:
     status = path.lstat()
     yield status.st_size
     if stat.S_ISDIR(status.st_mode):
-        with os.scandir(path) as entries:
-            for entry in entries:
-                yield from _sizes(Path(entry))
+        yield from (each.st_size for _, each in scan(path))
 
 
 def _lists_directory(app: Application) -> Path:
