@@ -458,7 +458,7 @@ class Wordpress(Product):
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
         *("nginx-light", "rsync"),
-        "restic",
+        *("restic", "apache2"),  # NGINX alone would satisfy the dependency on a web server.
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
     )
     CONTENT = "/var/lib/wordpress/wp-content"
