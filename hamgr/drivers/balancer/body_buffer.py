@@ -113,15 +113,18 @@ done
 def reserve_bytes() -> int:
     """Return the free space at which running transfers are ended. Raises OSError.
 
-    New requests bypass the buffer below twice as much.
+    It exceeds the tenth of a disk at which a replicated directory refuses writes. A visitor could
+    otherwise stop all uploads and sessions by sending endless bodies.
     """
-    return min(max(_GIB, shutil.disk_usage(STORAGE).total // 20), 5 * _GIB)
+    return max(_GIB, shutil.disk_usage(STORAGE).total // 10 + _GIB // 2)
 
 
 def storage_problem() -> str:
     """Return why the disk should get no further bodies, with the remedy, or ""."""
     try:
-        needed = 2 * reserve_bytes()
+        # Turn new requests away earlier, so that the running transfers can usually finish.
+        reserve = reserve_bytes()
+        needed = reserve + min(reserve, 2 * _GIB)
         if shutil.disk_usage(STORAGE).free < needed:
             return f"{STORAGE} has less than {needed / _GIB:.1f} GiB free; free some space"
     except OSError as error:
