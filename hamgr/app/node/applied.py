@@ -18,7 +18,11 @@ MOUNT_WAIT_S = 180
 
 
 def current_configuration(state_dir: Path) -> tuple[Config, bool]:
-    """Return the configuration to follow, and whether no other one is in use. Raises AppError."""
+    """Return this node's newest configuration, and whether it is the only revision in use.
+
+    The second value is false while the agent may still use an earlier revision, and before any
+    revision has been stored. Raises AppError.
+    """
     try:
         saved = load_configuration(state_dir)
         with suppress(FileNotFoundError):
@@ -32,7 +36,7 @@ def current_configuration(state_dir: Path) -> tuple[Config, bool]:
 
 
 def read_application(name: str) -> tuple[Config, Application, AppSecrets]:
-    """Return what this node's applied configuration has about an application. Raises AppError."""
+    """Return this node's configuration, the application `name` and its secrets. Raises AppError."""
     config, _ = current_configuration(STATE_DIR)
     if (app := config.applications.get(name)) is None:
         raise AppError(f"this node has no application {name}", "see `hamgr status`")

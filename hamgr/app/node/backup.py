@@ -2,10 +2,13 @@
 
 Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [--order ID]
 
-The job reads this node's copy of the files if that is current, and otherwise the mount. A snapshot
-continues a recoverable period unless the job has paused for longer than `files_interval` and its
-own work explain. A slow scan thus lengthens the interval, and is never abandoned. Any file that
-exists from the beginning of one snapshot to the end of the next is in one of them.
+The job reads this node's copy of the replicated files if that copy is up to date, and otherwise
+reads through the mount. Any file that exists from the beginning of one snapshot to the end of the
+next is in one of the two.
+
+A *recoverable period* is a series of snapshots without a gap. A gap is a pause that is longer than
+`files_interval` and that the job's own running time does not explain. A slow scan therefore makes
+snapshots less frequent, but it is never aborted and does not end the period.
 """
 
 import errno
@@ -77,26 +80,30 @@ CREATE = "create"
 
 HOUR_S = 3600
 REDUNDANT_MAX = 500
-"""A removal locks the repository, so the job collects about a day's snapshots for it."""
+"""How many redundant snapshots may accumulate, which is about a day's worth. They are removed in
+one batch, because each removal locks the repository."""
 CATCH_UP_S = 30
-"""How long a run waits for the local copy to become current, as the mount is far slower."""
+"""How long a backup waits for this node's copy of the files to catch up with the other nodes. After
+that time it reads through the mount, which is far slower."""
 _RECOUNT_SHARE = 0.05
-"""A count lists a whole directory, so it waits until this share of its files may have changed."""
+"""The files of a directory are counted again only when this fraction of them may have changed,
+because counting has to list the whole directory."""
 _REPACK = "--max-repack-size=1G"
-"""Limits how long a removal delays the next backup."""
+"""Limits the data that restic rewrites when it removes snapshots, as the next backup must wait."""
 _STATUS_EACH_SECOND = ("env", "RESTIC_PROGRESS_FPS=1")
 _TAIL_BYTES = 1 << 16
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
 """Gives restic a mount namespace that still follows the node's unmounts. Otherwise it would keep
 another group's file system mounted, whose device could then not move to another node."""
 _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
-"""Remounts the shared files so that no link is followed. Otherwise the application could have root
-read any file, by replacing a directory with a link during the scan. The command fails unless the
-file system is mounted."""
+"""A shell script that remounts the directory $0 so that no symbolic link is followed, and runs a
+command there. Otherwise the application could have root read any file, by replacing a directory
+with a link during the scan. The script fails unless $0 is a mount point."""
 _AS_MOUNT = 'mount -i --bind "$0" "$0" && '
 _WITHOUT_TRUSTED = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", "--")
-"""Hides GlusterFS's `trusted.*` attributes, which a restore must not bring back. restic remains
-root, because the application's user could read the keys from a process of its own."""
+"""Runs restic without CAP_SYS_ADMIN, so that it does not see and save GlusterFS's `trusted.*`
+attributes, which a restore must not bring back. restic still runs as root: if it ran as the
+application's user, that user could read the repository's keys from the process."""
 
 
 class BackupOptions(Struct, frozen=True, kw_only=True):
@@ -139,23 +146,28 @@ class _Error(Struct):
 
 
 class _Growth(Struct):
-    """What this node knows about its recent snapshots. If it is lost, more of them are kept."""
+    """What this node remembers about its recent snapshots from one run of the job to the next.
+
+    Losing this record is harmless: redundant snapshots then stay until they expire.
+    """
 
     last: str = ""
     files: int = 0
     has_only_added: bool = False
-    """`last` has all files of its predecessor, unchanged."""
+    """Whether the snapshot `last` contains every file of the snapshot before it, unchanged."""
     redundant: list[str] = []
     """The snapshots that only added files, and whose successors did too. No restore needs them,
     because the successor has all their files."""
     uncounted: dict[str, int] = {}
-    """By directory, if known: the files added, changed or deleted anywhere since its last count."""
+    """For each directory, how many files have been added, changed or deleted since it was last
+    counted. This is an upper bound, because it includes the changes in all other directories. A
+    directory is absent if the number is unknown."""
     took_s: float = 0
-    """How long the job has worked from the beginning of `last`."""
+    """The seconds for which the job ran after it began the snapshot `last`."""
 
 
 class AppBackupRun:
-    """One run. The methods raise HamgrError or OSError."""
+    """One run of an application's backup job. The methods raise HamgrError or OSError."""
 
     def __init__(
         self, app: Application, secrets: AppSecrets, progress: ProgressSink | None = None
@@ -175,17 +187,24 @@ class AppBackupRun:
             self._growth = json.decode(self._growth_file.read_bytes(), type=_Growth)
 
     def save_directories(self) -> str:
-        """Take one snapshot of the directories, and nothing else. Return its ID, or ""."""
+        """Take a snapshot of the directories, without saving the configuration or expiring backups.
+
+        Returns the snapshot's short ID, or "" if the application has no directories to save.
+        """
         self._require_repository()
         lines = [*self._save_files(allows_empty=False, is_urgent=True)]
-        # The status takes its values from the job's last run, so this run must print them too.
+        # `hamgr status` takes values such as the recoverable period from the output of the job's
+        # last run. Print them in this run too, or they would vanish from the status.
         for line in self._with_shrinkage(lines):
             show(line)
         self._cache.store(self._repository.snapshots)
         return self._growth.last if self._app.saved_directories else ""
 
     def run(self, saved: SavedConfiguration, options: BackupOptions) -> Iterator[str]:
-        """Save and expire, and yield the lines of the job's output."""
+        """Back up the configuration and the files, and then remove the obsolete snapshots.
+
+        Yields the lines of the job's output.
+        """
         if options.creates_repository:
             self._repository.create()
         self._require_repository()
@@ -227,9 +246,10 @@ class AppBackupRun:
             ) from None
 
     def _may_be_returned(self) -> bool:
-        """Return whether the operation that has replaced the files still runs.
+        """Return whether an operation has replaced the shared files and is still running.
 
-        It can yet undo that. A snapshot would then have files that never matched the database.
+        Such an operation can still put the former files back. A snapshot taken in the meantime
+        would then contain files that never matched the database.
         """
         replaced = [*Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")]
         request = running_operation(self._app.name) if replaced else None
@@ -239,14 +259,18 @@ class AppBackupRun:
         return any(os.path.lexists(each.parent / name) for each in replaced)
 
     def _restores(self) -> tuple[str, ...]:
-        """Return the directories of the restores that have put all their files into place."""
+        """Return the names of the `.hamgr-restore-*` directories whose restores have finished."""
         begun = (each.parent for each in Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old"))
         return tuple(
             sorted(quote(os.fsencode(each.name)) for each in begun if not any(each.glob("new/*")))
         )
 
     def _save_count(self, restores: tuple[str, ...], *, is_accepted: bool) -> None:
-        """Count the new snapshot's directories of which enough may have changed to matter."""
+        """Count the files in the new snapshot, and store the counts so that a mass deletion shows.
+
+        Counting is slow, so a directory keeps its previous count if few files have changed. All
+        directories are counted after a restore, and when the operator accepts a deletion.
+        """
         last = next(reversed(self._repository.counts()), ContentCount(counts={}))
         is_forced = is_accepted or restores != last.restores
         names = self._app.saved_directories
@@ -270,7 +294,10 @@ class AppBackupRun:
         self._store_growth(replace(self._growth, uncounted=uncounted | dict.fromkeys(due, 0)))
 
     def _shrinkage(self) -> Shrinkage | None:
-        """Return the unresolved loss among the directories that the profile still has."""
+        """Return a large drop in the number of files that is not yet resolved, or None.
+
+        Directories that have been removed from the profile are ignored.
+        """
         names = self._app.saved_directories
         history = (
             replace(each, counts={name: each.counts.get(name, 0) for name in names})
@@ -302,7 +329,7 @@ class AppBackupRun:
         self._note_snapshot(command, began, decoded(output.strip().split("\n")[-1], _Summary))
 
     def _note_snapshot(self, command: list[str], began: float, summary: _Summary) -> None:
-        """Add a new snapshot to the repository's list, which saves asking restic for that again."""
+        """Add a new snapshot to the list in memory, so that restic need not list them all again."""
         tags = tuple(each.removeprefix("--tag=") for each in command if each.startswith("--tag="))
         at = datetime.fromtimestamp(began, UTC)
         snapshot = ResticSnapshot(summary.snapshot_id, at, self._secrets.identity, tags)
@@ -324,12 +351,15 @@ class AppBackupRun:
         within_s = 0 if is_urgent else CATCH_UP_S
         result = self._scan(used, within_s)
         new = self._repository.part(FILES)[-1]
-        # An operation relies on its snapshot, which must therefore have missed no change. Another
-        # run follows a snapshot outside a period with a second one, which begins the next period.
+        # Take a second snapshot in two cases. An operation (`is_urgent`) relies on an exact
+        # snapshot, but one with the tag `unchecked` may have missed a change. In any other run, a
+        # snapshot without the tag `since` belongs to no recoverable period, and the second snapshot
+        # begins a new period.
         if new.value("unchecked") if is_urgent else not new.value("since"):
             self._scan(used, within_s)
         yield from self._period_values()
-        yield result  # The second snapshot's result would say that no file is new.
+        # Report the first snapshot's result: that of a second would say that no file is new.
+        yield result
 
     def _period_values(self) -> Iterator[str]:
         saved = self._repository.part(FILES)
@@ -338,7 +368,9 @@ class AppBackupRun:
             first = next(each for each in saved if each.value("since") == since)
             yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(first.began))}"
             yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(last.began))}"
-        # A file that this scan has just missed is safe when the next one has ended.
+        # A file that this scan has just missed is saved only when the next scan ends, so it can
+        # lack a backup for the duration of two scans. Report that time if it exceeds the configured
+        # interval.
         interval_s = 2 * self._growth.took_s
         if interval_s > self._interval_s:
             yield f"hamgr-value {FILES_INTERVAL_S}={math.ceil(interval_s)}"
@@ -347,7 +379,11 @@ class AppBackupRun:
         return next(reversed(self._repository.part(FILES)), None)
 
     def _took_s(self, last: ResticSnapshot) -> float:
-        """Return `_Growth.took_s`. For another node's snapshot, that of its predecessor must do."""
+        """Return the seconds for which the job that took the snapshot `last` ran.
+
+        Only the node that took it knows the exact time. Other nodes use its tag `took`, which has
+        the duration of the run before.
+        """
         is_own = last.id[:8] == self._growth.last
         return self._growth.took_s if is_own else float(last.value("took") or 0)
 
@@ -356,8 +392,13 @@ class AppBackupRun:
         self._store_growth(replace(self._growth, took_s=max(0, took_s)))
 
     def _period(self, last: ResticSnapshot, began: float) -> str:
-        """Return the tag `since` for a scan whose preparation began at a Unix time, or ""."""
-        # Allow for the schedule's wait, and for two scans, because a failover can interrupt one.
+        """Return a new snapshot's tag `since`: the Unix time at which its recoverable period began.
+
+        Returns "" if the period has been interrupted since the previous snapshot, `last`. `began`
+        is the Unix time at which the job began to prepare the new snapshot.
+        """
+        # End the period if too much time has passed since the last snapshot. Allow for the wait
+        # until the next scheduled run, and for two scans, because a failover can abort the first.
         needed_s = self._interval_s / 2 + 2 * self._took_s(last)
         if not 0 <= began - last.began < max(self._interval_s, needed_s):
             return ""
@@ -374,7 +415,11 @@ class AppBackupRun:
         return last.value("since") or str(int(began))
 
     def _scan(self, used: set[str], within_s: float) -> str:
-        """Take a snapshot, and describe it. The local copy gets `within_s` to become current."""
+        """Take a snapshot of the files, and return a line for the operator with the numbers saved.
+
+        Waits up to `within_s` seconds for this node's copy of the files to be up to date, and
+        otherwise reads through the mount. `used` names the directories that are not empty.
+        """
         due_at = time.time()
         source = current_files(self._app.files, within_s)
         if source.obstacle:
@@ -397,7 +442,10 @@ class AppBackupRun:
         try:
             source.verify()
         except OutdatedCopy:
-            with suppress(ResticError):  # The snapshot does not count, and a removal includes it.
+            # The local copy fell behind during the scan, so discard the snapshot. A failure to do
+            # so is harmless: restores ignore an unverified snapshot, and `remove_obsolete` deletes
+            # it later.
+            with suppress(ResticError):
                 self._restic.run("forget", "--quiet", summary.snapshot_id)
             raise
         self._note_snapshot(command, began, summary)
@@ -491,16 +539,19 @@ class AppBackupRun:
     def remove_obsolete(
         self, now: float, *, is_urgent: bool = False, is_accepted: bool = False
     ) -> None:
-        """Remove what no restore within the retention needs, if enough has accumulated.
+        """Remove expired and redundant snapshots, once enough of them have accumulated.
 
-        Nothing expires during a shrinkage, unless that `is_accepted`.
+        With `is_urgent`, expired snapshots are removed at once. After a large drop in the number of
+        files, nothing expires until the operator accepts the loss (`is_accepted`), because only the
+        old snapshots have the lost files.
         """
         saved = self._repository.part(FILES)
         days = self._settings.retention_days
         expired = self._expired(now, days) if is_accepted or not self._shrinkage() else []
         is_due = is_urgent or bool(self._expired(now, days + 1))
-        # Thin out the redundant snapshots, but keep the first and last of each period. Also keep
-        # one in each hour, which limits how many files from after its target a restore adds.
+        # Thin out the redundant snapshots, but keep the first and last of each recoverable period.
+        # Also keep one in each hour: a restore includes the files of the first snapshot after its
+        # target time, so that snapshot should not be much later.
         redundant = [
             each
             for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
@@ -514,7 +565,10 @@ class AppBackupRun:
 
 
 def _last_message(output: IO[bytes], kind: str) -> str:
-    """Return restic's latest JSON line of a type, or "". The position of its writes is kept."""
+    """Return the last JSON line of the type `kind` in restic's output, or "".
+
+    Reads with pread, so as not to move the file offset at which restic may still be writing.
+    """
     start = max(0, os.fstat(output.fileno()).st_size - _TAIL_BYTES)
     lines = os.pread(output.fileno(), _TAIL_BYTES, start).decode(errors="replace").split("\n")
     return next((line for line in reversed(lines) if f'"message_type":"{kind}"' in line), "")
@@ -526,7 +580,10 @@ def _saved_bytes(output: IO[bytes]) -> tuple[int, int]:
 
 
 def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
-    """Raise before restic completes a snapshot that lacks a file which still exists."""
+    """Examine a line of restic's errors, and raise AppError if the snapshot would be incomplete.
+
+    An error about a file that has been deleted during the scan is ignored.
+    """
     if "does not exist, skipping" in line:
         raise AppError("a directory has disappeared during the backup", "check the file system")
     try:
@@ -556,7 +613,8 @@ def saved_configuration(
     texts = {}
     version = ""
     for path in paths:
-        # Skip a secret that this node cannot read: only the nodes of its group need to have it.
+        # Skip a secret file that this node cannot read. Such a file need exist only on the nodes
+        # that can run the group which uses it.
         with suppress(OSError, UnicodeError):
             texts[path] = Path(path).read_text()
     with suppress(OSError, DecodeError, KeyError):

@@ -1,4 +1,8 @@
-"""Copies a local tree to all copies of a replicated directory at once (see the driver's `bulk`)."""
+"""Copies a local tree straight to every node's copy of a replicated directory.
+
+For many files this is far faster than writing through the mount. The transfer itself is in
+`hamgr.drivers.replicated_directory.bulk`.
+"""
 
 import os
 import pwd
@@ -14,10 +18,11 @@ from hamgr.drivers.replicated_directory.brick_format import BrickEntry, TreeItem
 
 
 def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSink | None) -> bool:
-    """Create `target` among the shared files, from a tree that nobody changes. Raises OSError.
+    """Copy the tree `source` in bulk to the new shared directory `target`. Raises OSError.
 
-    The result is durable, and belongs to the application's user. Returns False if the caller has to
-    copy through the mount: for a small tree, on another file system, or after a failure.
+    `source` must not change meanwhile. The result is durable, and belongs to the application's
+    user. Returns False if the caller has to copy through the mount instead: if the tree is small,
+    the shared files are not replicated by hamgr, or the bulk copy has failed.
     """
     if not (app.has_replicated_files and stat.S_ISDIR(source.lstat().st_mode)):
         return False
@@ -39,7 +44,10 @@ def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSi
 def fill_directory(
     mount: Path, target: Path, items: Iterable[TreeItem], count: int, progress: ProgressSink | None
 ) -> bool:
-    """Run `bulk.fill` with about `count` entries, and return whether it has succeeded."""
+    """Write `items` to `target` on all nodes with `bulk.fill`, and return whether that succeeded.
+
+    `count` is the expected number of entries, which is used only to report progress.
+    """
     meter = TaskMeter(progress, "files")
 
     def measured() -> Iterator[TreeItem]:
@@ -63,7 +71,11 @@ def fill_directory(
 def brick_entry(
     entry: ManifestEntry, owner: pwd.struct_passwd, link: str = "", *, is_top: bool = False
 ) -> BrickEntry:
-    """Describe the copy of an entry, whose path is relative to the top directory's."""
+    """Convert a scanned entry to the record that `bulk.fill` needs to create it for `owner`.
+
+    `entry.path` is relative to the top directory of the tree. `is_top` marks that directory itself,
+    and `link` is the target of a symbolic link.
+    """
     return BrickEntry(
         depth=0 if is_top else entry.path.count("/") + 1,
         name=os.fsencode(os.path.basename(entry.path)),
@@ -77,7 +89,10 @@ def brick_entry(
 def entry_items(
     root: Path, entry: ManifestEntry, owner: pwd.struct_passwd, link_text: Callable[[Path], str]
 ) -> Iterator[TreeItem]:
-    """Yield an entry and its content. If it has disappeared, raise FileNotFoundError first."""
+    """Yield the items for `bulk.fill` that describe one entry: its metadata, then a file's content.
+
+    If a file or link has disappeared, raises FileNotFoundError before yielding anything.
+    """
     if entry.kind == stat.S_IFREG:
         with entry.opened(root) as reader:
             yield brick_entry(entry, owner)

@@ -21,7 +21,7 @@ def local_directory(app: Application) -> Path:
 
 
 def outer_links(app: Application) -> dict[str, str]:
-    """Return the target of each cache's link that is not in a shared directory."""
+    """Map the path of each cache's link to its target. Omit links inside shared directories."""
     return {
         str(path): str(local_directory(app) / name)
         for name, path in app.cache_paths.items()
@@ -35,7 +35,7 @@ def script_file(app: Application) -> str:
 
 
 def unit_name(app: Application) -> str:
-    """Return the unit that runs that script before each start of a server."""
+    """Return the name of the systemd unit that empties the caches before each start of a server."""
     return f"hamgr-caches.{app.name}.service"
 
 
@@ -47,22 +47,29 @@ def emptying_command(app: Application) -> str:
 def _emptying_lines(app: Application) -> Iterator[str]:
     local = local_directory(app)
     yield from ("umask 022", "cd /", f"mkdir -p {local}")
-    # Rename before deleting, which alone would fail if a scheduler added a file meanwhile.
+    # Rename the caches' directory before deleting it. Deleting it in place would fail if a
+    # scheduler added a file meanwhile.
     yield f"mv -T {local} $(mktemp -d {local}.XXXXXX)"
     yield from (f"mkdir -p {local / name}" for name in app.profile.cache)
     if app.has_replicated_files:
-        # Let the kernel forget the shared files, which the former node may have changed just now.
+        # Wait until the kernel's cached metadata of the shared files has expired. The node that ran
+        # the server before may have changed those files a moment ago.
         yield f"sleep {CACHE_S} &"
     yield from (f"rm -rf {local}.* || true", "wait")
     for name, path in app.cache_paths.items():
-        # A restore removes the link, and the application can replace it with a directory.
+        # Create the link to the cache again if necessary: a restore removes it, and the application
+        # can replace it with a directory.
         create = f"rm -rf {path}; mkdir -p {path.parent}; ln -sT {local / name} {path}"
-        # A full disk must not prevent the start, so it is enough that nothing old remains.
+        # Creating the link can fail on a full disk, which must not keep the server from starting.
+        # Accept that failure if no stale files remain at the cache's path.
         is_empty = f'[ -z "$(ls -A {path}/)" ]'
         yield f'[ "$(readlink {path})" = {local / name} ] || {{ {create}; }} || {is_empty}'
 
 
 def empty_caches(app: Application) -> None:
-    """Prepare this node for a command, while the servers are stopped. Raises ProgramError."""
+    """Empty this node's caches, so that a command such as a migration reads no stale data.
+
+    The application's servers must be stopped. Raises ProgramError.
+    """
     if app.profile.single_server:
         programs.run(("/bin/sh", script_file(app)), limit_s=Unlimited.GROWS_WITH_DATA).check()

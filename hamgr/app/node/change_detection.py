@@ -1,9 +1,12 @@
-"""Chooses how restic recognizes the files that it need not read.
+"""Chooses how restic recognizes unchanged files, which a backup need not read again.
 
 restic compares each file's size, modification time, change time and inode number with a *parent*
-snapshot. The last two differ between the copies and the mount, so the parent is the latest snapshot
-with the same tag `source`. A source without one compares only the first two. That can miss a
-change, so its snapshot gets the tag `unchecked`: the time from which the next scan reads them all.
+snapshot. Change times and inode numbers differ between the nodes' copies and the mount, so the
+parent is the latest snapshot that was read from the same place (the tag `source`).
+
+If there is no such snapshot, restic compares only sizes and modification times, and can miss a
+change. The new snapshot then gets the tag `unchecked`, with a Unix time. The next backup from the
+same place reads every file that has changed since that time.
 """
 
 import os
@@ -20,12 +23,13 @@ from hamgr.drivers.replicated_directory.local_copy import CurrentFiles
 
 CLOCK_ERROR_S = 60
 _RENEWED_MAX = 10_000
-"""Each renewal is a synchronous write, so with more it is faster to read all files."""
+"""The most files whose change time is updated to make restic read them again. Each update is a
+synchronous write, so beyond this number it is faster to let restic read all files."""
 
 
 @dataclass(frozen=True)
 class ChangeDetection:
-    """The arguments of one scan."""
+    """The parent snapshot, restic's options and the value of the tag `unchecked` for one backup."""
 
     parent: ResticSnapshot | None = None
     options: tuple[str, ...] = ()
@@ -35,7 +39,12 @@ class ChangeDetection:
 def prepare_detection(
     snapshots: Sequence[ResticSnapshot], source: CurrentFiles, names: Sequence[str]
 ) -> ChangeDetection:
-    """Prepare a scan of the directories `names`, after these snapshots. Raises OSError."""
+    """Choose the parent snapshot and restic's options for a backup of the directories `names`.
+
+    `snapshots` has the earlier snapshots of the files, oldest first. If the parent may have missed
+    changes, this updates the change times of the files concerned, so that restic reads them. Raises
+    OSError.
+    """
     if not snapshots:
         return ChangeDetection()
     own = (each for each in reversed(snapshots) if each.value("source") == source.copy_id)
@@ -50,11 +59,17 @@ def prepare_detection(
 
 
 def _renew_change_times(top: Path, names: Sequence[str], since: float) -> bool:
-    """Make restic read the files that have changed since a Unix time. Return whether it will."""
+    """Update the change time of each file that has changed since the Unix time `since`.
+
+    The parent snapshot may have outdated contents for these files, and a new change time makes
+    restic read them again. Returns False if not all of them can be updated; the caller must then
+    have restic read every file.
+    """
     files = (file for name in names for file in walk_subdirectory(top, name))
     changed = (file for file in files if file.status.st_ctime >= since)
     for count, file in enumerate(changed):
-        # The renewal would clear a set-ID bit.
+        # Give up if there are too many files, or if this file has a set-user-ID or set-group-ID
+        # bit, which the chown that updates the change time would clear.
         if count >= _RENEWED_MAX or file.status.st_mode & (stat.S_ISUID | stat.S_ISGID):
             return False
         with suppress(FileNotFoundError):
@@ -63,7 +78,10 @@ def _renew_change_times(top: Path, names: Sequence[str], since: float) -> bool:
 
 
 def _renew_change_time(file: WalkedFile) -> None:
-    """Set the owner that the file has already, which changes nothing that the copies share."""
+    """Update a file's change time, by a chown to the owner that it already has.
+
+    Its content and other metadata stay the same, so this node's copy still equals the other nodes'.
+    """
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
     descriptor = os.open(os.path.basename(file.path), flags, dir_fd=file.parent)
     try:

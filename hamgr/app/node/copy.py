@@ -1,9 +1,9 @@
 """A second instance of an application, restored from the backups onto this node.
 
-A person's copy, the drill and the rehearsal of an upgrade all use it. Its processes are transient
-units in a network namespace that has only a loopback interface. They use production's ports and
-paths, over which the copy's files are mounted. One unit owns the namespace: when it stops, so do
-the others, and the copy's directory is removed.
+`hamgr app restore --copy`, the restore drill and the rehearsal of an upgrade each use such a copy.
+Its processes are transient units in a network namespace that has only a loopback interface. They
+use the same ports and paths as production, but see the copy's files mounted at those paths. One
+unit owns the namespace: when it stops, so do the others, and the copy's directory is removed.
 """
 
 import os
@@ -92,12 +92,13 @@ def remove(app: Application, kind: str = "copy") -> bool:
 
 @dataclass(kw_only=True)
 class AppCopy:
-    """One copy. The methods need root, and raise HamgrError or OSError.
+    """An isolated copy of an application. The methods need root, and raise HamgrError or OSError.
 
         with copy.created():
             copy.restore_files(target); copy.restore_database(target); copy.start()
 
-    A copy with a `listener` outlives the block, unless that fails.
+    The copy is removed at the end of the `with` block, unless it has a `listener` and the block has
+    ended without an exception.
     """
 
     config: Config
@@ -106,7 +107,7 @@ class AppCopy:
     secrets: AppSecrets
     progress: Progress
     kind: str = "copy"
-    """A node can have one copy of each kind."""
+    """The copy's purpose: "copy", "drill" or "upgrade". A node can have one copy of each kind."""
     listener: tuple[str, int] | None = None
     """The address and port of this node at which people can use the copy."""
     hostname: str = ""
@@ -136,7 +137,10 @@ class AppCopy:
 
     @contextmanager
     def created(self, bound_to: str = "") -> Iterator[None]:
-        """Create the empty copy. It is also removed when the unit `bound_to` stops."""
+        """Create the copy's directory and network namespace, without any data, for a `with` block.
+
+        If `bound_to` names a systemd unit, the copy is removed as soon as that unit stops.
+        """
         if systemctl.is_active(self._unit):
             raise AppError(
                 "this node already has a copy", "run `hamgr app restore --remove-copy` first"
@@ -179,7 +183,10 @@ class AppCopy:
                 remove(self.app, self.kind)
 
     def restore_files(self, target: float | None, *, accepts_version: bool = False) -> str:
-        """Restore the files as of a Unix time, or the latest. Return which can be missing."""
+        """Restore the files as of the Unix time `target`, or from the latest backup for None.
+
+        Returns a warning about files that may be missing, or "".
+        """
         app = self._production
         if not app.backup:
             self._make_directory("files", app.user)
@@ -225,7 +232,11 @@ class AppCopy:
             await_pooler(app, password)
 
     def start(self, steps: Sequence[ProfileStep] = ()) -> None:
-        """Start the services, run `neutralize` and `steps`, start the servers, and check them."""
+        """Start the application in the copy, and wait until it passes its health check.
+
+        The profile's services start first. Then its `neutralize` commands and `steps` run, and the
+        servers start last.
+        """
         app = self.app
         profile = self.app.profile
         if refusal := obstacle(app):
@@ -277,14 +288,17 @@ class AppCopy:
         paths = (app.directory, *(p for p in wanted if not p.startswith(f"{app.directory}/")))
         self._mounts = [f"BindReadOnlyPaths={root}{path}:{path}" for path in paths]
         home = self._make_directory("home", app.user)
-        # Copy production's home, because the `before` commands would take long to fill an empty
-        # one. Ignore the errors for sockets and for files that vanish meanwhile.
+        # Copy the application's home directory from production, because the profile's `before`
+        # commands would take long to fill an empty home. Ignore the errors for sockets and for
+        # files that vanish meanwhile.
         with as_user(pwd.getpwnam(app.user)), suppress(shutil.Error):
             skipped = shutil.ignore_patterns(f"{caches.local_directory(app).name}*")
             shutil.copytree(app.home, home, symlinks=True, ignore=skipped, dirs_exist_ok=True)
         self._mounts.append(f"BindPaths={home}:{app.home}")
         self._mounts += [f"BindPaths={self.files}:{app.files}"] if app.profile.directory else []
-        # If production has replaced a cache's link with a directory, hide that from the copy.
+        # A cache is normally a link into the home directory, of which the copy has its own. If
+        # production has replaced the link with a real directory, mount an empty directory over it,
+        # so that the copy does not read production's cache.
         for index, path in enumerate(caches.outer_links(app)):
             if os.path.isdir(path) and not os.path.islink(path):
                 empty = self._make_directory(f"cache{index}", app.user)
@@ -312,9 +326,10 @@ class AppCopy:
         return _systemd_run(options, (*self._membership, *properties), argv)
 
     def _confined(self, argv: list[str], process: str) -> tuple[list[str], list[str]]:
-        """Return the command and the settings of a unit that reaches nothing but the copy."""
+        """Return the command line and unit properties that run `argv` isolated from production."""
         common = [*self._mounts, *self.properties]
-        if self.app.image(process):  # A container has only the volumes that the launcher names.
+        # A container needs no further isolation, as it sees only the volumes that it is given.
+        if self.app.image(process):
             name = f"Environment=HAMGR_CONTAINER={self._part(process or 'step')}"
             return argv, [*common, name, "KillMode=mixed", "TimeoutStopSec=5"]
         temporary = (f"BindPaths={self.directory}/tmp:{path}" for path in ("/tmp", "/var/tmp"))
@@ -376,7 +391,11 @@ class AppCopy:
         return error
 
     def _await(self, error: Callable[[], str], parts: Sequence[str], within_s: float) -> None:
-        """Wait until `error` returns "" in the copy's network, while the parts' units run."""
+        """Call `error` in the copy's network namespace until it returns "", which means ready.
+
+        Raises AppError after `within_s` seconds, or as soon as the unit of one of `parts` has
+        exited.
+        """
         ended = list[str]()
 
         def remaining() -> str:

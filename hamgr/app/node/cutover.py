@@ -1,7 +1,8 @@
 """The tasks of an adoption, which run on the old server. They raise HamgrError or OSError.
 
-Once the stage RUNNING is stored, users can have written to the new installation. A further copy
-would delete their files, and the old installation would be a second writer, so all tasks refuse.
+All tasks refuse to run once the adoption has reached the stage RUNNING, because users may then have
+written to the new installation. Copying the old files again would delete their uploads, and
+resuming the old installation would let two installations write to the database.
 """
 
 import math
@@ -25,7 +26,8 @@ from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import TESTING
 
 STALL_S = 90.0
-"""How long users wait for a cutover that makes no progress. The stop alone can take 40 seconds."""
+"""The cutover fails if it reports no progress for this long, because users have no service
+meanwhile. The limit allows for the stop of the old units, which alone can take 40 seconds."""
 QUICK_PASS_S = 3.0
 """A pass over the files that is this short is not repeated before the cutover."""
 
@@ -57,10 +59,10 @@ def _require_adopting(app: Application) -> None:
     if not (config and config.application(app.name).is_adopting):
         raise AppError(f"the new installation of {app.name} may have had users already")
     if old.stop_files(app):
-        # The old units have been stopped, so the leader may have sent the stage RUNNING without
-        # this node knowing yet. Rewrite the configuration's record, which is a compare-and-set. If
-        # the leader's write came first, ours fails and ends the task. Otherwise, the leader's write
-        # can no longer succeed.
+        # The old units have been stopped, so the leader may be storing the stage RUNNING without
+        # this node knowing yet. To rule that out, rewrite the configuration's record with a
+        # compare-and-set. If the leader's write came first, ours fails and ends the task.
+        # Otherwise, the leader's write can no longer succeed.
         client.amend(applied.record, proposal=None)
 
 
@@ -74,7 +76,8 @@ def _stop(context: TaskContext) -> None:
     mirrors = _mirrors(context)
     old.verify_directories(app, server, context.password)
     pass_s = _copy(mirrors, context)
-    # A pass reports no progress while it compares the files, which takes longer with more files.
+    # Extend the time allowed without progress by twice the duration of the last copy pass. The
+    # final pass reports nothing while it compares the files, which is slow if there are many.
     context.limit_stall(STALL_S + 2 * pass_s)
     show("stopping the old installation")
     old.stop(app, server)
@@ -108,7 +111,10 @@ def _caches_in(app: Application, name: str) -> list[str]:
 
 
 def _copy(mirrors: list[Mirror], context: TaskContext) -> float:
-    """Copy until the passes no longer get shorter. Return the seconds of the last pass."""
+    """Copy the changed files repeatedly, until a pass is quick or hardly faster than the last.
+
+    Returns the duration of the last pass in seconds.
+    """
     previous_s = math.inf
     while mirrors:
         show("copying the files")

@@ -37,5 +37,8 @@ def query_as_owner(
 
 
 def await_pooler(app: Application, password: str) -> None:
-    """Wait until a login works. After a failed login, a pooler briefly rejects all clients."""
+    """Wait until the application can log in to its database through the connection pooler.
+
+    Retries are needed because a pooler briefly rejects all clients after a failed login.
+    """
     repeat_until_accepted(lambda: query_as_owner(app, password, "SELECT 1;", _LOGIN_S))

@@ -38,7 +38,10 @@ FIRST_BACKUP_S = 600
 
 
 def drill(copy: AppCopy) -> str:
-    """Restore the present moment into a created copy, test it, and describe the result."""
+    """Restore the application's current state from the backups into `copy`, and test the result.
+
+    The caller must have entered `copy.created()`. Returns a summary for the operator.
+    """
     app = copy.app
     target = math.ceil(time.time())
     time.sleep(max(0.0, target - time.time()))
@@ -62,7 +65,10 @@ def drill(copy: AppCopy) -> str:
 
 
 def sample_files(directory: Path) -> list[Path]:
-    """Return random relative paths. A link is omitted, because its target is not in the backup."""
+    """Return the relative paths of up to SAMPLE random files below `directory`.
+
+    Symbolic links are omitted, because their targets need not be in the backup.
+    """
     paths = (file.path for file in walk_files(directory))
     return [Path(path) for path in heapq.nsmallest(SAMPLE, paths, key=lambda _: random.random())]
 
@@ -98,7 +104,7 @@ def _compare(restored: Path, present: Path, target: float) -> bool:
 
 
 def _await_first_backup(config: Config, app: Application) -> None:
-    """Wait for a backup of the files: the first drill can start before the first one has ended."""
+    """Wait until the files have a backup: a drill can start before the first backup has ended."""
     if not app.is_installed:
         raise AppError(f"{app.name} is not installed", "run `hamgr app install`")
 

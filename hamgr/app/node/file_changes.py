@@ -29,21 +29,28 @@ class Permissions(Struct, frozen=True):
 
 
 class EntryChange(Struct, frozen=True, tag=True):
-    """Moves aside whatever is at a path, with all its contents. No other change is below it."""
+    """A change that moves the live entry at `path` aside, with all its contents.
+
+    A plan never has another change below that path.
+    """
 
     path: bytes
     is_staged: bool
-    """A staged entry takes its place."""
+    """Whether a restored entry takes the place of the live entry. If not, the path is only
+    removed."""
 
     @property
     def staged_name(self) -> str:
-        """The name of that entry. All are in one directory, which saves creating their parents."""
+        """The name of the restored entry in the staging directory.
+
+        A nested path is hashed to a flat name, so that no parent directories have to be created.
+        """
         is_nested = b"/" in self.path
         return hashlib.sha256(self.path).hexdigest() if is_nested else os.fsdecode(self.path)
 
 
 class PermissionChange(Struct, frozen=True, tag=True):
-    """Changes a directory that stays in its place."""
+    """A change of the mode and owner of a directory that is not itself replaced."""
 
     path: bytes
     former: Permissions
@@ -57,7 +64,10 @@ FileChange = EntryChange | PermissionChange
 def opened_below(
     top: int | Path, path: bytes = b"", creator: pwd.struct_passwd | None = None
 ) -> Iterator[int]:
-    """Yield a descriptor of a directory. With `creator`, missing ones are created for that user."""
+    """Open the directory `path` below `top` without following links, and yield its descriptor.
+
+    If `creator` is given, missing directories on the way are created as that user.
+    """
     with ExitStack() as stack:
         if isinstance(top, Path):
             top = os.open(top, os.O_DIRECTORY)
@@ -66,7 +76,9 @@ def opened_below(
             if name == b"..":
                 raise PermissionError(f"{path!r} leaves the shared files")
             if creator and not status_of(top, name):
-                # Act as the user, who could give this name to a directory of root's before a chown.
+                # Create the directory as the user. If root created it and then changed its owner,
+                # the user could swap in one of root's directories between the two steps, and so
+                # come to own it.
                 with as_user(creator):
                     os.mkdir(name, 0o700, dir_fd=top)
                 os.fsync(top)
@@ -95,7 +107,11 @@ def remove_entry(directory: int, name: str) -> None:
 def copy_entry(
     source: Path, directory: int, name: str, owner: pwd.struct_passwd, count: Callable[[], None]
 ) -> None:
-    """Copy a file, link or tree that only root can reach. The caller syncs `directory`."""
+    """Copy the file, link or tree `source` to `name` in the open `directory`, owned by `owner`.
+
+    Only root may have access to `source`. `count` is called once for each entry. The caller must
+    sync `directory`.
+    """
     status = source.lstat()
     times = (status.st_atime_ns, status.st_mtime_ns)
 
@@ -106,7 +122,8 @@ def copy_entry(
 
     if stat.S_ISLNK(status.st_mode):
         text = os.readlink(source)
-        # Act as the user, who could rename the link before a chown. Root follows its own links.
+        # Create the link as the user. If root created it, the user could rename it before the
+        # chown. It would then remain root's, and hamgr trusts and follows links that root owns.
         with as_user(owner):
             os.symlink(text, name, dir_fd=directory)
             os.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
@@ -127,19 +144,21 @@ def copy_entry(
 
 @dataclass(frozen=True)
 class FileExchange:
-    """Moves entries between three open directories, while the application is stopped.
+    """Swaps live entries with restored entries, while the application is stopped.
 
-    The place of each entry shows how far its change has come. Either method can therefore follow
-    an interruption of either, on any node.
+    The fields are descriptors of the directories with the live (`present`), restored (`new`) and
+    replaced (`old`) entries. The directory in which an entry is found shows how far its change has
+    come. After an interruption, any node can therefore call either `apply` or `undo`.
     """
 
     present: int
     new: int
     old: int
-    """It has the parent directories of each change."""
+    """Receives the replaced entries. The parent directories of their paths must already exist in
+    it."""
 
     def apply(self, changes: Iterable[FileChange]) -> None:
-        """Make the changes."""
+        """Move live entries to `old`, put restored entries in their place, and set permissions."""
         for change, name, present, old in self._located(changes):
             if isinstance(change, PermissionChange):
                 _set_permissions(present, name, change.restored)
@@ -167,7 +186,10 @@ class FileExchange:
     def _located(
         self, changes: Iterable[FileChange]
     ) -> Iterator[tuple[FileChange, bytes, int, int]]:
-        """Yield each change with its name, and its parent among the present and the old files."""
+        """Yield each change, its base name, and descriptors of its parent in `present` and `old`.
+
+        Each parent directory is synced after its changes.
+        """
         for parent, group in groupby(changes, lambda each: os.path.dirname(each.path)):
             with (
                 opened_below(self.present, parent) as present,

@@ -1,9 +1,12 @@
-"""Finds the changes that give the shared files the state of a restore point.
+"""Finds the changes that make the live shared files equal to those of a backup.
 
-Each entry of that state is *known*, with the status that shows it to be intact, or belongs to a
-change, or is *doubtful*. `compare` settles the doubtful entries by their contents. `scan` reads no
-contents, and finds what has changed since the entries became known. The three lists are in SQLite,
-because a million entries do not fit into memory.
+The comparison keeps three lists. A *known* entry matched the backup at some time, and its metadata
+from that time is recorded. A *doubtful* entry may differ from the backup. A *change* says that an
+entry must be replaced, removed or given other permissions.
+
+`compare` reads the contents of the doubtful entries, and makes each a known entry or a change.
+`scan` reads only metadata, and finds the entries that have changed since they became known. The
+lists are in SQLite, because a million entries do not fit into memory.
 """
 
 import errno
@@ -32,12 +35,14 @@ from hamgr.app.node.repository import SavedEntry
 from hamgr.app.secrets import AppError
 
 RECENT_S = 2.0
-"""A file that has changed so recently can change again without getting another change time."""
+"""Timestamps are coarse, so a file that changed within this many seconds can change again and keep
+the same change time. Its change time then does not prove that it is unchanged."""
 CLOCK_ERROR_S = 60.0
-"""By how much the clocks of two nodes are taken to differ."""
+"""The largest difference between the clocks of two nodes that the comparison allows for."""
 WHOLE_MIN = 20
-"""A directory with so many changes is replaced as a whole, if they outweigh its other entries.
-Users wait for two renames per change, but not for the staging."""
+"""A directory with at least this many changes is replaced as a whole, if the changes also outweigh
+its unchanged files. Each separate change costs two renames while the application is stopped,
+whereas a whole directory can be written in advance."""
 _BLOCK_BYTES = 1 << 18
 """Writing this much through the mount takes about as long as creating a file."""
 _ROUNDING_S = 2e-6
@@ -64,7 +69,11 @@ class _KnownEntry(NamedTuple):
 
 @dataclass
 class _Balance:
-    """The number of changes in a tree, and the cost of writing the rest, in small files."""
+    """The costs that decide whether a tree is replaced as a whole or entry by entry.
+
+    `changes` is the number of changes in the tree. `rest` is the cost of also writing its unchanged
+    files, where one small file costs 1.
+    """
 
     changes: int = 0
     rest: float = 0
@@ -80,7 +89,10 @@ class _Balance:
 
 @dataclass(kw_only=True)
 class FileComparison:
-    """One comparison. The methods raise AppError, OSError or sqlite3.Error."""
+    """A comparison of the live files in the directory `present` with the files of a backup.
+
+    The methods raise AppError, OSError or sqlite3.Error.
+    """
 
     lists: sqlite3.Connection
     present: Path
@@ -89,58 +101,70 @@ class FileComparison:
     ignored: Collection[bytes]
     owner: int
     foreign_since: float | None = None
-    """When the known entries were read, if that was done on another copy."""
+    """Set if the known entries come from a snapshot of another copy of the files, whose timestamps
+    differ from this copy's. It is the Unix time at which that snapshot began."""
 
     def __post_init__(self) -> None:
         self.lists.executescript(_SCHEMA)
         self.lists.execute("UPDATE changes SET is_new = 0")
 
     def add(self, change: FileChange) -> None:
-        """Add a change, in the place of those that it includes."""
+        """Record a change. An `EntryChange` supersedes all earlier changes at or below its path."""
         if isinstance(change, EntryChange):
             self._forget(change.path)
         row = (change.path, json.encode(change))
         self.lists.execute("REPLACE INTO changes VALUES (?, ?, 1)", row)
 
     def changes(self, *, only_new: bool = False) -> Iterator[FileChange]:
-        """Yield the changes by path. New ones are those that this object has found."""
+        """Yield the recorded changes, sorted by path.
+
+        `only_new` omits the changes that were already in the database when this object was created.
+        """
         query = "SELECT change FROM changes WHERE is_new >= ? ORDER BY path"
         return (CHANGE_DECODER.decode(row[0]) for row in self.lists.execute(query, (only_new,)))
 
     def doubt(self, path: bytes) -> None:
-        """Have `compare` examine an entry of the restore point, with all its contents."""
+        """Mark the tree at `path` as possibly different from the backup, for `compare` to read."""
         self._forget(path)
         self.lists.execute("DELETE FROM doubtful WHERE path > ? AND path < ?", _below(path))
         self.lists.execute("REPLACE INTO doubtful VALUES (?)", (path,))
 
     def doubtful(self) -> Iterator[bytes]:
-        """Yield the paths that `compare` needs."""
+        """Yield the paths that may differ from the backup, and must be restored for `compare`."""
         return (row[0] for row in self.lists.execute("SELECT path FROM doubtful"))
 
     def known_bytes(self, path: bytes) -> int:
-        """Return the size of the known files at and below a path."""
+        """Return the total bytes of the files at and below `path` that are in the table `known`."""
         query = """SELECT total(size) FROM known
             WHERE (parent = ? AND name = ?) OR parent = ? OR (parent > ? AND parent < ?)"""
         values = (*os.path.split(path), path, *_below(path))
         return int(self.lists.execute(query, values).fetchone()[0])
 
     def load(self, entries: Iterable[SavedEntry]) -> None:
-        """Make the entries of a snapshot known. A directory precedes its contents."""
+        """Record the metadata of a snapshot's entries, with which `scan` compares the live files.
+
+        In `entries`, each directory must come before its contents.
+        """
         for name in self.directories:
             self._know(name, _KnownEntry(mode=0))
         for entry in entries:
             readable, replaced, _ = entry.path[1:].partition("\N{REPLACEMENT CHARACTER}")
             path = readable.encode()
             if replaced:
-                # restic's list lacks the bytes of a name that is not UTF-8. Give its directory a
-                # mode that nothing has, so that `scan` doubts it instead of removing the file.
+                # restic's listing garbles a name that is not UTF-8, so `scan` would regard the live
+                # file as newly added and plan its removal. Record an impossible mode for its
+                # directory, so that the whole directory is compared by content instead.
                 self._know(os.path.dirname(path), _KnownEntry(mode=0))
             elif entry.mtime and entry.ctime and stat.S_IFMT(entry.unix_mode) in _KINDS:
                 times = (entry.mtime.timestamp(), entry.ctime.timestamp())
                 self._know(path, _KnownEntry(entry.unix_mode, entry.size, *times))
 
     def scan(self) -> None:
-        """Remove what has been added, and doubt what has changed. Nobody may write meanwhile."""
+        """Compare the metadata of the live files with the recorded metadata.
+
+        An added entry is planned for removal. A changed or missing entry is marked as doubtful, for
+        `compare` to examine. Nobody may write to the files during the scan.
+        """
         with opened_below(self.present) as top:
             for name in self.directories:
                 self._scan(top, b"", name)
@@ -152,7 +176,9 @@ class FileComparison:
         known = self._known(parent, name)
         if known is None:
             if self.lists.execute("SELECT 1 FROM changes WHERE path = ?", (path,)).fetchone():
-                # This entry can be a large tree, which must not be staged again while users wait.
+                # A change is already planned for this entry, which can be a large tree. The
+                # infinite cost keeps its parent from being replaced as a whole, which would write
+                # that tree again while the application is stopped.
                 return _Balance(rest=math.inf)
             self.add(EntryChange(path, is_staged=False))
             return _Balance(changes=1)
@@ -194,11 +220,17 @@ class FileComparison:
         shift_s = abs(known.modified - status.st_mtime)
         if self.foreign_since is None:
             return max(shift_s, abs(known.changed - status.st_ctime)) < _ROUNDING_S
-        # Each copy has its own change times, and its own fraction of a modification time.
+        # The recorded times come from another copy of the files. Between copies, modification times
+        # differ by a fraction of a second, and change times cannot be compared. So require instead
+        # that the file's last change here was clearly before the snapshot began.
         return shift_s < 1 and status.st_ctime < self.foreign_since - CLOCK_ERROR_S
 
     def compare(self, restored: Path, count: Callable[[], None]) -> None:
-        """Settle the doubtful entries, which are in `restored`. The application may be running."""
+        """Compare each doubtful entry's content with the backup, and record the changes needed.
+
+        `restored` is a directory with the backup's version of those entries. `count` is called once
+        for each entry examined. The application may be running.
+        """
         for path in self.doubtful():
             parent, name = os.path.split(path)
             with (
@@ -213,7 +245,10 @@ class FileComparison:
     def _compare(
         self, wanted: int, present: int, path: bytes, count: Callable[[], None]
     ) -> _Balance:
-        """Compare the entries for `path` in its two parent directories."""
+        """Compare the restored entry for `path` with the live entry, and record the result.
+
+        `wanted` and `present` are descriptors of the restored and the live parent directory.
+        """
         count()
         parent, name = os.path.split(path)
         saved = os.lstat(name, dir_fd=wanted)
@@ -256,7 +291,8 @@ class FileComparison:
                 if not status_of(wanted, name) and os.path.join(path, name) not in self.ignored:
                     self.add(EntryChange(os.path.join(path, name), is_staged=False))
                     balance.changes += 1
-        # If no file can stay, as at a site's recovery, staging the whole directory costs no more.
+        # If no live file can be kept, as when a site is recovered into empty directories, writing
+        # the whole directory costs nothing extra. Report enough changes to have it replaced whole.
         return _Balance(WHOLE_MIN) if balance.changes > 1 and not balance.rest else balance
 
     def _compare_permissions(self, path: bytes, mode: int, status: os.stat_result) -> None:
@@ -280,7 +316,10 @@ class FileComparison:
 
 
 def _below(path: bytes) -> tuple[bytes, bytes]:
-    """Return the bounds of the paths in a directory. "0" follows "/" in ASCII."""
+    """Return two bounds between which exactly the paths below the directory `path` sort.
+
+    The upper bound ends in "0", because that is the character after "/" in ASCII.
+    """
     return path + b"/", path + b"0"
 
 
@@ -299,7 +338,8 @@ def _has_same_content(wanted: int, present: int, name: bytes, saved: os.stat_res
     with ExitStack() as stack, suppress(IsADirectoryError, BlockingIOError):
         first = os.open(name, _READ, dir_fd=wanted)
         stack.callback(os.close, first)
-        # On a copy, which is written synchronously, each new access time would wait for the disk.
+        # Do not update the access time. The node's copy of the files is written synchronously, so
+        # each such update would wait for the disk.
         second = os.open(name, _READ | os.O_NOATIME, dir_fd=present)
         stack.callback(os.close, second)
         size = min(saved.st_size + 1, _BLOCK_BYTES)

@@ -16,21 +16,30 @@ class WalkedFile(NamedTuple):
     """Relative to the top of the tree."""
     status: os.stat_result
     parent: int
-    """A descriptor of its directory, which is valid until the walk continues."""
+    """A descriptor of the file's directory. It is valid only until the next file is requested."""
 
 
 def walk_files(top: Path) -> Iterator[WalkedFile]:
-    """Yield the files in no order. Follow no link below `top`. Raises OSError."""
+    """Yield the regular files below `top`, in any order, without following links.
+
+    Raises OSError.
+    """
     yield from _below(os.open(top, os.O_DIRECTORY), "")
 
 
 def walk_subdirectory(top: Path, name: str) -> Iterator[WalkedFile]:
-    """Like `walk_files`, for one entry of `top`, which must not be a link."""
+    """Yield the regular files below `top / name`, with paths relative to `top`.
+
+    Raises OSError, also if `name` is a symbolic link.
+    """
     yield from _below(os.open(top / name, os.O_DIRECTORY | os.O_NOFOLLOW), f"{name}/")
 
 
 def _below(directory: int, prefix: str) -> Iterator[WalkedFile]:
-    """Close the descriptor at the end."""
+    """Yield the regular files below the open `directory`, and then close that descriptor.
+
+    `prefix` is put before each file's relative path.
+    """
     try:
         with os.scandir(directory) as entries:
             for entry in entries:

@@ -47,15 +47,20 @@ class GeneratedFile(NamedTuple):
     text: str
     mode: int
     is_copy: bool = False
-    """The file is the operator's, so it stays when the application is removed."""
+    """Whether this is a copy of a file that the operator has supplied, such as a certificate.
+    Unlike the files that hamgr generates, it is not deleted when the application is removed."""
     needs_restart: bool = True
-    """The application's processes read it only when they start."""
+    """Whether the application must restart after the file changes, as it reads it only at
+    startup."""
 
 
 def generated_files(
     app: Application, secrets: AppSecrets, unprivileged: Container[str] = ()
 ) -> dict[str, GeneratedFile]:
-    """Return all files by path. The launcher is last, because it shows that the others exist.
+    """Return all files that the application needs on a node, by path, in the order of writing.
+
+    The launcher, the script that runs the application's commands, comes last, because its existence
+    is taken as proof that the other files have been written.
 
     `unprivileged` has the existing units that run all their commands as the application's user.
     """
@@ -96,7 +101,10 @@ def generated_files(
 
 
 def copied_files(secrets: AppSecrets) -> dict[str, GeneratedFile]:
-    """Return the operator's files. Only a certificate without a key is public."""
+    """Return, by path, the files that the operator has supplied and that hamgr copies to each node.
+
+    Only root can read them, except for certificates that contain no private key.
+    """
     return {
         path: GeneratedFile(
             text,
@@ -114,21 +122,24 @@ def replaced_unit_file(unit: str) -> Path:
 
 
 def links(app: Application) -> dict[str, str]:
-    """Return the target for each path at which the application expects a directory or cache."""
+    """Return the symbolic links to the shared directories and the caches, as targets by path.
+
+    Each link is at the path where the application expects that directory.
+    """
     directories = app.profile.directory.items()
     shared = {each.path: f"{app.files}/{name}" for name, each in directories if each.path}
     return shared | caches.outer_links(app)
 
 
 def command(app: Application, name: str) -> str:
-    """Return the command of a process that has no unit of its own."""
+    """Return the command that starts the process `name`, for which the profile names no `unit`."""
     if name in app.profile.server and app.profile.server[name].document_root:
         return f"/usr/sbin/apache2 -DFOREGROUND -f {_apache_file(app, name)}"
     return app.processes[name].command
 
 
 def environment(app: Application, secrets: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment of all commands."""
+    """Return the environment variables with which all of the application's commands run."""
     own = {name: app.render(text, "", secrets) for name, text in app.profile.environment.items()}
     basic = {"HOME": app.home, "USER": app.user, "LANG": "C.UTF-8"}
     client = databases.product(app).client_environment(app, secrets[DATABASE_PASSWORD])
@@ -136,7 +147,10 @@ def environment(app: Application, secrets: Mapping[str, str]) -> dict[str, str]:
 
 
 def _host_path(app: Application, path: str) -> str:
-    """Return where a template's file is on the node, if `path` may be in a container."""
+    """Return the path on the node of a generated file that the application sees at `path`.
+
+    The two paths differ only if the application runs in a container.
+    """
     if app.image() and not path.startswith(f"{app.directory}/"):
         return f"{app.directory}/{'-'.join(PurePosixPath(path).parts[1:])}"
     return path
@@ -207,7 +221,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     yield "cd /"
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
     # Podman resolves a volume's source as root, so a link there could expose any directory. Mount
-    # single directories only if the application is confined to them, and thus cannot replace them.
+    # the shared directories one by one only if the whole application runs in containers, where it
+    # cannot replace them with links. Otherwise, mount their parent.
     if app.image():
         for source in (f"{app.files}/{name}" for name in app.profile.directory):
             error = f"{source} is a symbolic link; replace it with a directory"
@@ -220,9 +235,10 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         f"{source}:{path}:ro" for path in app.templates if (source := _host_path(app, path)) != path
     )
     options = [
-        # The container stays in the caller's control group, which hamgr kills at a lease's end.
+        # --cgroups=disabled keeps the container in the caller's control group, so that hamgr kills
+        # it together with the caller when this node's lease ends.
         "--cgroups=disabled --rm --interactive --pull=never --network=host --log-driver=none",
-        # A killed container leaves its record behind, which the next start replaces.
+        # A killed container keeps its name reserved in Podman, so the next start needs --replace.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',
         # Give the variables only to the container. Podman runs as root, so it must not get one such
         # as LD_PRELOAD itself.
@@ -256,7 +272,8 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
         return
     if is_server and app.profile.server[name].document_root:
-        # Apache signals its whole process group, and SIGWINCH lets the requests finish.
+        # Stop Apache with SIGWINCH, which lets running requests finish. Apache itself passes the
+        # stop on to its whole process group.
         yield "KillSignal=SIGWINCH"
     if process.before:
         yield from (f"ExecStartPre={_exec(app.argv(process.before, name))}", "TimeoutStartSec=1h")
@@ -310,7 +327,8 @@ def _shared_directory_rules(app: Application) -> Iterator[str]:
     for path in links(app):
         for suffix in (ADOPTED_SUFFIX, SHIPPED_SUFFIX):
             yield _CLOSED_DIRECTORY.format(path=path + suffix)
-    # An emptied cache has lost the .htaccess file by which the application protects it.
+    # Deny access to the private caches. The application may protect a cache with a .htaccess file,
+    # but that file is deleted whenever hamgr empties the cache.
     yield from (_CLOSED_DIRECTORY.format(path=path) for path in _private_caches(app))
     if SESSIONS in app.profile.directory:
         yield f"php_value session.save_path {app.files}/{SESSIONS}"

@@ -1,8 +1,9 @@
-"""Corrects the hard links that restic creates when it restores a snapshot of a local copy.
+"""Separates unrelated files that restic has wrongly restored as hard links to each other.
 
-restic takes two files for one if they have the same inode number and several links. Each file of a
-copy has several links, and a file that is created during a scan can get the number of one that has
-been saved and then deleted. The snapshot has both contents, but a restore gives both the first.
+restic restores two files as hard links if they had the same inode number and a link count above
+one. In a node's local GlusterFS copy, every file has such a link count. If a file is saved and then
+deleted during a backup, a new file can reuse its inode number. The snapshot has the contents of
+both files, but a restore gives both the content of the first.
 """
 
 import os
@@ -18,15 +19,16 @@ _PATTERNS_MAX = 200
 
 
 def separate(restic: Restic, snapshot: str, target: Path) -> None:
-    """Restore each linked file again, as a file of its own. Raises OSError.
+    """Restore each hard-linked file in `target` again, as an independent file. Raises OSError.
 
-    Only root may have access to `target`, which has nothing but files of that snapshot.
+    `target` must be accessible only to root, and contain only files restored from `snapshot`.
     """
     groups = defaultdict[int, list[str]](list)
     for file in walk_files(target):
         if file.status.st_nlink > 1:
             groups[file.status.st_ino].append(file.path)
-    # Give each command at most one name of a group, so that it has nothing to link.
+    # Each group has the paths that share an inode. Restore at most one path of each group per
+    # restic command, because restic would link two of them again.
     for names in zip_longest(*groups.values()):
         paths = [*filter(None, names)]
         for start in range(0, len(paths), _PATTERNS_MAX):
@@ -37,4 +39,6 @@ def separate(restic: Restic, snapshot: str, target: Path) -> None:
             command = ("restore", "--no-lock", "--quiet", f"--target={target}", *options, snapshot)
             restic.run(*command, timeout_s=None)
             for path in batch:
-                os.lstat(target / path)  # restic reports no pattern that has matched nothing.
+                # Check that the file is back: lstat raises FileNotFoundError if it is missing.
+                # restic itself succeeds even if an --include pattern matches no file.
+                os.lstat(target / path)

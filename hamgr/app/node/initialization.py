@@ -1,7 +1,8 @@
-"""Creates an application's database and role, and has the application fill it.
+"""Creates an application's database and role, and has the application fill the database.
 
-It runs as root on the primary's node, and only while users cannot connect. A database counts
-as unfinished while its marker role exists, and only such a database is ever dropped.
+This runs as root on the primary's node, and only while users cannot connect. A marker role is
+created before the database, and dropped when the initialization is complete. An existing database
+is dropped and created again only if that role still exists.
 """
 
 from pathlib import Path
@@ -19,7 +20,10 @@ from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 
 
 def initialize_data(context: TaskContext) -> bool:
-    """Execute `InitializeData`. Raises AppError or OSError."""
+    """Initialize the database and files of an application that is being installed.
+
+    Returns False if an existing database was kept. Raises AppError or OSError.
+    """
     app = context.app
     if app.is_installed or app.is_adopting:
         raise AppError(f"{app.name} is not being installed", "see `hamgr status`")
@@ -28,7 +32,10 @@ def initialize_data(context: TaskContext) -> bool:
 
 
 def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> bool:
-    """Do what is missing for the first login. Return False if existing data was kept."""
+    """Create the database and run the profile's `initialize` commands, so that users can log in.
+
+    If a completely initialized database exists already, keeps it and returns False.
+    """
     server.set_owner(secrets[DATABASE_PASSWORD])
     is_finished = server.has_database() and not server.has_role(server.marker)
     if not is_finished:
@@ -38,7 +45,8 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
         server.create_database()
     await_pooler(app, secrets[DATABASE_PASSWORD])
     if app.profile.directory and not app.image():
-        # Run an empty command, only so that the launcher creates the directories.
+        # Run `true` for a side effect: the script that launches the application's commands first
+        # creates the shared directories.
         run_step(app, "true", "", secrets)
     if is_finished:
         show("kept the existing database")

@@ -1,4 +1,4 @@
-"""Lists the files of a directory and of its copy, with the same memory for any number of them."""
+"""Lists the files of a directory and of its copy, in constant memory however many there are."""
 
 import os
 import sqlite3
@@ -36,7 +36,9 @@ def scan(root: Path, excluded: Collection[str] = ()) -> Iterator[tuple[str, os.s
     """
     with directory_of(root / "*") as top:
         yield from _scan(".", top, "", excluded)
-    root.stat()  # A directory that has been removed meanwhile must not pass for an empty one.
+    # Raise FileNotFoundError if `root` was removed during the scan. The caller would otherwise
+    # conclude that the directory is empty.
+    root.stat()
 
 
 def _scan(
@@ -70,7 +72,8 @@ class ManifestEntry(NamedTuple):
     size: int
     modified_ns: int
     permissions: int
-    """Those for its copy, which the owner can always change."""
+    """The permission bits for the entry's copy: the original's, plus read and write access for the
+    owner (and search access to a directory), so that the copy can be updated later."""
     inode: str
 
     @classmethod
@@ -83,7 +86,10 @@ class ManifestEntry(NamedTuple):
 
     @contextmanager
     def opened(self, root: Path) -> Iterator[BinaryIO]:
-        """Open the regular file. Raises FileNotFoundError if its path now leads to another one."""
+        """Open this regular file below `root` for reading.
+
+        Raises FileNotFoundError if the file has been removed or replaced since the scan.
+        """
         path = os.path.join(root, self.path)
         with open(os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
             if _inode(os.fstat(reader.fileno())) != self.inode:
@@ -92,7 +98,10 @@ class ManifestEntry(NamedTuple):
 
 
 class MirrorManifest:
-    """The originals and the copies, in a nameless file in /var/tmp. Methods raise sqlite3.Error."""
+    """The lists of the entries in a mirror's source (originals) and in its target (copies).
+
+    They are in a temporary SQLite database in /var/tmp. The methods raise sqlite3.Error.
+    """
 
     def __init__(self) -> None:
         self._database = sqlite3.connect("", check_same_thread=False)
@@ -121,12 +130,12 @@ class MirrorManifest:
         return bool(self._database.execute(query, (stat.S_IFREG,)).fetchall())
 
     def outdated(self) -> Iterator[ManifestEntry]:
-        """Return the copies that equal no original, each before its directory."""
+        """Return the copies whose original has changed or is gone, children before parents."""
         _, entries = self._select(_OUTDATED)
         return entries
 
     def missing(self) -> tuple[int, Iterator[ManifestEntry]]:
-        """Return the number of originals without a copy, and these in the order of their scan."""
+        """Return how many originals have no copy yet, and an iterator over them in scan order."""
         return self._select(_MISSING)
 
     def _replace(self, table: str, listing: Listing) -> int:
@@ -136,7 +145,8 @@ class MirrorManifest:
         return self._database.executemany(statement, rows).rowcount
 
     def _select(self, query: str) -> tuple[int, Iterator[ManifestEntry]]:
-        # Store the result, because the caller changes the copies while it reads them.
+        # Put the result into a table of its own, because the caller modifies the table `copies`
+        # while it iterates over the result.
         self._database.execute("DELETE FROM selected")
         count = self._database.execute(f"INSERT INTO selected {query}").rowcount
         rows = self._database.execute("SELECT * FROM selected ORDER BY rowid")
@@ -148,7 +158,8 @@ def _inode(status: os.stat_result) -> str:
 
 
 def _row(entry: ManifestEntry) -> tuple[object, ...]:
-    # SQLite accepts neither a name that is not UTF-8 as text, nor a time after 2262 as an integer.
+    # Store the path as bytes, because SQLite's text must be UTF-8. Store the time as text, because
+    # the nanoseconds of a time after the year 2262 overflow SQLite's integers.
     path, kind, size, modified_ns, permissions, inode = entry
     return os.fsencode(path), kind, size, str(modified_ns), permissions, inode
 

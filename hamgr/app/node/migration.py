@@ -40,10 +40,13 @@ _COLUMNS = """SELECT table_schema, table_name, column_name, data_type, is_nullab
 
 
 def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
-    """Try the upgrade on a copy, and then the way back. `old` has not been created.
+    """Try the upgrade on a copy of the application, and then test that it can be rolled back.
 
-    Returns the seconds of the installation, migration and start.
-    If this fails, the agent has the node's software reverted.
+    `old` describes a copy with the current settings. The caller must not enter `old.created()`,
+    because this function creates and removes the copies itself.
+
+    Returns the seconds that the installation, migration and start took together. If the rehearsal
+    fails, the agent later reverts this node's software to the current version.
     """
     app = old.app
     release = request.release
@@ -93,7 +96,10 @@ def _columns(copy: AppCopy) -> str:
 
 
 def migrate(app: Application, secrets: dict[str, str]) -> None:
-    """Run the profile's steps, after the restore point of the latest release."""
+    """Migrate production's data to the new version, by running the profile's `migrate` commands.
+
+    First waits until the upgrade's restore point, the time to which a rollback returns, has passed.
+    """
     if agent.status(RUN_DIR).apps[app.name].is_outdated:
         raise AppError("this node does not have the new version")
     # The restore point is rounded up to a whole second, so it can still be in the future on this
@@ -138,7 +144,10 @@ def _serve_once(app: Application) -> None:
 
 
 def execute(request: tasks.RehearseUpgrade | tasks.MigrateData, context: TaskContext) -> int | None:
-    """Do the work of a request, and return its result. Raises HamgrError or OSError."""
+    """Rehearse an upgrade or migrate the data, as requested. Raises HamgrError or OSError.
+
+    Returns the seconds that the upgrade took in the rehearsal, or None if none was rehearsed.
+    """
     app = context.app
     await_mount(app)
     if isinstance(request, tasks.MigrateData):

@@ -1,7 +1,8 @@
 """Copies a directory that is in use to an application's shared files.
 
-Unlike rsync, a further pass reads only the source's metadata and the changed files. Examining each
-file on a network file system would make users wait for minutes.
+The copy is made in several passes. Unlike rsync, a later pass does not examine the target: it reads
+only the source's metadata and the changed files. The application is stopped during the last pass,
+and examining each file on a network file system would take minutes.
 """
 
 import os
@@ -45,7 +46,10 @@ class Mirror:
         is_replicated: bool = False,
         excluded: Collection[str] = (),
     ) -> None:
-        """`token` is the same in all attempts of one adoption, and in no other.
+        """Set up the mirror, without copying anything yet.
+
+        `token` identifies the adoption. A repeated attempt with the same token may continue in a
+        `target` that an earlier attempt has partly filled.
 
         With `is_replicated`, the parent of `target` is the mount point of a replicated directory.
         The relative paths `excluded` are neither copied nor removed.
@@ -92,7 +96,10 @@ class Mirror:
         meter.finish()
 
     def _claim_target(self) -> bool:
-        """Return whether the target is empty, after making sure that it has no foreign files."""
+        """Create the target, mark it as belonging to this mirror, and return whether it is empty.
+
+        Raises AppError if it contains files but lacks the marker of an earlier attempt.
+        """
         with as_user(self._owner):
             self._target.mkdir(exist_ok=True)
             with os.scandir(self._target) as children:
@@ -103,7 +110,10 @@ class Mirror:
         return is_empty
 
     def _read_target(self, is_large: bool) -> None:
-        """Note what earlier attempts have copied, and what the new servers have changed since."""
+        """Scan the target, and record its current entries in the manifest.
+
+        It can contain files from an earlier attempt, which the new servers may have changed since.
+        """
         if is_large:
             current = current_files(self._target.parent, _CATCH_UP_S)
             with suppress(OutdatedCopy):
@@ -125,8 +135,9 @@ class Mirror:
         _, missing = self._manifest.missing()
         directories = [""]
         for entry in missing:
-            # A scan can meet a directory twice if it is renamed and returns. Leave its late entries
-            # to `_copy`, because here they would end up in the directory that precedes them.
+            # A bulk copy needs each entry to come directly within the listing of its parent. The
+            # scan can break that order if a directory is renamed and then renamed back. Skip such
+            # entries, which would end up in the wrong directory; `_copy` copies them later.
             parent = os.path.dirname(entry.path)
             if parent not in directories:
                 continue
@@ -136,7 +147,9 @@ class Mirror:
             with suppress(FileNotFoundError):
                 yield from entry_items(self._source, entry, self._owner, self._link_text)
                 self._note_copy(entry)
-        sync_file_system(self._source)  # For the same reason as in `_copy`.
+        # Flush the originals. A power cut could otherwise leave some of them empty, and the next
+        # pass would then empty their copies too.
+        sync_file_system(self._source)
 
     def _note_copy(self, entry: ManifestEntry) -> None:
         is_recent = abs(self._began_ns - entry.modified_ns) < _RECENT_NS
@@ -188,7 +201,10 @@ class Mirror:
 
 @contextmanager
 def as_user(owner: pwd.struct_passwd) -> Iterator[None]:
-    """Access files as another user, whose symbolic links then give no privileges."""
+    """Switch the effective user and group to `owner` for the duration of a `with` block.
+
+    A symbolic link that this user has planted then cannot lead to files that only root may access.
+    """
     user = os.geteuid()
     group = os.getegid()
     groups = os.getgroups()

@@ -49,12 +49,19 @@ def database_server(app: Application) -> LocalServer:
 
 
 def with_server(app: Application) -> StoredApp:
-    """Return the application's state with the running server of Debian's package."""
+    """Return the application's state, completed with the database server that is to be adopted.
+
+    That is the server from Debian's package which is running on this node.
+    """
     return databases.product(app).with_packaged_server(app)
 
 
 def with_facts(app: Application, given: OldFacts) -> StoredApp:
-    """Return the application's state with all that the profile and the options lead to."""
+    """Return the application's state, completed with the facts about the old installation.
+
+    These are its database, login, units and directories. They come from the command's options
+    (`given`), or are looked up on this node with the help of the profile.
+    """
     adoption = app.adoption
     server = database_server(app)
     if not adoption.database or given.database_name not in ("", adoption.database):
@@ -118,7 +125,11 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
 
 
 def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
-    """Return the secret variables that the old installation's files and the options determine."""
+    """Return the old installation's secrets, by variable name.
+
+    A file given with --secret takes precedence. The other secrets are searched for with the
+    profile's patterns, in the old settings files and then in the result of the profile's query.
+    """
     paths = given.files or sorted(p for each in app.profile.adopt.files for p in glob.glob(each))
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
@@ -139,9 +150,9 @@ def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
 
 
 def verify_directories(app: Application, server: LocalServer, password: str) -> None:
-    """Require that the old directories have the files that the database names.
+    """Raise AppError if a sample file that the database refers to is not in its old directory.
 
-    `password` is as in `LocalServer.query`.
+    `password` is passed on to `LocalServer.query`.
     """
     for name, each in app.declared_directories.items():
         file = each.sample and server.query(app.render(each.sample), password)
@@ -154,14 +165,17 @@ def verify_directories(app: Application, server: LocalServer, password: str) -> 
 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:
-    """Give the new servers a login of their own, so that the old one can be locked."""
+    """Create a database login for the new servers, so that the old installation's can be locked."""
     if app.database_user != app.adoption.login:
         server.set_owner(password)
         server.inherit_login(app.adoption.login)
 
 
 def stop(app: Application, server: LocalServer) -> None:
-    """Stop the old units, also across a reboot, and lock their login, which cron jobs use too."""
+    """Stop the old installation's units, and keep them from starting even after a reboot.
+
+    Also locks its database login, so that its cron jobs cannot write either.
+    """
     units = app.adoption.units
     for file in map(replaced_unit_file, units):
         make_directory(file.parent, 0o755)
@@ -179,7 +193,10 @@ def stop_files(app: Application) -> list[Path]:
 
 
 def resume(app: Application, server: LocalServer) -> None:
-    """Undo `stop`, and start the units that a restart of the database has ended."""
+    """Undo `stop`: unlock the old installation's database login, and start its units.
+
+    The units are started even without a prior `stop`, as a database restart may have ended them.
+    """
     if files := stop_files(app):
         # Retry, because right after a reboot the server may not accept writes yet.
         repeat_until_accepted(lambda: server.set_lock(app.adoption.login, is_locked=False))
@@ -203,7 +220,8 @@ def keep_serving(app: Application) -> None:
                 systemctl.attempt("reset-failed", unit)
                 systemctl.attempt("start", "--no-block", "--job-mode=fail", unit)
     elif app.state.stage == COPYING:
-        # A cutover stops the units only at the stage TESTING, so this one has been given up.
+        # The old units were stopped for a cutover, which happens only at the stage TESTING. The
+        # stage is back at COPYING, so that cutover has been abandoned: start the units again.
         server = database_server(app)
         # Fail at once if the database is down. `resume` would wait for it, and delay the agent.
         server.has_database()

@@ -1,7 +1,8 @@
-"""Receives the order of an operation in a job, and reports its progress and result (rule 35.12).
+"""Runs a task in a job on behalf of an operation, and reports progress and result (rule 35.12).
 
-A job's arguments have only the order's ID. The request comes from the running operation, whose
-record is authenticated, so the permission to start a job does not let anybody choose its work.
+An *order* is an operation's instruction to run one task. The job's arguments have only the order's
+ID. The job reads the task itself from the operation's authenticated record, so somebody who may
+start the job still cannot choose what it does.
 """
 
 import fcntl
@@ -31,7 +32,8 @@ from hamgr.model.records import Request
 from hamgr.waiting import wait_while
 
 ORDER_WAIT_S = 30.0
-"""The request to start the job can reach this node before the operation's record does."""
+"""How long a job waits for its order to appear in the operation's record. The request to start the
+job can reach this node before the updated record does."""
 _CAUSE_BYTES_MAX = 1500
 _REMEDY_BYTES_MAX = 500
 
@@ -46,7 +48,8 @@ class TaskContext:
     operation_id: str
     progress: ProgressSink
     limit_stall: Callable[[float], None] = lambda _: None
-    """Has the leader fail the task if, from now on, it reports no progress for so many seconds."""
+    """A task calls this with a number of seconds. From then on, the leader fails the task if it
+    reports no progress for that long."""
 
     @property
     def password(self) -> str:
@@ -75,8 +78,8 @@ def run_order(
 ) -> None:
     """Execute an order for the application `name`, and report what `execute` returns or raises.
 
-    Exits with status 1 on failure. An ID that the running operation does not have gets no report,
-    because that would replace the report of the real order.
+    Exits with status 1 on failure. If no running operation has an order with `order_id`, exits
+    without writing a report, which would overwrite the report of the current order.
     """
     operation_id, order = _await_order(name, order_id)
     reports = _ReportFile(name, order_id)
@@ -111,7 +114,10 @@ def run_order(
 
 
 def _await_order(app: str, order_id: str) -> tuple[str, TaskOrder]:
-    """Return the ID of the running operation and its order, or exit."""
+    """Wait until a running operation of `app` has the order `order_id`.
+
+    Returns the operation's ID and the order. Exits with an error after ORDER_WAIT_S seconds.
+    """
     found = list[tuple[str, TaskOrder]]()
 
     def is_missing() -> bool:
@@ -138,7 +144,10 @@ def _decode(order: TaskOrder, job: str) -> NodeTask[Any]:
 
 
 def _record_only_run(app: str, order_id: str) -> None:
-    """Refuse a second run. The record is on the disk, because a reboot removes the report."""
+    """Record that an order which must not be repeated has begun; raise AppError if it had already.
+
+    The record is a separate file on the disk, because the task's report does not survive a reboot.
+    """
     file = STATE_DIR / f"app-{app}.order"
     if file.exists() and file.read_text() == order_id:
         raise AppError("the task was interrupted on this node, and cannot be repeated safely")
@@ -169,7 +178,7 @@ def _public_finding(error: Exception, secrets: Iterable[str]) -> Finding:
 
 
 class _ReportFile:
-    """One order's use of the file that the agent publishes as `AppReport.task`."""
+    """Reads and writes one order's report, which the agent publishes as `AppReport.task`."""
 
     def __init__(self, app: str, order_id: str) -> None:
         self._file = task_report_file(app)

@@ -1,6 +1,7 @@
-"""Finds damaged code on a node that runs no server, and so has no health check.
+"""Finds modified or missing files of an application's Debian packages.
 
-The status compares the nodes' results, so a file that is patched on all of them is no problem.
+A standby node runs no server, so no health check would notice damaged code there. The status
+compares the nodes' results, so a file that is patched on all nodes is not reported.
 """
 
 import re
@@ -13,20 +14,25 @@ from hamgr.config.apps.application import Application
 
 _VERIFY_S = 30.0
 _NOT_CODE = ("/usr/share/doc", "/usr/share/info", "/usr/share/locale", "/usr/share/man")
-"""Minimal installations omit these directories."""
+"""Directories whose files are not checked, because minimal installations omit them."""
 _CHANGED_FILE = re.compile(r"(?m)^.{9} . (/.*)$")
-"""A line of dpkg(1), "--verify-format"."""
+"""Matches a line of `dpkg --verify`, and captures the file's path (dpkg(1), "--verify-format")."""
 
 
 def changed_code(app: Application) -> str:
-    """Return the value of `AppReport.changed_code`."""
+    """Describe the changed files of the application's packages, for `AppReport.changed_code`.
+
+    Returns "none" if all are intact, "no result" if dpkg gave no answer, and "" if the check does
+    not apply to this application.
+    """
     if not (app.profile.single_server and app.profile.packages and app.is_installed):
         return ""
     argv = ("dpkg", "--verify", "--verify-format=rpm", *map(app.render, app.profile.packages))
     result = programs.attempt(argv, limit_s=_VERIFY_S, environment=programs.CLEAN_ENVIRONMENT)
     if result.status == programs.NO_RESULT:
         return "no result"
-    # An adopted server keeps its former settings in /etc, which the other nodes never had.
+    # Ignore the paths that hamgr replaces, and those that may differ between nodes. These include
+    # /etc, where an adopted server keeps former settings that the other nodes never had.
     ignored = ("/etc", *_NOT_CODE, *generated.links(app), *app.templates)
     listed = _CHANGED_FILE.findall(result.stdout)
     names = sorted(each for each in listed if not any(map(Path(each).is_relative_to, ignored)))

@@ -21,11 +21,13 @@ def run_step(
 ) -> None:
     """Run a command of the profile, and report its output without secrets. Raises AppError.
 
-    `confined` returns the command line that runs another one within a copy.
+    `confined` can wrap the command line, so that the command runs in an isolated copy of the
+    application. By default, the command line is used unchanged.
     """
     argv = app.argv(command)
     last = ""
-    # Unlike a pipe of root, a file in memory can be opened as /dev/stdin by another user.
+    # Pass the input in a memory file. The command runs as the application's user, and could not
+    # open /dev/stdin if that were a pipe created by root.
     with open(os.memfd_create("stdin"), "w+b") as text:
         text.write(app.render(stdin, "", secrets).encode())
         text.seek(0)

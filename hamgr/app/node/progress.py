@@ -47,7 +47,11 @@ class TaskMeter:
 
     @contextmanager
     def polling(self, measure: Callable[[], tuple[int, int]]) -> Iterator[None]:
-        """Have a thread get `done` and `total` from `measure` while the block runs a program."""
+        """Report progress from a background thread for the duration of a `with` block.
+
+        Every INTERVAL_S seconds the thread calls `measure`, which returns the work done and the
+        total.
+        """
         ended = threading.Event()
 
         def poll() -> None:

@@ -1,8 +1,8 @@
 """The restic repository of an application's directories and configuration. Only root uses it.
 
-A snapshot's host is the application's identity, and its tags say what it contains. The tag `serial`
-numbers the snapshots of each part, so that no clock decides which is the latest. The methods
-block, and raise HamgrError or OSError.
+A snapshot's host name is the application's identity. Its tag `part` says what it contains, such as
+the files or the configuration. The tag `serial` numbers the snapshots of each part, so that a wrong
+clock cannot change their order. The methods block, and raise HamgrError or OSError.
 """
 
 import hmac
@@ -47,35 +47,46 @@ CACHE = Path("/var/cache/hamgr")
 FILES = "files"
 CONFIGURATION = "configuration"
 COUNTS = "counts"
-"""The values of the tag `part`. A snapshot of COUNTS has a `ContentCount` in its tag `content`."""
+"""FILES, CONFIGURATION and COUNTS are values of the tag `part`, which says what a snapshot
+contains. A COUNTS snapshot records the number of files per directory, as a `ContentCount` in its
+tag `content`."""
 VERIFIED = "verified"
-"""A further part, whose tag `snapshot` names a snapshot of a local copy that was still current
-after the scan. `restic tag` would need an exclusive lock, which any stale lock denies."""
+"""The tag `part` of a marker snapshot. The marker confirms that the snapshot named in its tag
+`snapshot` was read from a local copy that was still up to date after the scan. Tagging that
+snapshot itself would need an exclusive lock on the repository, which any stale lock prevents."""
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
-"""Each restore has such a directory among the shared ones, with the replaced files in `old`."""
+"""The name prefix of the working directory that each restore creates next to the shared
+directories. Its subdirectory `old` keeps the files that the restore has replaced."""
 RETURNED = "returned"
-"""In that directory, the emptied `old` gets this name when the replacement has been undone."""
+"""When a restore has been undone, `old` in its working directory is renamed to this name."""
 OPERATION_PREFIX = "operation-"
-"""In that directory, an empty file names the operation that has replaced the files."""
+"""The name prefix of an empty file in a restore's working directory. The rest of the name is the ID
+of the operation that has replaced the files."""
 _INCLUDES_MAX = 5000
-"""restic compares each file with each pattern, so with more it is faster to restore directories."""
+"""The most --include patterns for one restore. restic compares each file with each pattern, so
+beyond this number it is faster to restore whole directories."""
 _INCLUDE_CHARS_MAX = 1 << 20
-"""Half of what Linux allows for a command line by default."""
+"""The limit on the total length of the included paths: half of Linux's default for a command
+line."""
 
 
 class SavedConfiguration(Struct, frozen=True, kw_only=True):
-    """All that fresh nodes need besides the data. Later versions must be able to read it."""
+    """Everything that new nodes need to recover a site, apart from its database and shared files.
+
+    Later versions of hamgr must remain able to read this format.
+    """
 
     app: str
     document: str
-    """The text of the revision, which contains the profile."""
+    """The text of the cluster's configuration, which includes the application's profile."""
     secrets: AppSecrets
     files: dict[str, str]
     """The secrets of fence devices, jobs and the like, by path."""
     version: str
     packages: dict[str, str]
-    """The versions of the application, and of the Debian packages that run it."""
+    """The versions of hamgr and of the Debian packages that run the application, by package
+    name."""
 
 
 @dataclass(frozen=True)
@@ -86,18 +97,22 @@ class RestorePoint:
     base: ResticSnapshot | None = None
     """The last snapshot that began before the target; None without saved directories."""
     older: ResticSnapshot | None = None
-    """It has the files that were deleted after the target, but before `base` reached them."""
+    """The snapshot before `base`. It supplies the files that existed at the target time, but were
+    deleted before the scan for `base` reached them."""
     newer: ResticSnapshot | None = None
     warning: str = ""
 
     @property
     def saved_at(self) -> float:
-        """When the last of the snapshots began, or 0."""
+        """The Unix time at which this point's newest snapshot began, or 0 if it has none."""
         return last.began if (last := self.newer or self.base) else 0
 
     @property
     def is_enclosed(self) -> bool:
-        """Whether a further backup would add nothing."""
+        """Whether a snapshot from after the target time exists, or there are no files to restore.
+
+        In both cases, taking another backup now would add nothing to the restore.
+        """
         return self.base is None or self.newer is not None
 
 
@@ -131,7 +146,11 @@ class _Size(Struct):
 
 
 def database_key(passphrase: str) -> str:
-    """Return the key of the database's backups, from which its user cannot get the passphrase."""
+    """Derive the encryption key of the database's backups from the repository's passphrase.
+
+    The derivation is one-way, so the database's user, who gets the key, cannot learn the
+    passphrase.
+    """
     return hmac.digest(passphrase.encode(), b"database", "sha256").hex()
 
 
@@ -159,7 +178,8 @@ def prepare_directory(app: Application) -> None:
         user = pwd.getpwnam(databases.product(app).system_user)
         directory = Path(str(app.database_backup["repository"]))
         make_directory(directory, 0o750)
-        # Correct the owner: the database's user can have had another ID at a lost site.
+        # Correct the owner: if another site wrote these backups, the database's user may have had a
+        # different numeric ID there.
         change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
         if directory.stat().st_uid != user.pw_uid:
             result = programs.run(change, limit_s=Unlimited.GROWS_WITH_DATA)
@@ -173,7 +193,11 @@ class AppRepository:
     def __init__(
         self, backup: AppBackup, texts: Mapping[str, str], app: Application | None = None
     ) -> None:
-        """`texts` has the table's files by path. Creating and restoring need `app`."""
+        """Set up the access to the repository that `backup` describes.
+
+        `texts` maps the path of each secret file that `backup` names to its content. `app` is
+        needed only to create the repository or to restore files.
+        """
         if missing := [path for path in backup.secret_files.values() if path not in texts]:
             raise AppError(f"the nodes have no copy of {missing[0]}", "run `hamgr app configure`")
         secrets = {key: texts[path].strip() for key, path in backup.secret_files.items()}
@@ -195,7 +219,11 @@ class AppRepository:
         return self.restic.snapshots()
 
     def part(self, name: str) -> list[ResticSnapshot]:
-        """Return the snapshots of a part in order of writing, without the unverified ones."""
+        """Return the snapshots whose tag `part` is `name`, in the order in which they were written.
+
+        A snapshot of a node's local copy is omitted unless a VERIFIED marker confirms that the copy
+        was up to date.
+        """
         found = [each for each in self.snapshots if each.value("part") == name]
         if name == FILES:
             verified = {each.value("snapshot") for each in self.part(VERIFIED)}
@@ -203,7 +231,11 @@ class AppRepository:
         return sorted(found, key=_serial)
 
     def unused_after(self, removed: Collection[str]) -> set[str]:
-        """Return the IDs of unverified snapshots, and of verifications that a removal orphans."""
+        """Return the IDs of the snapshots that are useless once those in `removed` are gone.
+
+        These are the file snapshots that are removed or were never verified, and the VERIFIED
+        markers that refer to no remaining snapshot.
+        """
         kept = {each.id[:8] for each in self.part(FILES) if each.id not in removed}
         files = (each for each in self.snapshots if each.value("part") == FILES)
         orphans = {each.id for each in self.part(VERIFIED) if each.value("snapshot") not in kept}
@@ -223,7 +255,7 @@ class AppRepository:
         return [decoded(each.value("content"), ContentCount) for each in self.part(COUNTS)]
 
     def count_files(self, snapshot: str, directories: Collection[str]) -> dict[str, int]:
-        """Return how many files that are not empty a snapshot has in one or more directories."""
+        """Return the number of non-empty files that a snapshot has in each of `directories`."""
         counts = dict.fromkeys(directories, 0)
         paths = (f"/{name}" for name in directories)
         for entry in self.entries(snapshot, *paths):
@@ -237,7 +269,10 @@ class AppRepository:
         return max((int(each.value("site") or 0) for each in self.snapshots), default=0)
 
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
-        """Refuse a repository to which this cluster must neither add nor expire anything."""
+        """Raise AppError if the repository belongs to another installation or to a newer site.
+
+        This cluster must then neither add snapshots to it nor remove any.
+        """
         where = self.restic.storage.repository
         if any(each.hostname != secrets.identity for each in self.snapshots if each.value("part")):
             raise AppError(
@@ -274,7 +309,10 @@ class AppRepository:
         return sorted(Period(int(run[0].began), int(run[-1].began)) for run in runs)
 
     def version(self, target: float | None) -> str:
-        """Return `AppReport.version` at a Unix time, or the latest. It is "" if it was unknown."""
+        """Return the version that the application had at a Unix time, or "" if that is unknown.
+
+        If `target` is None, returns the latest saved version.
+        """
         at = math.inf if target is None else target
         saved = self.part(CONFIGURATION)
         versions = [each.value("version") for each in saved if each.began <= at or each is saved[0]]
@@ -316,7 +354,7 @@ class AppRepository:
         return size.total_file_count, size.total_size
 
     def entries(self, snapshot: str, *paths: str) -> Iterator[SavedEntry]:
-        """Yield a snapshot's entries, or those below absolute paths."""
+        """Yield all entries of a snapshot, or only the entries below the absolute `paths`."""
         lines = self._lines("ls", "--no-lock", "--json", "--recursive", snapshot, *paths)
         entries = (decoded(line, SavedEntry) for line in lines)
         return (entry for entry in entries if entry.path)
@@ -336,12 +374,14 @@ class AppRepository:
         size: int = 0,
         paths: Sequence[str] = (),
     ) -> None:
-        """Create `target`, with each saved directory in it. All belongs to the application's user.
+        """Create the directory `target`, and restore each saved directory into it as of `point`.
 
-        That user may own the parent. The result also has the files that were deleted shortly before
-        the point, or created shortly after it. After a failure, the caller removes `target`.
-        `progress` gets the written share of `size` bytes. With `paths` from `covering_paths`, other
-        entries can be missing.
+        The result belongs to the application's user, who may also own the parent of `target`. It
+        includes the files that were deleted shortly before the point, or created shortly after it.
+        After a failure, the caller must remove `target`.
+
+        `progress` is told how many of the expected `size` bytes have been written. `paths`, a
+        result of `covering_paths`, limits the restore to those paths.
         """
         assert self.app is not None
         owner = pwd.getpwnam(self.app.user)
@@ -370,9 +410,10 @@ class AppRepository:
     def _add(
         self, point: RestorePoint, snapshot: ResticSnapshot, target: Path, patterns: list[str]
     ) -> None:
-        """Add the files of a snapshot that `target` lacks, or has as they were at another time.
+        """Merge the files of one snapshot into `target`.
 
-        Without `patterns`, all of its files are considered.
+        A file is added if `target` lacks it, and replaces an existing file if its modification time
+        fits the restore point better. `patterns`, unless empty, selects the files to consider.
         """
 
         def is_better(new: float, present: float) -> bool:
@@ -394,7 +435,11 @@ class AppRepository:
     def _differences(
         self, paths: Sequence[str], base: ResticSnapshot, other: ResticSnapshot
     ) -> list[str]:
-        """Return patterns for the files that `other` has added or changed, or else for `paths`."""
+        """Return restic's --include patterns for the files to take from the snapshot `other`.
+
+        They match `paths` if any are given, and otherwise the files that are new or different in
+        `other` compared with `base`.
+        """
         if not paths:
             lines = self._lines("diff", "--no-lock", "--json", base.id, other.id)
             changes = (decoded(line, _Change) for line in lines)
@@ -404,7 +449,10 @@ class AppRepository:
 
 
 def covering_paths(paths: Iterable[str]) -> list[str]:
-    """Return relative paths as they are, or their directories if they are too many for restic."""
+    """Return a list of relative paths that covers `paths` and is short enough for restic.
+
+    If there are too many paths, the deepest are replaced by their parents until the list fits.
+    """
     found = set[tuple[str, ...]]()
     depth = None
     chars = 0
@@ -438,9 +486,11 @@ def _written_by_child(thread: int) -> int:
 
 
 def _interval_s(following: list[ResticSnapshot]) -> float:
-    """Return the time from a snapshot's beginning to the end of the first of the next two.
+    """Return the seconds from the beginning of a snapshot to the end of its successor, or 0.
 
-    The tag `step` has the seconds since the predecessor began, and `took` how long that one took.
+    `following` has the successor and, if there is one, the snapshot after it. A snapshot's tag
+    `step` has the seconds since the previous snapshot began, and its tag `took` has the duration of
+    the previous snapshot.
     """
     if not following:
         return 0
@@ -476,7 +526,11 @@ def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) ->
 
 
 def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]) -> None:
-    """Move entries without following a link. `is_better` compares two modification times."""
+    """Move the entries of `source` into `target` recursively, without following links.
+
+    An existing entry is replaced only if `is_better(new, present)` holds for the modification
+    times.
+    """
     for name in os.listdir(source):
         new = (source / name).lstat()
         try:
@@ -497,7 +551,10 @@ def _raise(error: OSError) -> None:
 
 @contextmanager
 def _private_directory(path: Path) -> Iterator[Path]:
-    """Create a directory, and yield a path to it that the parent's owner cannot redirect."""
+    """Create a directory that only root can use, and yield a path to it through /proc.
+
+    That path stays correct even if the parent's owner replaces the directory with a link.
+    """
     with directory_of(path) as parent:
         os.mkdir(path.name, 0o700, dir_fd=parent)
         descriptor = os.open(path.name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)

@@ -1,12 +1,16 @@
-"""The directory of one restore among the shared files. It has all that another node needs.
+"""The working directory of a restore. It is shared, so that any node can continue the restore.
 
-- `new` has the staged entries. It becomes empty when all changes have been made.
-- `plan` has a `PlanHeader` and the changes, one on a line. It shows that `new` was complete.
-- `old` gets the replaced entries, under their paths. Until the first change it is named `prepared`,
-  and from then on the plan is fixed.
+The subdirectory `new` has the *staged* entries: restored files and directories that wait to be
+moved into place. It is empty once all changes have been made.
 
-The application can change all of it, so root follows none of its links, and reads only a plan that
-it owns. The methods raise HamgrError or OSError.
+The file `plan` has a `PlanHeader` and then one change on each line. It is written only when `new`
+is complete.
+
+The subdirectory `old` receives the replaced entries, under their original paths. It is named
+`prepared` until the first change is made. After its renaming, the plan no longer changes.
+
+The application can modify this directory, so root follows no link in it, and reads the plan only if
+root owns that file. The methods raise HamgrError or OSError.
 """
 
 import os
@@ -38,17 +42,21 @@ _PLAN = "plan"
 _PARTIAL_PLAN = "plan.partial"
 _PREPARED = "prepared"
 _UNFINISHED = ".hamgr-unfinished"
-"""This file in `new` tells the backup job of remaining changes that have no staged entry."""
+"""A marker file that stays in `new` until all changes have been made. The backup job treats an
+empty `new` as a finished restore, but deletions and permission changes put no entry there."""
 
 
 class PendingScan(Struct, frozen=True, kw_only=True):
-    """What is needed to complete a plan that was made while users were served."""
+    """The inputs of the final scan, for a plan that was made while the application was running.
+
+    That scan runs after the application has stopped, and finds the files changed in between.
+    """
 
     lists: str
-    """The name of the comparison's file, which only one node has."""
+    """The name of the SQLite file with the comparison's results, on the node that made the plan."""
     copy_id: str
     snapshots: tuple[ResticSnapshot | None, ResticSnapshot | None, ResticSnapshot | None]
-    """Those of the `RestorePoint`."""
+    """The snapshots `base`, `older` and `newer` of the `RestorePoint` that is being restored."""
 
 
 class PlanHeader(Struct, frozen=True):
@@ -59,7 +67,7 @@ class PlanHeader(Struct, frozen=True):
 
 
 class RestoreDirectory:
-    """One such directory, which need not exist."""
+    """Access to the working directory of one restore. The directory need not exist yet."""
 
     def __init__(self, path: Path, user: pwd.struct_passwd) -> None:
         self._path = path
@@ -68,7 +76,10 @@ class RestoreDirectory:
         self.old = path / "old"
 
     def opened(self, path: bytes = b"", *, creates: bool = False) -> AbstractContextManager[int]:
-        """Open this directory, or one in it."""
+        """Open the restore's directory, or its subdirectory `path`, as a file descriptor.
+
+        With `creates`, missing directories are created for the application's user.
+        """
         path = os.path.join(os.fsencode(self._path.name), path)
         return opened_below(self._path.parent, path, self._user if creates else None)
 
@@ -79,24 +90,31 @@ class RestoreDirectory:
         return None
 
     def has_begun(self) -> bool:
-        """Return whether any change can have been made."""
+        """Return whether `apply` has begun, so that live files may already have been replaced."""
         with suppress(FileNotFoundError), self.opened(b"old"):
             return True
         return False
 
     def prepare(self, changes: Iterable[FileChange]) -> None:
-        """Create the parents of what will be replaced, so that users need not wait for that."""
+        """Create the directories into which `apply` will move the replaced entries.
+
+        Creating them in advance shortens the time for which the application is stopped.
+        """
         with self.opened(_PREPARED.encode(), creates=True) as prepared:
             for change in changes:
                 parent, name = os.path.split(change.path)
                 with opened_below(prepared, parent, self._user) as directory:
-                    # Remove the parents of earlier changes that this one includes. They would be
-                    # taken for the replaced entry.
+                    # An earlier call may have created a directory at this path, for changes below
+                    # it. Remove it, or `apply` would conclude that the live entry has already been
+                    # moved here.
                     if isinstance(change, EntryChange):
                         remove_entry(directory, os.fsdecode(name))
 
     def write_plan(self, header: PlanHeader, changes: Iterable[FileChange]) -> None:
-        """Store the changes, which have been prepared and staged."""
+        """Write the plan file atomically.
+
+        Call this after staging the entries and after `prepare`.
+        """
         write_file(self.new / _UNFINISHED, b"")
         with self.opened() as own:
             descriptor = os.open(
@@ -109,44 +127,52 @@ class RestoreDirectory:
             _rename(own, _PARTIAL_PLAN, _PLAN)
 
     def withdraw_plan(self) -> None:
-        """Remove the plan, before the staged entries are changed."""
+        """Delete the plan file, so that it cannot be applied while the staged entries change."""
         with self.opened() as own:
             remove_entry(own, _PLAN)
             os.fsync(own)
 
     def apply(self, operation_id: str, progress: ProgressSink | None = None) -> None:
-        """Make the plan's changes, or the remaining ones."""
+        """Make the planned changes to the live files, or continue them after an interruption."""
         with self.opened() as own:
             if not self.has_begun():
                 write_file(self._path / f"{OPERATION_PREFIX}{operation_id}", b"")
                 _rename(own, _PREPARED, "old")
         with self._exchange() as exchange:
             exchange.apply(self._changes(progress))
-            # The backup job takes the change time of `old` for the time of the restore.
+            # Touch `old`: the backup job reads its change time to learn when the restore happened.
             os.utime(exchange.old)
-            # Besides _UNFINISHED, `new` can have entries for changes that the scan has withdrawn.
+            # Empty `new`, which marks the restore as finished. Besides the marker file, it can
+            # contain entries that were staged for changes which the final scan dropped from the
+            # plan.
             for name in os.listdir(exchange.new):
                 remove_entry(exchange.new, name)
             os.fsync(exchange.new)
 
     def undo(self, progress: ProgressSink | None = None) -> None:
-        """Undo all or a part of `apply`."""
+        """Move the replaced entries back into place, even if `apply` was interrupted."""
         if not self.has_begun():
             return
         with self._exchange() as exchange:
             exchange.undo(self._changes(progress))
-        # The backup job takes `old` for a finished restore, which excuses a loss of files.
+        # Rename `old`, so that the backup job does not count this restore as finished. That job
+        # expects that a finished restore may reduce the number of files, so it would not report a
+        # real loss of files at its next run.
         with self.opened() as own:
             remove_entry(own, RETURNED)
             _rename(own, "old", RETURNED)
 
     def is_prepared(self) -> bool:
-        """Return whether `apply` can begin. After `undo`, users can have changed the files."""
+        """Return whether the directory `prepared` exists, without which `apply` cannot begin.
+
+        It is missing after `undo`. The restore must then be planned again, because users may have
+        changed the files since.
+        """
         with self.opened() as own:
             return status_of(own, _PREPARED) is not None
 
     def discard(self) -> None:
-        """Remove what has been staged, and keep what has been replaced."""
+        """Delete the plan and the staged entries, but keep the replaced files in `old`."""
         with suppress(FileNotFoundError, NotADirectoryError), self.opened() as own:
             self.withdraw_plan()
             for name in (_PARTIAL_PLAN, _PREPARED, "new"):

@@ -1,8 +1,9 @@
-"""Keeps the one active server from starting while a scheduler still runs on its former node.
+"""Delays the start of an application's only server until the former node's schedulers have ended.
 
-The two are separate groups, which stop at the same time in a step-down. A scheduler that is slow to
-stop could change data that the new server has already cached. Each scheduler therefore holds a
-shared lock in the shared files, for which the server waits. A failure to lock prevents no start.
+The server and the schedulers are separate groups, which stop at the same time when they move to
+another node. A scheduler that is slow to stop could change data that the new server has already
+cached. Each scheduler therefore holds a shared lock on a file among the shared files, and the
+server waits for its release. If locking fails, both start anyway.
 """
 
 from hamgr.config.apps.application import SCHEDULER_VARIABLE, Application
@@ -10,7 +11,9 @@ from hamgr.model.jobs import job_unit_name
 
 _POLL_S = 0.2
 _POLLS = 30
-"""They outlast the five seconds after which a job is killed. A dead node's lock can last longer."""
+"""How often the server tries the lock before it starts anyway. The attempts take six seconds, and a
+stopping job is killed after five. The wait is limited because a dead node's lock can last much
+longer."""
 _BUSY = 75
 
 
@@ -20,7 +23,10 @@ def lock_file(app: Application) -> str:
 
 
 def holding_script(file: str) -> str:
-    """Return shell code after which a scheduler and its children hold the lock."""
+    """Return shell code that takes a shared lock on `file` if the process is a scheduler.
+
+    The lock is held until the process and all its children have exited.
+    """
     lock = f"command exec 9<>{file} && flock --shared --nonblock 9"
     return f'[ -z "${SCHEDULER_VARIABLE}" ] || {{ {lock}; }} || true'
 
@@ -32,7 +38,10 @@ def waiting_script(file: str) -> str:
 
 
 def scheduler_units(app: Application) -> list[str]:
-    """Return the units of the schedulers. While one is active here, no other node runs any."""
+    """Return the names of the systemd units of the application's schedulers.
+
+    All schedulers run on the same node, so if one is active here, none runs on another node.
+    """
     return [
         job_unit_name(app.group("jobs"), name) if each.schedule else app.units[name]
         for name, each in app.profile.scheduler.items()

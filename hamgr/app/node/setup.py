@@ -51,7 +51,8 @@ _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
 _FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
-"""Shortens the timer on the old server during an adoption, where each run restarts failed units."""
+"""A timer drop-in that runs this setup every 30 seconds on the server that is being adopted. Each
+run restarts the failed units of the old installation, which still serves the users."""
 
 
 class Manifest(Struct, kw_only=True):
@@ -60,7 +61,8 @@ class Manifest(Struct, kw_only=True):
     hashes: dict[str, str] = {}
     """The SHA-256 of each file as hamgr has written it."""
     copies: list[str] = []
-    """The paths in `hashes` that belong to the operator."""
+    """The paths in `hashes` that are copies of the operator's own files. hamgr never deletes
+    them."""
     links: dict[str, str] = {}
     disabled: list[str] = []
     """The units that hamgr has disabled. It does so only once, so the operator can enable them."""
@@ -104,7 +106,11 @@ class NodeFiles:
             self.manifest.hashes[name] = _hash(content)
 
     def link(self, wanted: dict[str, str]) -> Iterator[Finding]:
-        """Create symbolic links in place of nothing or of an empty directory. Yield the others."""
+        """Create the symbolic links in `wanted`, which maps each link's path to its target.
+
+        An empty directory or an outdated link of hamgr's is replaced. If anything else is at the
+        path, it stays, and a problem is yielded.
+        """
         for name, target in wanted.items():
             path = self._root / name[1:]
             if path.is_symlink() and os.readlink(path) == self.manifest.links.get(name) != target:
@@ -124,19 +130,25 @@ class NodeFiles:
                 )
 
     def keep_old(self, names: Iterable[str]) -> None:
-        """Rename what an adopted installation has in the place of generated files and links."""
+        """Move an adopted installation's files out of the way of hamgr's files and links.
+
+        Each path in `names` gets ADOPTED_SUFFIX, unless hamgr itself has created it.
+        """
         for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
             _set_aside(self._root / name[1:], ADOPTED_SUFFIX)
 
     def keep_shipped(self, names: Iterable[str]) -> None:
-        """Rename the directories with files that are in the place of links."""
+        """Make room for links: add SHIPPED_SUFFIX to each non-empty directory among `names`."""
         for name in names:
             path = self._root / name[1:]
             if path.is_dir() and not path.is_symlink() and any(path.iterdir()):
                 _set_aside(path, SHIPPED_SUFFIX)
 
     def retain(self, paths: Container[str]) -> None:
-        """Delete generated files and links outside `paths`, except edited and copied files."""
+        """Delete the files and links that hamgr has generated and that are not listed in `paths`.
+
+        Files that somebody has edited, and copies of the operator's own files, are kept.
+        """
         manifest = self.manifest
         for name in [each for each in manifest.hashes if each not in paths]:
             path = self._root / name[1:]
@@ -242,7 +254,9 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
     for name, app in config.applications.items():
         try:
             if app.state.stage == RETURNING:
-                # `may_delete` shows that the agent has stopped and dropped the database's service.
+                # The adoption is being undone. Hand the database back to Debian's unit only when
+                # `may_delete` is set: the agent has then stopped its own database service, and will
+                # not start it again.
                 is_due = may_delete and node == app.old_server
                 reports[name] = _return_database(app) if is_due else AppReport()
                 continue
@@ -262,15 +276,17 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
-        # Remove the copies that a reboot has left behind. The command uses the name of the copy's
-        # unit, so systemd refuses it for a copy that still runs. A restore locks its directory.
+        # Delete the directories of application copies that a reboot has left behind. Directories in
+        # use are safe: the deletion runs under the name of the copy's unit, which systemd refuses
+        # while that unit runs, and flock skips a directory that a restore has locked.
         removal = ("flock", "--nonblock", "-E0", str(copy), "rm", "-rf", str(copy))
         _attempt(*systemctl.in_unit(removal, f"--unit={copy.name}.service"))
     return reports
 
 
 def _return_database(app: Application) -> AppReport:
-    # Forget that Debian's unit was masked before unmasking it, so that the next adoption masks it.
+    # Debian's database unit is about to be unmasked. First clear the list of disabled units,
+    # because a later adoption would not mask a unit that is still on that list.
     own = NodeFiles(app.name)
     own.manifest.disabled.clear()
     own.save()
@@ -282,7 +298,10 @@ def _return_database(app: Application) -> AppReport:
 
 
 def _set_up_witness(name: str, secrets: AppSecrets) -> None:
-    """Write only the receivers of alerts, which any node can send."""
+    """Set up a node that does not run the application.
+
+    It gets only the files that list the receivers of alerts, because any node can send an alert.
+    """
     copies = generated.copied_files(secrets).items()
     if wanted := {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}:
         own = NodeFiles(name)
@@ -302,7 +321,8 @@ def _set_up_member(
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
     # A node without a record of its releases is new, and the operator has installed the current
-    # software on it. Record all releases as present, so that their commands do not run.
+    # software on it. Record all releases as installed, so that hamgr does not run their install
+    # commands here.
     if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
     _create_database_directories(config, app)
@@ -320,13 +340,14 @@ def _set_up_member(
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
     elif not (app.is_installed and prerequisites.is_set_up(app)):
-        # Set the software's directories aside only on a node that has not served users. Otherwise
-        # they could contain uploads, so they stay, and `link` reports them.
+        # Rename the directories that are in the way of links, but only on a node that has never
+        # served users. On other nodes they could contain uploads, so they stay, and `link` reports
+        # them as a problem.
         own.keep_shipped(links)
     cache_links = links.keys() & caches.outer_links(app)
     own.keep_shipped(cache_links - own.manifest.links.keys())
-    # An application can clear a cache by deleting its link. A new link would bring back the old
-    # files, so only the script that empties the caches may create it.
+    # An application can clear a cache by deleting the link to it. Creating the link again here
+    # would bring back the stale files, so leave that to the script that empties the caches.
     cleared = {name for name in cache_links & own.manifest.links.keys() if _may_delete(user, name)}
     due = {name: target for name, target in links.items() if name not in cleared}
     problems += (*own.link(due), *own.write(wanted, user.pw_gid))
@@ -366,7 +387,8 @@ def _create_database_directories(config: Config, app: Application) -> None:
 def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None:
     """Disable the units that hamgr replaces, and add them to `disabled`.
 
-    Unless the node `is_free`, an old installation still serves here, and keeps its units.
+    `is_free` is false while an installation that is being adopted still serves users on this node.
+    The units of that installation then stay enabled.
     """
     database = databases.product(app).conflicting_unit
     if app.old_server and database and database not in disabled:
@@ -382,7 +404,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
         if unit not in disabled and systemctl.attempt("cat", unit).ok:
             systemctl.run("disable", "--now", unit)
             disabled.append(unit)
-        # hamgr runs this unit itself. It has the new settings now, so allow it to start again.
+        # If hamgr runs this unit itself, remove the drop-in with which the adoption has blocked its
+        # start. The unit has hamgr's settings by now, so it is safe to start.
         if unit in app.units.values():
             generated.replaced_unit_file(unit).unlink(missing_ok=True)
 
@@ -421,7 +444,10 @@ def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
 
 
 def image_files(app: Application) -> dict[str, GeneratedFile]:
-    """Return a file with each image's ID, which changes even if a new image has the same tag."""
+    """Return, by path, a file for each container image that contains the image's ID.
+
+    Unlike the tag, the ID changes whenever the image is replaced.
+    """
     found = {}
     for name in ("", *(name for name, each in app.processes.items() if each.image)):
         if image := app.image(name):

@@ -1,8 +1,9 @@
-"""The files that an application's software has at the `path` of a shared directory.
+"""Handles *shipped* files: those that the software installs where a shared directory belongs.
 
-Each node renames that directory to make room for the link, and keeps it. One node copies it into a
-new shared directory. A node that joins later copies nothing, because that would bring back the
-files that the application has deleted, such as an installer.
+Each node renames the installed directory, and puts a link to the shared directory in its place.
+When the shared directory is new, one node copies the shipped files into it. A node that joins later
+copies nothing, because that would bring back files that the application has deleted, such as an
+installer.
 """
 
 import hashlib

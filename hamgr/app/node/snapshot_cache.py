@@ -1,7 +1,8 @@
 """Keeps the list of a mounted repository's snapshots from one backup to the next.
 
-To list them, restic derives its key and decrypts each one, which costs more than a small backup.
-A snapshot never changes and its file is named by its ID, so the names show whether a list is valid.
+To list the snapshots, restic derives its key and decrypts each of them, which costs more than a
+small backup. A snapshot never changes, and its file is named by its ID. The cached list is
+therefore valid as long as its IDs equal the file names in the repository's `snapshots` directory.
 """
 
 import os
@@ -15,7 +16,8 @@ from hamgr.adapters.restic import Restic, ResticSnapshot
 from hamgr.files import write_file
 
 _AGE_MAX_S = 3600
-"""Only restic's own listing notices a damaged snapshot."""
+"""After this time, restic lists the snapshots again even if the cached list still looks valid,
+because only restic notices a damaged snapshot."""
 
 
 class _StoredList(Struct):
@@ -24,7 +26,7 @@ class _StoredList(Struct):
 
 
 class SnapshotCache:
-    """The list in one file."""
+    """A local file that caches the list of a repository's snapshots."""
 
     def __init__(self, restic: Restic, file: Path) -> None:
         self._restic = restic
@@ -32,7 +34,10 @@ class SnapshotCache:
         self._listed_at = time.time()
 
     def take(self) -> list[ResticSnapshot] | None:
-        """Return the list if it is valid. It is removed, so that a failed run leaves none."""
+        """Return the cached snapshots if the list is recent and matches the repository, else None.
+
+        Deletes the cache file, so that the run after a failed backup gets a fresh list from restic.
+        """
         with suppress(OSError, DecodeError):
             stored = json.decode(self._file.read_bytes(), type=_StoredList)
             self._file.unlink()
@@ -44,7 +49,10 @@ class SnapshotCache:
         return None
 
     def store(self, snapshots: list[ResticSnapshot]) -> None:
-        """Keep the list for the next run, if possible."""
+        """Cache the list for the next backup, if the repository is a directory.
+
+        Ignore write errors.
+        """
         if self._restic.location.startswith("/"):
             content = json.encode(_StoredList(self._listed_at, snapshots))
             with suppress(OSError):

@@ -1,9 +1,10 @@
-"""Gives this node the releases of an application that its revision has (rule 35.11).
+"""Installs or reverts an application's releases here, to match the configuration (rule 35.11).
 
 Usage: python -m hamgr.app.node.software NAME
 
-The agent runs it under `lock_file`. The record is saved before each command, so the next run
-finishes or reverts whatever has been interrupted. The functions raise HamgrError or OSError.
+The agent starts this program with `lock_file` locked. The node's record of installed releases is
+saved before each command, so the next run can finish or revert an interrupted change. The functions
+raise HamgrError or OSError.
 """
 
 import os
@@ -40,7 +41,7 @@ def require_trusted(command: str) -> None:
 
 
 def run_as_root(command: str) -> None:
-    """Run a shell command, and make its result survive a power cut."""
+    """Run a shell command, and sync the file systems so that its changes survive a power cut."""
     if not command:
         return
     require_trusted(command)
@@ -59,8 +60,9 @@ def run_as_root(command: str) -> None:
                 "HOME": "/root",
                 "LANG": "C.UTF-8",
                 "DEBIAN_FRONTEND": "noninteractive",
-                # Nobody could answer dpkg's question about an edited configuration file, so keep
-                # it. The first two flags are the defaults, which the variable replaces (dpkg(1)).
+                # Have dpkg keep an edited configuration file without asking, as nobody could
+                # answer. Setting this variable replaces dpkg's default flags, so the first two
+                # flags repeat those defaults (dpkg(1)).
                 "DPKG_FORCE": "security-mac,downgrade,confdef,confold",
             },
             cwd="/",
@@ -102,7 +104,10 @@ class SoftwareSwitch:
             raise AppError(f"no other node has taken over {groups}")
 
     def switch_to(self, wanted: Mapping[str, StoredRelease]) -> None:
-        """Revert the other releases, and install the missing ones. The node must be drained."""
+        """Revert the installed releases that are not in `wanted`, and install the missing releases.
+
+        The caller must first stop the application on this node with `drain`.
+        """
         state = self.state
         for number in [each for each in reversed(state.releases) if each not in wanted]:
             self._run(state.releases[number].revert)
@@ -116,7 +121,11 @@ class SoftwareSwitch:
             self._finish()
 
     def verify(self) -> None:
-        """Require complete software and files, and the version of the nodes that are up to date."""
+        """Run this node's setup again, and raise AppError if it reports a problem.
+
+        Also raises AppError if the application's version here differs from its version on the nodes
+        that are up to date.
+        """
         name = self._app.name
         systemctl.run("restart", UNIT)
         status = agent.status(RUN_DIR, peers=True)

@@ -1,8 +1,10 @@
-"""The files' part of a restore.
+"""Restores an application's shared files, with as little downtime as possible.
 
-While users are served, the restore point is written to a local disk and compared with this node's
-copy, and what differs is staged among the shared files. Behind the maintenance page, one scan of
-that copy finds what has changed since. The way back from an upgrade needs only that scan.
+While the application still serves users, the backup is restored to a local disk and compared with
+this node's copy of the shared files. The restored files that differ are *staged*: written to a
+working directory on the shared file system. Once the application has stopped, a scan finds the
+files that have changed since the comparison, and the staged files are renamed into place. The
+rollback of an upgrade skips the comparison, and only scans for changes since its snapshot.
 
 Each task can be repeated after an interruption, also on another node, and none uses the database.
 The functions raise HamgrError or OSError.
@@ -48,17 +50,22 @@ from hamgr.options.times import format_time
 from hamgr.status.formatting import format_size
 
 CATCH_UP_S = 60.0
-"""How long the local copy may take to become current, before the mount is read instead."""
+"""How long a restore waits for this node's copy of the files to catch up with the other nodes.
+After that time it reads through the mount."""
 
 
 class FilesDoNotFit(AppError):
-    """A disk has no room for restored files. The present ones are unchanged."""
+    """A disk has no room for the restored files. The application's files have not been changed."""
 
 
 def choose_point(
     config: Config, app: Application, target: float | None, *, accepts_version: bool
 ) -> tuple[AppRepository, RestorePoint]:
-    """Return the backups of the files for a Unix time, or the latest. Compare the versions."""
+    """Return the repository, and the snapshots that restore the files to the Unix time `target`.
+
+    None selects the latest backup. Unless `accepts_version` is set, raises AppError if the
+    application had another version at that time than it has now.
+    """
     repository = AppRepository.open(config, app)
     point = repository.point(target)
     if not accepts_version:
@@ -85,7 +92,7 @@ def _require_version(app: Application, saved: str) -> None:
 
 
 def caveat(point: RestorePoint) -> str:
-    """Return which files can be missing, or ""."""
+    """Return a warning about the files that a restore to `point` may lack, or ""."""
     if not point.is_enclosed and point.saved_at < point.target:
         return f"files uploaded after {format_time(int(point.saved_at))} can be missing"
     return point.warning
@@ -97,14 +104,17 @@ def restore_files(
     directory: Path,
     progress: ProgressSink | None = None,
 ) -> None:
-    """Restore into a new directory, if that leaves the reserve free."""
+    """Create `directory`, and restore all files of `point` into it.
+
+    Raises FilesDoNotFit if the files would leave too little free space on the disk.
+    """
     _, size = repository.size(point)
     _require_room(directory.parent, size, avoids_alert=True)
     repository.restore(point, directory, progress, size)
     app = repository.app
     assert app is not None
-    # Put the shipped files into each directory that has no backups: it starts empty, and may need
-    # the .htaccess file of its software.
+    # A directory that is not backed up would be empty after the restore. Give it the files that the
+    # application's software ships for it, because it may need a .htaccess file, for example.
     for name in app.profile.directory.keys() - app.saved_directories:
         shipped.fill(app, directory, name)
 
@@ -121,7 +131,7 @@ def _require_room(directory: Path, size: int, *, avoids_alert: bool = False) -> 
 
 
 class StagedFiles:
-    """The files of one restore."""
+    """The steps of one restore of the shared files: `stage`, `replace` and, to undo, `put_back`."""
 
     def __init__(
         self,
@@ -139,14 +149,21 @@ class StagedFiles:
         self._directory = RestoreDirectory(path, self._user)
 
     def stage(self) -> None:
-        """Put what differs beside the present files, unless that has been done."""
+        """Write the backup's files that differ from the live files to the restore's directory.
+
+        The live files stay unchanged. A repeated call reuses a staging that is complete.
+        """
         if self._app.profile.directory:
             self._plan(is_stopped=bool(self._files.snapshot))
         elif self._app.backup:
             self._choose_point()
 
     def replace(self, operation_id: str) -> str:
-        """Change the files of the stopped application. Return what the operator must know."""
+        """Replace the live files with the staged files. The application must be stopped.
+
+        Returns a note for the operator: which files may be missing, and where the replaced files
+        are.
+        """
         if not self._app.profile.directory:
             self.stage()
             return ""
@@ -158,7 +175,7 @@ class StagedFiles:
         return "; ".join(filter(None, notes))
 
     def put_back(self) -> None:
-        """Undo all or a part of `replace`."""
+        """Move the replaced files back into place, even if `replace` was interrupted."""
         self._directory.undo(self._progress)
 
     @cached_property
@@ -203,8 +220,10 @@ class StagedFiles:
             return
         point = self._choose_point()
         discard(self._app)
-        # Without a local copy, users would wait for a scan through the network. They do not wait
-        # while whole directories are staged, except on the way back from an upgrade.
+        # Staging only the differences needs a scan while the application is stopped, which is slow
+        # on a node that keeps no local copy of the files, as with NFS. Such a node stages whole
+        # directories instead, while users are still served. The exception is the rollback of an
+        # upgrade (`snapshot`), where the application is stopped already.
         if source.is_local or source.obstacle or self._files.snapshot:
             try:
                 self._plan_differences(point, source, is_stopped=is_stopped)
@@ -221,7 +240,7 @@ class StagedFiles:
         return pending.copy_id == source.copy_id and lists.exists()
 
     def _plan_whole(self, point: RestorePoint) -> None:
-        """Stage each directory straight from the repository."""
+        """Restore all directories into the staging area, and plan to replace each as a whole."""
         names = self._app.profile.directory
         changes = [EntryChange(os.fsencode(name), is_staged=True) for name in names]
         self._directory.prepare(changes)
@@ -251,11 +270,14 @@ class StagedFiles:
                 for name in comparison.directories:
                     comparison.doubt(name)
                 self._stage_doubtful(comparison, point, [], *self._repository.size(point))
-            # An upgrade that has changed no file need not end the users' sessions.
+            # Reset the directories that have no backups, such as the sessions. Skip this in the
+            # rollback of an upgrade that has changed no file, so that users stay logged in.
             if not snapshot or any(comparison.changes()):
                 self._stage_unsaved(comparison)
             self._directory.prepare(comparison.changes())
-            # While users are served, the copy may fall behind: the scan finds what it gets later.
+            # If the application is stopped, this comparison is final, so check that the local copy
+            # was up to date throughout. Otherwise a scan follows after the stop, and finds any
+            # changes that have reached the copy late.
             if is_stopped:
                 source.verify()
             whole = {EntryChange(name, is_staged=True) for name in comparison.directories}
@@ -290,7 +312,11 @@ class StagedFiles:
         entries: int,
         size: int,
     ) -> None:
-        """Restore `paths`, or else everything, to the local disk, and stage what differs."""
+        """Restore files to a local disk, and stage those that differ from the live files.
+
+        Only `paths` are restored, or everything if that list is empty. `entries` and `size` are the
+        expected numbers of files and bytes.
+        """
         with _scratch(self._app, size) as scratch:
             show("restoring the files")
             restored = scratch / "files"
@@ -362,7 +388,7 @@ class StagedFiles:
 
 
 def _sizes(path: Path) -> Iterator[int]:
-    """Yield the bytes of an entry, and of each one below it."""
+    """Yield the size in bytes of `path` and, for a directory, of every entry below it."""
     status = path.lstat()
     yield status.st_size
     if stat.S_ISDIR(status.st_mode):
@@ -389,7 +415,8 @@ def _scratch(app: Application, size: int) -> Iterator[Path]:
     _require_room(path.parent, size)
     path.mkdir(0o700)
     with opened_below(path) as descriptor:
-        # The node's setup takes a directory without a lock for the remainder of a power cut.
+        # Lock the directory while it is in use. The node's periodic setup deletes unlocked
+        # directories here, because it assumes that a power cut has left them behind.
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         try:
             yield path
@@ -398,7 +425,7 @@ def _scratch(app: Application, size: int) -> Iterator[Path]:
 
 
 def discard(app: Application) -> None:
-    """Remove what any restore has staged, and keep what it has replaced."""
+    """Delete the staged and temporary files of all restores, but keep the replaced files."""
     for path in Path(app.files).glob(f"{RESTORE_PREFIX}*"):
         RestoreDirectory(path, pwd.getpwnam(app.user)).discard()
     for path in (_lists_directory(app), _scratch_directory(app)):
@@ -406,7 +433,7 @@ def discard(app: Application) -> None:
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> str | None:
-    """Do the work of one of a restore's requests, and return its result."""
+    """Execute one task of a restore. Return a note for the operator for ReplaceFiles, else None."""
     app = context.app
     if isinstance(request, tasks.CompareVersion):
         if app.backup:

@@ -2,7 +2,8 @@
 
 Usage: python -m hamgr.app.node.task_runner NAME --order ID
 
-Each request imports only the modules that it needs, because users wait for several tasks in a row.
+Modules are imported only when a request needs them, so that the job starts quickly. An operation
+can run several tasks in a row while users have no service.
 """
 
 import sys
