@@ -26,6 +26,7 @@ from hamgr.config.apps.application import GROUP_SUFFIXES
 from hamgr.config.apps.table import (
     ADOPTING,
     COPYING,
+    CUTOVER_STAGES,
     REMOVED,
     RESTARTING,
     RETURNING,
@@ -67,7 +68,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Restart the old database server under hamgr, unless hamgr runs it already."""
         setup = self.cluster.setup
         setup.announce(in_use=(), is_brief=True)
-        if setup.stage() not in (COPYING, TESTING):
+        if setup.stage() not in (COPYING, *CUTOVER_STAGES):
             setup.enter_stage(RESTARTING)
             setup.await_adopted_database()
         self.resume_old()
@@ -124,7 +125,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         that hangs on the shared files can survive SIGKILL.
         """
         setup = self.cluster.setup
-        if setup.settled_stage() == TESTING:
+        if setup.settled_stage() in CUTOVER_STAGES:
             # Ignore a failure, so that `resume_old` is still tried.
             with suppress(HamgrError):
                 setup.enter_stage(COPYING)

@@ -13,7 +13,15 @@ from hamgr.config import sizing
 from hamgr.config.apps import application as names
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
-from hamgr.config.apps.table import COPYING, INITIALIZING, POSTGRESQL, REMOVED, RESTARTING, TESTING
+from hamgr.config.apps.table import (
+    COPYING,
+    INITIALIZING,
+    POSTGRESQL,
+    REMOVED,
+    RESTARTING,
+    TESTED,
+    TESTING,
+)
 from hamgr.config.apps.validate import check_application, check_conflicts
 from hamgr.config.overrides import Overrides
 from hamgr.config.schema import Config
@@ -50,6 +58,7 @@ _EARLY_GROUPS = {
     RESTARTING: ("db",),
     COPYING: _DATA_GROUPS,
     TESTING: (*_DATA_GROUPS, "app"),
+    TESTED: _DATA_GROUPS,
 }
 """The groups that exist at each stage before users can connect."""
 

@@ -23,7 +23,7 @@ from hamgr.app import edits
 from hamgr.app.cluster.checks import reports, running_on
 from hamgr.app.health import check_server
 from hamgr.config.apps.application import GROUP_SUFFIXES, Application
-from hamgr.config.apps.table import COPYING, RUNNING
+from hamgr.config.apps.table import RUNNING, TESTED
 from hamgr.config.revisions import split_header
 from hamgr.model.types import GroupName, InstanceState, RequestKind
 from hamgr.status.build import build_status
@@ -157,7 +157,7 @@ class SetupActions:
             return f"{group} is stopping" if is_running else ""
 
         if self._application().profile.single_server:
-            self.enter_stage(COPYING)
+            self.enter_stage(TESTED)
             self.run.require(obstacle)
 
     def await_replicas(self) -> None:

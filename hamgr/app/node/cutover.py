@@ -23,7 +23,7 @@ from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
-from hamgr.config.apps.table import TESTING
+from hamgr.config.apps.table import CUTOVER_STAGES
 
 STALL_S = 90.0
 """The cutover fails if it reports no progress for this long, because users have no service
@@ -69,7 +69,7 @@ def _require_adopting(app: Application) -> None:
 def _stop(context: TaskContext) -> None:
     app = context.app
     # At an earlier stage, this node's setup would start the old units again after their stop.
-    if app.state.stage != TESTING:
+    if app.state.stage not in CUTOVER_STAGES:
         raise AppError("this node does not use the latest revision", "see `hamgr status`")
     server = old.database_server(app)
     old.resume(app, server)

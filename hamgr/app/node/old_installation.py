@@ -220,7 +220,7 @@ def keep_serving(app: Application) -> None:
                 systemctl.attempt("reset-failed", unit)
                 systemctl.attempt("start", "--no-block", "--job-mode=fail", unit)
     elif app.state.stage == COPYING:
-        # The old units were stopped for a cutover, which happens only at the stage TESTING. The
+        # The old units were stopped for a cutover, which happens only at a later stage. The
         # stage is back at COPYING, so that cutover has been abandoned: start the units again.
         server = database_server(app)
         # Fail at once if the database is down. `resume` would wait for it, and delay the agent.

@@ -30,10 +30,14 @@ REMOVED = "removed"
 RESTARTING = "restarting"
 COPYING = "copying"
 TESTING = "testing"
+TESTED = "tested"
+"""Follows TESTING for a single server, which stops again before the cutover."""
+CUTOVER_STAGES = (TESTING, TESTED)
+"""The stages at which the old installation may be stopped."""
 RETURNING = "returning"
 """Undoes RESTARTING: no group exists, and the old server starts its database with Debian's unit."""
 
-ADOPTING = (RESTARTING, COPYING, TESTING, RETURNING)
+ADOPTING = (RESTARTING, COPYING, *CUTOVER_STAGES, RETURNING)
 PORTS = 20
 """The number of ports that belong to one application."""
 SQL_NAME = Pattern(r"[a-z_][a-z0-9_]{0,31}", "a name of lowercase letters, digits and _")
