@@ -49,7 +49,11 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "restarting the database under hamgr; users wait for it",
             self.take_database,
-            undo=[self.alert_if_down, self.return_database, self.resume_old],
+            undo={
+                "checking whether the database runs": self.alert_if_down,
+                "returning the database, unless it has replicas": self.return_database,
+                "making sure that the old installation runs": self.resume_old,
+            },
         )
         yield Step("setting up the nodes and replicating the database", self.replicate_database)
         yield Step("copying the files", self.copy_files)
@@ -58,7 +62,11 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step(
             "switching over; users wait for the last files and the new proxy",
             self.stop_old,
-            undo=[self.give_up_cutover, self.alert_if_down, self.resume_old],
+            undo={
+                "giving up the cutover": self.give_up_cutover,
+                "checking the database": self.alert_if_down,
+                "starting the old installation": self.resume_old,
+            },
         )
         yield Step("opening the new installation", self.open_new, commit=self.is_new_open)
         yield Step("starting the servers", self.await_new)

@@ -20,7 +20,11 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         install = InstallSteps(self.request, InstallState(), self.cluster, self.save)
         restore = self._restore
         yield Step("setting up the nodes and starting the database", install.start_database)
-        yield Step("restoring the latest data", restore.stage, undo=[restore.discard])
+        yield Step(
+            "restoring the latest data",
+            restore.stage,
+            undo={"removing the restored copy": restore.discard},
+        )
         yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
         yield Step("putting the files into place", restore.replace_files)
         yield Step("starting the servers", install.start_servers)

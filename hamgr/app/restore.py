@@ -32,11 +32,23 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """Yield the steps in their order."""
         downtime = self.cluster.downtime
         yield Step("checking the application", self.note_stop_order)
-        yield Step("restoring beside the present data", self.stage, undo=[self.discard])
-        yield Step("showing the maintenance page", self.stop, undo=[self.resume])
-        yield Step("replacing the files", self.replace_files_early, undo=[self.return_files])
+        yield Step(
+            "restoring beside the present data",
+            self.stage,
+            undo={"removing the restored copy": self.discard},
+        )
+        yield Step(
+            "showing the maintenance page", self.stop, undo={"ending the downtime": self.resume}
+        )
+        yield Step(
+            "replacing the files",
+            self.replace_files_early,
+            undo={"putting the former files back": self.return_files},
+        )
         yield Step("replacing the database", self.replace_database, commit=self.is_replaced)
-        yield Step("verifying the files", self.replace_files)
+        # Normally the files are replaced by now. If the database had no primary, no node could run
+        # the task that replaces them. The restored database has a primary, so the task can run now.
+        yield Step("replacing the files, unless already done", self.replace_files)
         yield Step("starting the application", downtime.end)
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
@@ -44,6 +56,9 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """Record why the application is stopped, if it is. Refuse to keep half-restored files."""
         order = self.cluster.downtime.order()
         self.state.former_order = order
+        # `order.until` is empty after `hamgr app stop`. Otherwise it is the command, such as
+        # "app restore --to latest", that stopped the application and never finished. That command
+        # may have left the database and the files at different times.
         if not (order and order.until):
             return
         if self.request.database_only and not order.until.endswith(_DATABASE_ONLY):

@@ -9,8 +9,8 @@ a cancellation is ignored.
 """
 
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum, auto
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -39,7 +39,7 @@ class Step:
     """What the operator reads while the step runs. Nothing depends on its wording."""
     action: Action
     _: KW_ONLY
-    undo: Sequence[Action] = ()
+    undo: Mapping[str, Action] = field(default_factory=dict)
     """Undo the step, in this order. The step may have done none, some or all of its work."""
     commit: Callable[[], bool] | None = None
     """Makes this step the commit. If the step fails, this tells whether it has taken effect."""
@@ -141,7 +141,9 @@ class _Runner:
             raise _other_version() from None
         cluster = AppCluster.of(run, procedure.app)
         self._list = procedure.step_list(procedure, state, cluster, self._save)
-        names = [each.__name__ for step in self._steps() for each in (step.action, *step.undo)]
+        names = [
+            each.__name__ for step in self._steps() for each in (step.action, *step.undo.values())
+        ]
         self._position: _Position = position or _Position(names)
         if self._position.actions != names:
             raise _other_version()
@@ -189,9 +191,9 @@ class _Runner:
         # its arguments from the results of earlier steps.
         return list(self._list.steps())
 
-    def _undoing(self) -> list[tuple[Step, Action]]:
+    def _undoing(self) -> list[tuple[str, Action]]:
         begun = self._steps()[: self._position.begun]
-        return [(step, action) for step in reversed(begun) for action in step.undo]
+        return [each for step in reversed(begun) for each in step.undo.items()]
 
     def _begin(self, step: Step) -> None:
         self._run.show(step.text)
@@ -218,8 +220,8 @@ class _Runner:
             self._run.fail(error, data=self._data())
             raise error
 
-    def _undo(self, step: Step, action: Action) -> None:
-        self._run.show(f'going back: undoing "{step.text}"')
+    def _undo(self, text: str, action: Action) -> None:
+        self._run.show(f"going back: {text}")
         try:
             with self._run.part("going back"):
                 self._perform(action)

@@ -20,6 +20,7 @@ from hamgr.app.cluster import checks
 from hamgr.app.restore import START_REMEDY, RestoreApp, RestoreState, RestoreSteps
 from hamgr.app.steps import AppProcedure, Step, StepList, at_once
 from hamgr.config.apps.table import StoredRelease
+from hamgr.model.records import UNFINISHED_UPGRADE_REMEDY
 from hamgr.model.types import NodeName
 from hamgr.status.formatting import format_duration
 from hamgr.status.inputs import StatusInputs
@@ -35,34 +36,58 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         back = self._downgrade
         restore = back.restore
         yield Step("checking the application", self.note_version)
-        yield Step("rehearsing on a copy of the data", self.rehearse, undo=[await_software])
+        yield Step(
+            "rehearsing on a copy of the data",
+            self.rehearse,
+            undo={"waiting for the former software": await_software},
+        )
+        # Show the predicted downtime, and wait until the node that ran the rehearsal has returned
+        # from the new software to the present version.
         yield Step(self._prediction, await_software)
         if self.request.only_rehearses:
             return
         if not self.request.migrates:
-            yield Step("upgrading one node at a time", self.roll, undo=[back.roll_back])
+            yield Step(
+                "upgrading one node at a time",
+                self.roll,
+                undo={"downgrading one node at a time": back.roll_back},
+            )
             return
         yield Step("checking the present version", self.check_present_version)
-        yield Step("showing the maintenance page", self.stop, undo=[self.resume])
+        yield Step(
+            "showing the maintenance page", self.stop, undo={"ending the downtime": self.resume}
+        )
         yield Step("choosing the restore point", self.choose_restore_point)
         yield Step(
             "saving the files, and changing the software on all nodes",
             self.change_software,
-            undo=[back.withdraw_release],
+            undo={"reverting the software on all nodes": back.withdraw_release},
         )
-        yield Step("starting the services", downtime.start_services, undo=[self.stop_again])
+        yield Step(
+            "starting the services",
+            downtime.start_services,
+            undo={"stopping the services": self.stop_again},
+        )
+        # A restore replaces the files first, so that it can still go back if the database fails.
+        # Undoing a migration has no way back, so it replaces the database first: the task that
+        # replaces the files runs on the primary's node, and a failed migration may leave no
+        # primary until the database is restored.
         yield Step(
             "migrating",
             self.migrate,
-            undo=[
-                self.end_migration,
-                restore.await_target,
-                restore.stage,
-                restore.replace_database,
-                restore.replace_files,
-            ],
+            undo={
+                "ending the migration": self.end_migration,
+                "archiving the latest commits": restore.await_target,
+                "restoring beside the present data": restore.stage,
+                "replacing the database": restore.replace_database,
+                "replacing the files": restore.replace_files,
+            },
         )
-        yield Step("checking the new version", self.try_new_version, undo=[self.stop_again])
+        yield Step(
+            "checking the new version",
+            self.try_new_version,
+            undo={"stopping the new version": self.stop_again},
+        )
         yield Step("starting the application", downtime.end, commit=at_once)
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
@@ -112,6 +137,8 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
 
     def choose_restore_point(self) -> None:
         """Choose a time that follows the users' last commit. The migration will begin after it."""
+        # A stray is an unreachable node that may have missed the order to stop. If its network
+        # returned, its users could write after the restore point, and with the old software.
         self.cluster.releases.require_no_stray()
         self.state.restore_point = self.cluster.database.next_second()
 
@@ -180,7 +207,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
 
     def if_unfinished(self) -> str:
         """Name the commands that end an unfinished upgrade."""
-        return f"if the application stays stopped, {_UNFINISHED}"
+        return f"if the application stays stopped, {UNFINISHED_UPGRADE_REMEDY}"
 
 
 class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
@@ -194,11 +221,23 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
             yield Step("downgrading one node at a time", self.roll_back, commit=at_once)
             return
         yield Step("archiving the latest commits", restore.await_target)
-        yield Step("restoring beside the present data", restore.stage, undo=[restore.discard])
-        yield Step("showing the maintenance page", self.stop, undo=[restore.resume])
-        yield Step("replacing the files", restore.replace_files_early, undo=[restore.return_files])
+        yield Step(
+            "restoring beside the present data",
+            restore.stage,
+            undo={"removing the restored copy": restore.discard},
+        )
+        yield Step(
+            "showing the maintenance page", self.stop, undo={"ending the downtime": restore.resume}
+        )
+        yield Step(
+            "replacing the files",
+            restore.replace_files_early,
+            undo={"putting the former files back": restore.return_files},
+        )
         yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
-        yield Step("verifying the files", restore.replace_files)
+        # Normally the files are replaced by now. If the database had no primary, no node could run
+        # the task that replaces them. The restored database has a primary, so the task can run now.
+        yield Step("replacing the files, unless already done", restore.replace_files)
         yield Step("changing the software on all nodes", self.withdraw_release)
         yield Step("starting the application", self.cluster.downtime.end)
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
@@ -255,10 +294,6 @@ OVERHEAD_S = 15
 """The seconds that hamgr's own steps add to the downtime that the rehearsal has measured."""
 MARGIN_S = 120
 """The downtime is planned for twice the prediction, plus this time."""
-_UNFINISHED = (
-    "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
-    "`hamgr app start --force`"
-)
 
 
 class DowngradeState(Struct, forbid_unknown_fields=True):
@@ -306,7 +341,7 @@ class UpgradeApp(AppProcedure, frozen=True):
         servers = f"{self.app}-app"
         order = inputs.group_plan(servers).stop
         if order and order.until == self.name:
-            raise OperationError("an upgrade is unfinished", _UNFINISHED)
+            raise OperationError("an upgrade is unfinished", UNFINISHED_UPGRADE_REMEDY)
         started_group(inputs, servers)
         checks.require_one_version(inputs, self.app)
         needed = 2 if self.release.install or not self.migrates else 1

@@ -427,6 +427,7 @@ def configure(
         raise click.UsageError("--renew-certificate changes nothing else; run two commands")
     with app_changes(run_dir, timeout) as cluster:
         cluster.await_leader()
+        cluster.require_no_operation()
         _, config, _ = cluster.applied()
         found = installed(config, name)
         keys, receivers = _answers(config, found.name, given, further, alerts, asks=not yes)

@@ -132,6 +132,12 @@ class PreparationOrder(Struct, frozen=True, kw_only=True):
     """The ID of the operator's request that waits for the result, if any."""
 
 
+UNFINISHED_UPGRADE_REMEDY = (
+    "run `hamgr app downgrade` if the nodes have the new version, and otherwise "
+    "`hamgr app start --force`"
+)
+
+
 class StopOrder(Struct, frozen=True, kw_only=True):
     """An operator's order that a group runs on no node (rule 34)."""
 
@@ -149,6 +155,14 @@ class StopOrder(Struct, frozen=True, kw_only=True):
         if self.until:
             return f"hamgr {self.until}"
         return f"hamgr group start {self.scope}" if self.scope else "hamgr cluster start"
+
+    @property
+    def remedy(self) -> str:
+        """What the operator must do to end the order, if no operation is in progress."""
+        if self.until == "app upgrade":
+            # An upgrade cannot be repeated, because it may have migrated a part of the data.
+            return UNFINISHED_UPGRADE_REMEDY
+        return f"run `{self.start_command}`"
 
 
 class GroupPlan(Struct, frozen=True, kw_only=True, dict=True):

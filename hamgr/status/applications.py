@@ -8,6 +8,7 @@ from hamgr.model.database.backups import LAST_BACKUP, RECOVERABLE_FROM, RECOVERA
 from hamgr.model.probes import Expectations, ExpectedApplication
 from hamgr.status.codes import Trait
 from hamgr.status.formatting import format_duration, listed
+from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import (
     ApplicationRow,
     ClusterStatus,
@@ -29,9 +30,10 @@ _ABOUT_JOBS = (ProblemCode.JOB_FAILED, ProblemCode.JOB_OVERDUE)
 
 
 def application_rows(
-    status: ClusterStatus, expected: Expectations, now: str
+    status: ClusterStatus, inputs: StatusInputs, now: str
 ) -> Iterator[ApplicationRow]:
     """Yield a row for each application. `now` is the time of the status in ISO 8601 format."""
+    expected = inputs.expected
     groups = {each.name: each for each in status.groups}
     for application in expected.applications:
         # An unfinished installation lacks some groups.
@@ -43,7 +45,7 @@ def application_rows(
         if "database" in application.parts:
             database = groups.get(application.parts["database"][0])
             parts += [_backups(status, application, database, expected, now)] if database else []
-        health, text = _verdict(status, application)
+        health, text = _verdict(status, application, inputs)
         if health is Health.HEALTHY and any(each.health not in (None, health) for each in parts):
             health = Health.DEGRADED
         proxies = proxies_of(application, status.groups) if can_judge(status) else []
@@ -58,7 +60,9 @@ def application_rows(
         )
 
 
-def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[Health, str]:
+def _verdict(
+    status: ClusterStatus, application: ExpectedApplication, inputs: StatusInputs
+) -> tuple[Health, str]:
     """Return what users experience. Only evidence makes an application count as served."""
     names = {application.name, *application.groups, *chain(*application.parts.values())}
     own = [each for each in status.problems if each.about.group in names]
@@ -75,7 +79,7 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
     if outages and all(each.is_planned for each in own if each.is_outage):
         return Health.FAILED, "not served during planned maintenance"
     if ProblemCode.GROUP_STOPPED in outages:
-        return Health.FAILED, "not served, because an operator has stopped it"
+        return Health.FAILED, f"not served, because {_stop_cause(application, inputs)}"
     if outages == {ProblemCode.NOT_COMMITTING}:
         return Health.FAILED, f"users cannot save their work at {application.url}"
     if outages:
@@ -89,6 +93,17 @@ def _verdict(status: ClusterStatus, application: ExpectedApplication) -> tuple[H
     if any(each.code is ProblemCode.SATURATED for each in own):
         return overall_health(own), f"{served}, but users have to wait"
     return overall_health(own), served
+
+
+def _stop_cause(application: ExpectedApplication, inputs: StatusInputs) -> str:
+    """Say whether an operation or an operator has stopped the application."""
+    orders = [order for name in application.groups if (order := inputs.group_plan(name).stop)]
+    for order in orders:
+        if order.until:
+            return f"`hamgr {order.until}` has not finished"
+    if any(order.during for order in orders):
+        return "an operation is restarting it"
+    return "an operator has stopped it"
 
 
 def _part(status: ClusterStatus, name: str, subjects: Sequence[str], group: GroupRow) -> PartRow:

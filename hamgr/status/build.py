@@ -88,7 +88,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         status = _with_records(status, records)
     if agent is not None and agent.snapshot is not None:
         status = _with_agent(status, agent, agent.snapshot)
-        applications = application_rows(status, inputs.expected, agent.wall_clock)
+        applications = application_rows(status, inputs, agent.wall_clock)
         status = replace(status, applications=tuple(applications))
     return status
 

@@ -5,7 +5,12 @@ from datetime import datetime
 
 from msgspec.structs import replace
 
-from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import (
+    BACKUP_ERROR,
+    FILES_INTERVAL_S,
+    RECOVERABLE_FROM,
+    RECOVERABLE_UNTIL,
+)
 from hamgr.model.jobs import JobStatus, RunState
 from hamgr.model.probes import ExpectedApplication
 from hamgr.ports import DetailValue
@@ -22,7 +27,7 @@ _SLOW_REMEDY = "check the repository and the file system, or raise backup.files_
 _PERIOD = (RECOVERABLE_FROM, RECOVERABLE_UNTIL)
 
 
-def file_backup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
+def file_backup_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iterator[Requirement]:
     """Yield for each application with a `backup` table whether a recent backup exists."""
     for application, job in _jobs(inputs):
         assert inputs.agent is not None
@@ -32,8 +37,31 @@ def file_backup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
             finding = degraded(ProblemCode.NOT_RECOVERABLE, job.subject, text, found[1])
             cause = f"{ProblemCode.JOB_FAILED}/{job.subject}"
             yield replace(finding, cause=cause, is_planned=not (job.last_success or job.failure))
+        elif _lacks_common_period(application, job, groups):
+            text = f"the backups of {application.name} cover no time for both database and files"
+            remedy = "wait for the next backup, or run `hamgr app backup`"
+            finding = degraded(ProblemCode.NOT_RECOVERABLE, job.subject, text, remedy)
+            # This is normal after an installation or a restore, and ends with the next backup. It
+            # needs no alert, because a backup that fails or is late raises its own.
+            yield replace(finding, is_planned=True)
         else:
             yield met(ProblemCode.NOT_RECOVERABLE, job.subject)
+
+
+def _lacks_common_period(
+    application: ExpectedApplication, job: JobStatus, groups: Sequence[GroupRow]
+) -> bool:
+    """Return whether the database's backups work, but share no recoverable time with the files'."""
+    if not (application.has_saved_files and job.last_success):
+        return False
+    files = job.last_success.details
+    databases = (each for each in groups if each.name == application.parts["database"][0])
+    return any(
+        RECOVERABLE_UNTIL not in _within(row.details, files)
+        for group in databases
+        for row in group.services
+        if row.details.get(RECOVERABLE_UNTIL) and not row.details.get(BACKUP_ERROR)
+    )
 
 
 def _defect(application: ExpectedApplication, job: JobStatus, now: float) -> tuple[str, str] | None:

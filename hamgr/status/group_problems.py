@@ -51,11 +51,10 @@ def _stop_problems(inputs: StatusInputs, group: GroupRow, stop: StopOrder) -> It
     text += f" for `{stop.start_command}`" if stop.until else ""
     if running:
         text += f", but it still runs on {', '.join(running)}"
-    command = stop.start_command
+    remedy = stop.remedy
     for application in inputs.expected.applications:
         if application.parts.get("servers", ())[:1] == (stop.scope,) and not stop.until:
-            command = f"hamgr app start {application.name}"
-    remedy = f"run `{command}`"
+            remedy = f"run `hamgr app start {application.name}`"
     if stop.during or stop.until:
         remedy = f"run `hamgr operation wait`; if no operation is in progress, {remedy}"
     problem = (degraded if group.active else failed)(

@@ -43,7 +43,7 @@ def evaluate(
         *of_queues,
         *probe_findings(inputs, groups, of_queues),
         *job_findings(inputs, groups),
-        *file_backup_findings(inputs),
+        *file_backup_findings(inputs, groups),
         *rehearsal_problems(inputs, groups),
     ):
         key = finding.code, finding.subject

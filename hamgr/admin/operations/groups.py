@@ -299,7 +299,7 @@ def _require_finished(inputs: StatusInputs, name: GroupName) -> None:
         raise OperationError(
             f"{name} is stopped because `{order.start_command}` has not finished, so its data may "
             "be inconsistent",
-            "repeat that command, or accept this with `hamgr app start --force`",
+            f"{order.remedy}; `hamgr app start --force` accepts the data as it is",
         )
 
 
@@ -309,7 +309,7 @@ def _check_start(inputs: StatusInputs, names: Sequence[GroupName]) -> None:
         for other in _needs(cluster_of(inputs), name):
             if other not in names and (stop := inputs.group_plan(other).stop):
                 raise OperationError(
-                    f"{name} needs {other}, which is stopped", f"run `{stop.start_command}` first"
+                    f"{name} needs {other}, which is stopped", f"first {stop.remedy}"
                 )
 
 

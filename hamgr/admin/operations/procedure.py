@@ -68,7 +68,7 @@ def started_group(inputs: StatusInputs, name: GroupName) -> GroupSpec:
     """Like `managed_group`, and also refuse a group that an operator has stopped."""
     spec = managed_group(inputs, name)
     if stop := inputs.group_plan(name).stop:
-        raise OperationError(f"{stop.by} has stopped {name}", f"run `{stop.start_command}` first")
+        raise OperationError(f"{stop.by} has stopped {name}", f"first {stop.remedy}")
     return spec
 
 

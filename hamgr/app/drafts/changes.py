@@ -47,7 +47,7 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
-from hamgr.model.records import Request
+from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import RequestKind
 from hamgr.options.backup import SECRET_KEYS
 from hamgr.status.inputs import StatusInputs
@@ -126,6 +126,12 @@ class AppChanges:
 
         if cause := self._poll(obstacle, min(self.timeout_s, NODES_WAIT_S)):
             raise StateUnknown(cause)
+
+    def require_no_operation(self) -> None:
+        """Refuse while an operation runs, because the agent would then reject a new revision."""
+        records = self._client().inputs().records
+        if records and (refusal := operation_in_progress(records.requests)):
+            raise ChangeRefused(str(refusal))
 
     def draft(
         self,

@@ -9,6 +9,8 @@ from tests.integration.app.products import Notes, Product, Wordpress
 from tests.integration.install.nodes import Node
 
 HOST, PEM, PASSWORD = "crm.example.com", "/etc/site.pem", "old-password"
+COOKIE = "5f0c9e71b3a8d246c17e90ab4d63f825"
+"""hamgr masks a secret wherever it occurs in a command's output, so it must not be a word."""
 PSQL = "runuser -u postgres -- env -C / psql -XAtc"
 
 
@@ -58,7 +60,7 @@ class SingleNotes(SingleServer):
 
     @staticmethod
     def write_settings(node: Node, **settings: str) -> None:
-        node.write("/etc/notes.json", json.dumps({"cookie": "old", "greeting": "hi", **settings}))
+        node.write("/etc/notes.json", json.dumps({"cookie": COOKIE, "greeting": "hi", **settings}))
 
     @staticmethod
     def unit_text(arguments: str, database_port: int) -> str:

@@ -69,3 +69,16 @@ def test_database_alone_is_not_restored_beside_files_of_an_unfinished_restore(ha
     trial.site.order = StopOrder(until=RestoreApp("crm", database_only=has_kept_files).command)
     result_of(trial)
     assert trial.site.is_served == bool(trial.site.installed) == has_kept_files
+
+
+@pytest.mark.parametrize(
+    ("scenario", "last"), [("upgrade", "try_new_version"), ("adopt", "stop_old")]
+)
+def test_each_undoing_action_shows_its_own_line(monkeypatch, scenario, last):
+    trial = Trial(scenario, {})
+    monkeypatch.setattr(trial.procedure.step_list, last, fail)
+    result_of(trial)
+    checkpoint = trial.operation().checkpoint
+    position = checkpoint.data["position"]
+    lines = [line for line in checkpoint.log if line.startswith("going back")]
+    assert len(lines) == position["undone"] > 1

@@ -19,6 +19,9 @@ from hamgr.cli.main import EX_USAGE, main
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import INITIALIZING, RUNNING
 from hamgr.config.keys import new_key
+from hamgr.model.operation import Checkpoint, Operation, OperationState
+from hamgr.model.records import Request
+from hamgr.model.types import RequestKind
 from tests.unit.config.applications import CLUSTER, MINIMAL
 
 pytestmark = pytest.mark.quick
@@ -31,6 +34,7 @@ class Cluster:
 
     def __init__(self, text: str) -> None:
         self.revisions = [text]
+        self.requests: list[Request] = []
         self.fails_at = ""
         """The stage at which the next installation fails."""
 
@@ -80,6 +84,9 @@ def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     monkeypatch.setattr(AppChanges, "applied", cluster.applied)
     monkeypatch.setattr(AppChanges, "_compare", cluster.compare)
     monkeypatch.setattr(AppChanges, "_commit", cluster.commit)
+    client = Mock()
+    client.inputs().records.requests = cluster.requests
+    monkeypatch.setattr(AppChanges, "_client", lambda _: client)
     monkeypatch.setattr(AppChanges, "fit", lambda _, draft: draft)
     monkeypatch.setattr(install, "announced", lambda *_: nullcontext())
     for step in ("check", "problems", "_await_groups", "_poll"):
@@ -207,3 +214,12 @@ def test_new_certificate_does_not_need_the_former_key_file(cluster, option):
     Path("key.pem").unlink()
     run(f"configure {option} --certificate both.pem --yes")
     assert issued.certificate in cluster.secrets.certificate
+
+
+@pytest.mark.parametrize("option", ["", "--yes"])
+def test_running_operation_is_reported_before_any_question_or_step(cluster, option):
+    operation = Operation(name="app restore", checkpoint=Checkpoint(state=OperationState.RUNNING))
+    cluster.requests.append(Request(id="1", kind=RequestKind.OPERATION, operation=operation))
+    result = run(f"configure --set settings.workers=8 {option}", 1)
+    assert "app restore" in result.stderr
+    assert not result.stdout

@@ -149,7 +149,7 @@ def test_scheduler_that_has_not_run_is_not_healthy():
     seen = observe(document=application_document().replace("scheduler.cron.command", query))
     problem = degraded(ProblemCode.CHECK_FAILING, "crm-cron-ran/n1", "too old")
     status = replace(seen.status, problems=(problem,))
-    [row] = application_rows(status, seen.agent.expected, seen.agent.wall_clock)
+    [row] = application_rows(status, StatusInputs.from_agent(seen.agent), seen.agent.wall_clock)
     assert (row.health, unhealthy_parts(row)) == ("degraded", {"scheduler": "degraded"})
 
 
@@ -166,6 +166,31 @@ def test_stopped_application_has_one_cause_and_its_own_command(monkeypatch):
     assert "hamgr app start crm" in cause.problem.remedy
 
 
+@pytest.mark.parametrize(
+    ("until", "command"), [("app upgrade", "app downgrade"), ("app restore", "app restore")]
+)
+def test_unfinished_operation_is_named_with_a_command_that_ends_it(monkeypatch, until, command):
+    group_plan, order = StatusInputs.group_plan, StopOrder(scope="crm-app", until=until)
+
+    def stopped(inputs, name):
+        return replace(group_plan(inputs, name), stop=order if name == "crm-app" else None)
+
+    monkeypatch.setattr(StatusInputs, "group_plan", stopped)
+    status = observe(crashed={"crm-app": "exit 1"}).status
+    [problem] = (each for each in status.problems if each.code is ProblemCode.GROUP_STOPPED)
+    assert command in problem.remedy and "app upgrade" not in problem.remedy
+    assert until in status.applications[0].text
+
+
+@pytest.mark.parametrize("fault", [{}, {"files_age_s": 400}, {"backup_error": "gone"}])
+def test_backups_without_a_common_period_are_degraded_and_alert_only_after_a_fault(fault):
+    seen = observe(has_common_period=False, **fault)
+    assert seen.status.health == "degraded"
+    assert unhealthy_parts(seen.status.applications[0]) == {"backups": "degraded"}
+    policy = AlertPolicy("acme", 10)
+    assert len([due for second in range(30) for due in policy.update(seen, second)]) == len(fault)
+
+
 def test_remedy_for_a_failed_server_names_the_log_of_the_application():
     [cause] = by_cause(observe(crashed={"crm-app": "exit 1"}).status.problems)
     assert "hamgr app logs crm" in cause.problem.remedy
@@ -176,7 +201,8 @@ def test_unfinished_installation_is_not_served():
     document = application_document().replace(f'"{RUNNING}"', f'"{INITIALIZING}"')
     expected = dataclasses.replace(SCENES["app"], document=document)._probes.expected
     groups = tuple(each for each in seen.status.groups if each.name in ("crm-db", "crm-data"))
-    [row] = application_rows(replace(seen.status, groups=groups), expected, seen.agent.wall_clock)
+    inputs = StatusInputs.from_agent(replace(seen.agent, expected=expected))
+    [row] = application_rows(replace(seen.status, groups=groups), inputs, seen.agent.wall_clock)
     assert row.health == "degraded" and not row.text.startswith("served")
 
 
