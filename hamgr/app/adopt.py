@@ -1,14 +1,14 @@
 """`hamgr app adopt`: takes over the installation of a single server, with its data.
 
-The command has examined the old installation, and stored what it has found (`drafts.adoption`).
-The old installation keeps serving while hamgr copies its data and tries the new servers.
+The command has examined the old installation, and stored what it has found (`drafts.adoption`). The
+old installation keeps serving while hamgr copies its data and tries the new servers.
 
 The configuration has a *stage*, which decides what runs: the database (RESTARTING), its replicas
 and the shared files (COPYING), the servers on the other nodes (TESTING), and everything (RUNNING).
 
-The commit is the revision with the stage RUNNING. Before it, any failure returns the users to the
-old installation. After it, users can have uploaded files to the new installation, so the old one
-never starts again.
+Storing the stage RUNNING is the irreversible step. Before it, any failure returns the users to the
+old installation. After it, users can have uploaded files to the new installation, so the old
+installation never starts again.
 
 A failure at the stage RESTARTING also returns the database server to Debian's unit (rule 35.14).
 From COPYING on, the server has worked under hamgr and can have replicas, so it stays under hamgr.
@@ -37,7 +37,7 @@ from hamgr.model.errors import HamgrError
 
 
 class AdoptState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of an adoption. It is empty: the facts are in `StoredAdoption`."""
+    """Empty, because an adoption keeps its state in the configuration (`StoredAdoption`)."""
 
 
 class AdoptSteps(StepList["AdoptApp", AdoptState]):
@@ -86,14 +86,19 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Have Debian's unit run the database again, unless replicas may have been added."""
         setup = self.cluster.setup
         if setup.settled_stage() in (RESTARTING, RETURNING):
-            # No task can run without a primary. Instead, hamgr-apps.service on the old server
-            # starts Debian's unit when it reads this stage.
+            # We cannot send the old server a task, because tasks run on the database's primary, and
+            # the database may be down. Store the stage RETURNING instead: when hamgr-apps.service
+            # on the old server reads it, that service starts Debian's unit.
             setup.enter_stage(RETURNING)
             setup.await_returned_database()
             setup.enter_stage(REMOVED)
 
     def resume_old(self) -> None:
-        """Start the old units, which the cutover or a restart of their database has stopped."""
+        """Start the systemd units of the old installation again.
+
+        They were stopped either for the switch to the new installation, or along with their
+        database server when hamgr restarted it.
+        """
         setup = self.cluster.setup
         if setup.settled_stage() in ADOPTING:
             # Wait without a limit. If the operation ended while the old server is switched off,
@@ -109,11 +114,15 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         self.cluster.nodes.call(tasks.AddLogin())
 
     def copy_files(self) -> None:
-        """Copy the files while they are in use, so that few remain for the cutover."""
+        """Copy the files while users still work, so that little is left to copy in the downtime."""
         self.cluster.nodes.call(tasks.CopyOldFiles())
 
     def try_new_servers(self) -> None:
-        """Start servers on the other nodes, and require everything that the cutover relies on."""
+        """Test the new installation while the old installation still serves the users.
+
+        The servers on the other nodes must be healthy, the database must be replicated, and every
+        node must accept the final configuration.
+        """
         setup = self.cluster.setup
         setup.enter_stage(TESTING)
         setup.await_groups("services", "app")
@@ -123,14 +132,14 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.end_trial_of_single_server()
 
     def stop_old(self) -> None:
-        """Stop the old installation, also across a reboot, and copy its last changes."""
+        """Stop and disable the old installation, and copy its last changed files."""
         self.cluster.nodes.call(tasks.StopOldInstallation())
 
     def give_up_cutover(self) -> None:
-        """Go back to the stage COPYING, at which the old server's setup starts the old units.
+        """Store the stage COPYING, which makes the old server start the old installation itself.
 
-        `resume_old` is not enough: its task waits for the end of the cutover's task, and a process
-        that hangs on the shared files can survive SIGKILL.
+        `resume_old` alone could wait forever. It sends a task, which starts only after the task of
+        `stop_old` has ended, and that task can survive SIGKILL if it hangs on the shared files.
         """
         setup = self.cluster.setup
         if setup.settled_stage() in CUTOVER_STAGES:
@@ -139,15 +148,21 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
                 setup.enter_stage(COPYING)
 
     def open_new(self) -> None:
-        """Store the revision that gives the old server's ports and users to hamgr's proxy."""
+        """Store the stage RUNNING, at which hamgr's proxy takes over the old server's ports."""
         self.cluster.setup.enter_stage(RUNNING)
 
     def is_new_open(self) -> bool:
-        """Return whether `open_new` has stored its revision. If not, it never will."""
+        """Return whether `open_new` has stored the stage RUNNING.
+
+        The answer is final: `settled_stage` makes sure that no delayed write can still succeed.
+        """
         return self.cluster.setup.settled_stage() == RUNNING
 
     def await_new(self) -> None:
-        """Wait until the new installation serves the users, who no longer have the old one."""
+        """Wait until the new installation serves users.
+
+        If it fails, allow alerts: the old installation is stopped, so users have no service.
+        """
         try:
             self.cluster.setup.enter_stage(RUNNING)
             self.cluster.setup.await_groups(*GROUP_SUFFIXES)
@@ -156,7 +171,10 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
             raise
 
     def alert_if_down(self) -> None:
-        """Allow alerts if the database is down, because `resume_old` may then never succeed."""
+        """Allow alerts if the database is down while the adoption is being undone.
+
+        The old installation cannot serve without the database, so the operator must be told.
+        """
         if self.cluster.setup.stage() in ADOPTING and not self.cluster.database.has_primary():
             self._allow_alerts()
 
@@ -164,7 +182,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Stop treating outages as planned, and enable alerts now instead of in the last step."""
         self.cluster.setup.announce(in_use=GROUP_SUFFIXES)
         if self.request.enables_alerts:
-            # Ignore a failure, which must not end the attempts to serve the users again.
+            # Ignore a failure to enable alerts, so that the caller goes on to restore the service.
             with suppress(HamgrError):
                 self.cluster.setup.enable_alerts()
 

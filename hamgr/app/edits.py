@@ -13,11 +13,14 @@ from hamgr.config.schema import Config
 from hamgr.options.secrets import WEB_DIRECTORY
 
 ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
-"""Where the nodes keep the receivers that `--alerts` has given."""
+"""The file on each node with the URLs of the alert receivers from the option `--alerts`."""
 
 
 def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
-    """Return a configuration without its stored section, in which a table has these keys."""
+    """Set `keys` in the table at the path `table`, and return the configuration's new text.
+
+    The result lacks the `stored` section, which hamgr maintains; `with_stored` adds it again.
+    """
     tree = tomlkit.parse(without_stored(text))
     target: Any = tree
     for step in table:
@@ -31,13 +34,14 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
         if not isinstance(present, dict):
             target[outer] = tomlkit.inline_table()
             if present:
-                target[outer]["product"] = present  # Only `database` has a short form.
+                # Keep the value of `database = "NAME"`, which is short for `database.product`.
+                target[outer]["product"] = present
         target[outer][inner] = value
     return tomlkit.dumps(tree)
 
 
 def with_stage(text: str, name: str, stage: str) -> str:
-    """Return a valid configuration in which an application's installation has this stage."""
+    """Return the configuration with the installation stage of application `name` set to `stage`."""
     config = _parsed(text)
     state = replace(config.stored.app[name], stage=stage)
     if stage == RUNNING:
@@ -54,7 +58,11 @@ def with_alerts(text: str) -> str:
 
 
 def with_release(text: str, name: str, number: str, release: StoredRelease) -> str:
-    """Return a valid configuration with a further release and its settings, unless it has that."""
+    """Return the configuration with `release` added to the application, and its settings applied.
+
+    The former values of the settings are kept for a downgrade. If the application already has a
+    release with this number, the text is returned unchanged.
+    """
     app = (config := _parsed(text)).application(name)
     if number in app.releases:
         return text
@@ -64,7 +72,7 @@ def with_release(text: str, name: str, number: str, release: StoredRelease) -> s
 
 
 def without_release(text: str, name: str, number: str) -> str:
-    """Undo `with_release`, unless that has been done."""
+    """Return the configuration without release `number`, and with the settings from before it."""
     releases = (config := _parsed(text)).application(name).stored_releases
     if (release := releases.pop(number, None)) is None:
         return text

@@ -1,4 +1,4 @@
-"""The request by which all procedures judge a server of the application."""
+"""The HTTP health check by which the procedures decide whether an application's server works."""
 
 import http.client
 
@@ -20,7 +20,7 @@ def check_health(app: Application, origin: str) -> str:
         body=health.body,
         host=app.url.removeprefix("https://"),
         verify=False,
-        headers={"X-Forwarded-Proto": "https"},  # A server may redirect other requests.
+        headers={"X-Forwarded-Proto": "https"},  # Prevents a redirect to HTTPS.
     )
     try:
         probe_http(request)

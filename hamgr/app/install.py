@@ -1,10 +1,11 @@
 """`hamgr app install`: runs an application with a new database.
 
-The command has checked the nodes, and stored the application's table and secrets (`drafts`). Each
-stage of the installation then adds groups to the configuration.
+Before these steps run, the command has checked the nodes, and added the `[app]` table and the
+secrets to the configuration (`drafts`). The steps then advance the application's *stage*, a value
+in the configuration that decides which of its groups exist.
 
-No step needs undoing, because users cannot connect before the data is complete. After a failure
-the database keeps running, so that the operator can examine it and repeat the command.
+No step needs undoing, because users cannot connect before the data is complete. After a failure the
+database keeps running, so that the operator can examine it and repeat the command.
 """
 
 from collections.abc import Iterator
@@ -54,7 +55,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
             self.cluster.nodes.call(tasks.CreateRepository())
 
     def start_servers(self) -> None:
-        """Add the remaining groups, and wait until a request through the proxy succeeds."""
+        """Start the whole application, and wait until a request through the proxy succeeds."""
         self.cluster.setup.enter_stage(RUNNING)
         self.cluster.setup.await_groups(*GROUP_SUFFIXES)
 
@@ -65,7 +66,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
             self.cluster.setup.enable_alerts()
 
     def after_success(self) -> str:
-        """Say whether the data is new."""
+        """Say whether the database was initialized, or kept from an earlier installation."""
         if self.state.has_new_database:
             return "initialized the database"
         return "kept the existing database"
@@ -83,13 +84,13 @@ class InstallSteps(StepList["InstallApp", InstallState]):
 
 
 class InstallApp(AppProcedure, frozen=True):
-    """Installs an application whose table is in the applied configuration."""
+    """Installs an application whose `[app]` table the command has added to the configuration."""
 
     name = "app install"
     step_list: ClassVar[type[StepList[Any, Any]]] = InstallSteps
     state_type: ClassVar[type[Struct]] = InstallState
     enables_alerts: bool = False
-    """The stored secrets have receivers of alerts, which the configuration does not name yet."""
+    """Whether the last step enables alerts to the receivers that the option --alerts has given."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse while another change of the configuration could still be rolled back."""

@@ -1,8 +1,9 @@
 """`hamgr init --from-backup`: installs the application of a lost site from its repository.
 
-The command has created the cluster, and stored the saved table and secrets (`drafts.lost_site`).
-The steps are those of an installation, with a restore in the place of the initialization. Users
-cannot connect before the restore has finished.
+Before these steps run, the command has created the cluster, and added the `[app]` table and the
+secrets from the backup to its configuration (`drafts.lost_site`). The steps are those of an
+installation, except that the data is restored instead of initialized. Users cannot connect before
+the restore has finished.
 """
 
 from collections.abc import Iterator
@@ -38,7 +39,7 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         return RestoreSteps(request, self.state, self.cluster, self.save)
 
     def after_success(self) -> str:
-        """Say which data the application has."""
+        """Say to which time the data was restored."""
         return self._restore.after_success()
 
     def after_undo(self) -> str:
@@ -47,10 +48,10 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
 
 
 class RecoverApp(InstallApp, frozen=True):
-    """Recovers an application whose saved table is in the applied configuration."""
+    """Restores a lost site's application, whose `[app]` table the new cluster already has."""
 
     name = "app recover"
     step_list = RecoverSteps
     state_type = RestoreState
     accepts_version: bool = False
-    """The data may be that of another version of the application."""
+    """Whether to restore data even if another version of the application has written it."""

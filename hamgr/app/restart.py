@@ -15,7 +15,7 @@ class StopApp(Procedure, frozen=True):
     app: str
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse groups in maintenance."""
+        """Refuse if a group is in maintenance. Otherwise return a warning about the outage."""
         for group in self._groups(inputs):
             StopGroup(group).check(inputs)
         return f"Users cannot work in {self.app} until `hamgr app start`."
@@ -30,7 +30,7 @@ class StopApp(Procedure, frozen=True):
 
 
 class RestartApp(Procedure, frozen=True):
-    """Restarts the servers (a clone on one node at a time), and then the other processes."""
+    """Restarts the servers, one node at a time, and then the services and schedulers."""
 
     name = "app restart"
     app: str
@@ -41,7 +41,10 @@ class RestartApp(Procedure, frozen=True):
         return " ".join(RestartGroup(group).check(inputs) for group in groups)
 
     def run(self, run: OperationAttempt) -> str:
-        """Restart the groups. The stops are temporary, so a failure leaves no group stopped."""
+        """Restart the application's groups.
+
+        The orders to stop them expire with the operation, so a failure leaves no group stopped.
+        """
         results = [RestartGroup(f"{self.app}-app").run(run)]
         if groups := self._single_groups(run.inputs()):
             stop_groups(run, groups, scope=groups[0], temporary=True)
@@ -54,6 +57,7 @@ class RestartApp(Procedure, frozen=True):
 
     def _single_groups(self, inputs: StatusInputs) -> list[GroupName]:
         specs = (cluster_of(inputs).group(f"{self.app}-{each}") for each in ("services", "jobs"))
-        # The scheduler of a single server depends on it, and so restarts with it.
+        # Skip the groups that depend on the servers' group, because they have restarted with it.
+        # This applies to the scheduler of an application that runs on only one node at a time.
         done = cluster_of(inputs).dependents.get(f"{self.app}-app", ())
         return [spec.name for spec in specs if spec and spec.services and spec.name not in done]

@@ -1,11 +1,12 @@
 """`hamgr app restore`: returns the database and the files to one time.
 
-Both are first restored beside the present data, while users are served. The application then stays
-stopped until both have been replaced (rule 34.6). The files go first, because they can be put back
-if the database cannot be replaced. Replacing the database is the commit.
+Both are first restored into separate directories, while users keep working with the present data.
+The application then stays stopped until both have been replaced (rule 34.6). The files go first,
+because they can be put back if the database cannot be replaced. Replacing the database is the
+*commit*: the step after which the restore cannot be undone.
 
-A *member* is one of the database's servers. The *origin* identifies its data, and changes with each
-restore, so a new origin shows that the commit has been made.
+A *member* is one of the database's servers. The *origin* is an identifier of the database's data
+that changes with each restore, so a new origin proves that the database has been replaced.
 """
 
 from collections.abc import Callable, Iterator
@@ -26,7 +27,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
-    """The steps of a restore. An upgrade's way back and a site recovery use them too."""
+    """The steps of a restore. Undoing an upgrade and recovering a lost site also use them."""
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order."""
@@ -53,7 +54,10 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
     def note_stop_order(self) -> None:
-        """Record why the application is stopped, if it is. Refuse to keep half-restored files."""
+        """Record whether the application is stopped already, so that an undo leaves it stopped.
+
+        Refuse --database-only if an unfinished command may have replaced some of the files.
+        """
         order = self.cluster.downtime.order()
         self.state.former_order = order
         # `order.until` is empty after `hamgr app stop`. Otherwise it is the command, such as
@@ -81,8 +85,9 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
     def _stage(self, member: RestoreDatabase) -> None:
         request = self.request
         database = self.cluster.database
-        # Without a primary, no node runs tasks. `replace_files` then stages the files later, which
-        # delays nobody, because such an application serves no users anyway.
+        # The files are restored by a task on the node of the database's primary. If there is no
+        # primary, skip them here; `replace_files` restores them after the database. That interrupts
+        # no user, because an application without a primary is down anyway.
         if database.has_primary():
             meanwhile = partial(database.keep_staging, member)
             if not request.database_only:
@@ -101,7 +106,11 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
                 self.cluster.nodes.call(tasks.DiscardStagedFiles())
 
     def stop(self) -> None:
-        """Stop the application. After an unfinished restore, `hamgr app start` needs --force."""
+        """Stop the application, and record this command as the reason.
+
+        If the restore never finishes, the data may be inconsistent. The recorded reason then makes
+        `hamgr app start` refuse without --force.
+        """
         self.cluster.downtime.begin(self.request.command)
 
     def resume(self) -> None:
@@ -109,12 +118,19 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.cluster.downtime.abandon(self.state.former_order)
 
     def replace_files_early(self) -> None:
-        """Replace the files before the database, unless no primary exists to run the task."""
+        """Replace the files now, while a failure of the database's restore can still be undone.
+
+        The files are replaced by a task on the node of the database's primary. If the database has
+        no primary, do nothing; a later step replaces them once the database is restored.
+        """
         if self.cluster.database.has_primary():
             self.replace_files()
 
     def replace_files(self) -> None:
-        """Put the restored files into place, once. The replaced files are kept for an undo."""
+        """Put the restored files into place, unless an earlier step has done so.
+
+        The former files are kept, so that `return_files` can put them back.
+        """
         if self.request.database_only or self.state.file_notes is not None:
             return
         self.state.may_have_new_files = True
@@ -141,7 +157,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.cluster.database.require_replaced(member)
 
     def is_replaced(self) -> bool:
-        """End the member's work, and return whether it has replaced the database's data."""
+        """Cancel the database's restore, and return whether it had already replaced the data."""
         member = self.state.member
         if member is None:
             return False
@@ -151,7 +167,10 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         return origin != self.state.former_origin
 
     def _on_primary(self, action: Callable[[RestoreDatabase], None]) -> None:
-        """Run an action with the primary, and again with the next one after a failover."""
+        """Call `action` with the request that restores the database on its primary.
+
+        If the action fails and another node has become the primary, repeat it for that node.
+        """
         while True:
             member = self._member()
             try:
@@ -167,7 +186,11 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
                 self.state.failovers += 1
 
     def _member(self) -> RestoreDatabase:
-        """Return the restore request for a member. After a failure, choose the member anew."""
+        """Return the request that tells one database server to restore the data.
+
+        The request is stored and reused. After a failure, a new request is made for the server that
+        is the primary by then.
+        """
         state = self.state
         database = self.cluster.database
         member = state.member
@@ -198,7 +221,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         )
 
     def after_success(self) -> str:
-        """Name the time of the data, and where the replaced files are."""
+        """Say to which time the data was restored, and where the former files are kept."""
         target = self.request.target
         point = "the last archived commit" if target is None else format_time(target)
         notes = f"; {self.state.file_notes}" if self.state.file_notes else ""
@@ -231,17 +254,19 @@ class RestoreState(Struct, forbid_unknown_fields=True):
     """The checkpoint of a restore."""
 
     former_order: StopOrder | None = None
-    """The order by which the application was stopped before the restore."""
+    """The stop order that the application had before the restore, or None if it was running."""
     follows_unfinished: bool = False
-    """Another command has left a database and files that may not match."""
+    """Whether a different restore or an upgrade was left unfinished before this restore. The
+    present files may then not match the database."""
     member: RestoreDatabase | None = None
-    """The restore request, which names the member that executes it."""
+    """The request to restore the database. It names the node that executes it."""
     has_member_failed: bool = False
     failovers: int = 0
     former_origin: Ballot | None = None
     """Identifies the database's data before the restore. Each restore gives it a new origin."""
     has_new_database: bool = False
-    """The restored database has committed, so a failover cannot bring the former one back."""
+    """Whether the restored database has committed a transaction. From then on, a failover cannot
+    bring the former data back."""
     may_have_new_files: bool = False
     file_notes: str | None = None
     """The result of `ReplaceFiles`, or None until that has finished."""
@@ -249,21 +274,26 @@ class RestoreState(Struct, forbid_unknown_fields=True):
 
 
 class RestoreApp(AppProcedure, frozen=True):
-    """Restores an application. Further replicas and the next backup follow by themselves."""
+    """Restores an application's database and files.
+
+    The operation waits for one replica of the database. The other replicas and the next backup are
+    completed in the background.
+    """
 
     name = "app restore"
     step_list = RestoreSteps
     state_type = RestoreState
     target: float | None = None
-    """A Unix time, or None for the last archived commit."""
+    """The Unix time to restore, or None for the last archived commit."""
     accepts_version: bool = False
-    """The data may be that of another version of the application."""
+    """Whether to restore data even if another version of the application has written it."""
     database_only: bool = False
     is_old_site_down: bool = False
     backup: str = ""
-    """The label of the database's backup to begin with."""
+    """The label of the database backup from which the restore starts, or "" to let hamgr choose."""
     snapshot: str = ""
-    """A backup of the files since which no user has been served. The files return to it."""
+    """The ID of a backup of the files to restore exactly, or "" to select the files by `target`.
+    The application must have been stopped ever since this backup was taken."""
 
     @property
     def command(self) -> str:

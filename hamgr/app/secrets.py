@@ -1,8 +1,9 @@
-"""The secrets of an application, which a revision contains in encrypted form.
+"""The secrets of an application, which the cluster's configuration contains in encrypted form.
 
-One random key encrypts the secrets of all applications. The revision has that key encrypted with
-the cluster key. Each node also keeps it unencrypted in KEY_FILE, so the secrets stay readable after
-a rotation of the cluster key. A new node gets KEY_FILE when it joins. The functions raise AppError.
+One random key encrypts the secrets of all applications. The configuration contains this key,
+encrypted with the cluster key. Each node also keeps the random key unencrypted in KEY_FILE, so the
+secrets stay readable after a rotation of the cluster key. A new node gets KEY_FILE when it joins.
+The functions raise AppError.
 """
 
 import hmac
@@ -37,20 +38,24 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """Everything about an application that only root on the nodes may read."""
 
     seed: str = field(default_factory=lambda: os.urandom(32).hex())
-    """The source of all generated values, including those that a later profile declares."""
+    """The random value from which `value` derives each generated password or key by its name. A
+    secret that is added to the profile later therefore needs no new stored value."""
     values: dict[str, str] = {}
     """The secret variables whose values come from an adopted installation."""
     certificate: str = ""
-    """The users' certificate chain with its key."""
+    """The TLS certificate chain that the proxies present to users, with its private key."""
     authority_key: str = ""
     authority: str = ""
     """The key and the certificate of the CA, if hamgr has ever issued `certificate`."""
     copies: dict[str, str] = {}
-    """The operator's files that every node needs, by path."""
+    """The text of each file that hamgr copies to all nodes, such as backup credentials, by path."""
 
     @property
     def identity(self) -> str:
-        """An identifier that separates the backups of installations with the same passphrase."""
+        """The ID of this installation, by which hamgr recognizes its own backup repository.
+
+        The passphrase cannot serve as an ID, because two installations may use the same one.
+        """
         return self.value("backup.identity")
 
     def value(self, name: str) -> str:
@@ -60,7 +65,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 
 
 def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:
-    """Return the key of the revision's secrets, or a new one if it has none."""
+    """Return the key that encrypts the secrets, or a new key if `config` has none yet."""
     if not config.stored.key:
         return os.urandom(32)
     with suppress(ValueError):
@@ -74,7 +79,11 @@ def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:
 
 
 def sealed_key(config: Config, key: bytes) -> str:
-    """Return the value of `StoredTables.key`. It changes only if the cluster key has."""
+    """Return `key` encrypted with the cluster key, for `StoredTables.key`.
+
+    The stored value is reused while the current cluster key decrypts it. Encrypting again would
+    give another text, which would look like a change of the configuration.
+    """
     keys = _cluster_keys(config)
     with suppress(ValueError):
         if decrypt(b64decode(config.stored.key), keys[:1], _KEY_PURPOSE) == key:
@@ -83,12 +92,12 @@ def sealed_key(config: Config, key: bytes) -> str:
 
 
 def seal(secrets: AppSecrets, key: bytes, app: str) -> str:
-    """Return the value of `StoredApp.secrets`."""
+    """Return the secrets encrypted with `key` and encoded in Base64, for `StoredApp.secrets`."""
     return b64encode(encrypt(json.encode(secrets), key, _purpose(app))).decode()
 
 
 def unseal(text: str, key: bytes, app: str) -> AppSecrets:
-    """Reverse `seal`."""
+    """Decrypt the secrets that `seal` has encrypted."""
     try:
         return json.decode(decrypt(b64decode(text), [key], _purpose(app)), type=AppSecrets)
     except ValueError:

@@ -1,7 +1,8 @@
 """Runs a list of steps to its end, or undoes it, whichever node leads meanwhile (rule 35.13).
 
-The checkpoint has the position in the list and the procedure's typed state. A new leader repeats
-the action that was interrupted, so each action must be repeatable.
+The operation's *checkpoint*, a record in ZooKeeper, holds the position in the list and the
+procedure's state. If the leader fails, the next leader reads the checkpoint and repeats the action
+that was interrupted, so each action must be repeatable.
 
 If a step fails, that step and the earlier ones are undone in reverse order. One step can be the
 *commit*, after which there is no way back. A step that fails from then on is repeated instead, and
@@ -23,7 +24,7 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.model.errors import HamgrError
 
 ATTEMPTS = 3
-"""How often an action is tried if its failure cannot be undone."""
+"""How often an action is tried when going back is impossible: after the commit, or in an undo."""
 RETRY_S = 5.0
 
 Action = Callable[[], None]
@@ -40,21 +41,24 @@ class Step:
     action: Action
     _: KW_ONLY
     undo: Mapping[str, Action] = field(default_factory=dict)
-    """Undo the step, in this order. The step may have done none, some or all of its work."""
+    """The actions that undo the step, in order. They must work whether the step has done none, some
+    or all of its work. Each key is the text that the operator reads while the action runs. It must
+    be unique in the procedure, because the log omits repeated lines."""
     commit: Callable[[], bool] | None = None
-    """Makes this step the commit. If the step fails, this tells whether it has taken effect."""
+    """If set, the procedure cannot be undone once this step has taken effect. The function is
+    called after a failure of the step, and returns whether the step took effect nevertheless."""
     is_optional: bool = False
-    """A failure only adds a warning to the result."""
+    """If True, the procedure continues when this step fails, and adds a warning to its result."""
 
 
 def at_once() -> bool:
-    """Serve as the `commit` of a step that cannot be undone once it has begun."""
+    """Return True. As `Step.commit`, this marks a step as irreversible as soon as it begins."""
     return True
 
 
 @dataclass(frozen=True)
 class StepList(Generic[RequestT, StateT]):
-    """The steps of one procedure, and what they work with."""
+    """The steps of one procedure, with their arguments, state and access to the cluster."""
 
     request: RequestT
     """The operator's arguments."""
@@ -65,7 +69,11 @@ class StepList(Generic[RequestT, StateT]):
     """Stores `state` now, for an action that must record a decision before it acts on it."""
 
     def steps(self) -> Iterator[Step]:
-        """Yield the steps. Which ones there are may depend only on `request`."""
+        """Yield the steps in their order.
+
+        The choice of steps may depend only on `request`, because a new leader builds the list again
+        and continues at the stored position.
+        """
         raise NotImplementedError
 
     def after_success(self) -> str:
@@ -82,7 +90,7 @@ class StepList(Generic[RequestT, StateT]):
 
 
 class AppProcedure(Procedure, frozen=True):
-    """The arguments of a `StepList`, as an operation."""
+    """An operation that runs the steps of `step_list`. Its fields are the operator's arguments."""
 
     step_list: ClassVar[type[StepList[Any, Any]]]
     state_type: ClassVar[type[Struct]]
@@ -94,13 +102,14 @@ class AppProcedure(Procedure, frozen=True):
         return _Runner(self, run).finish()
 
     def undo(self, run: OperationAttempt) -> str:
-        """Undo the steps that have begun, unless the commit may have taken effect."""
+        """Undo the steps that have begun, unless the irreversible step may have taken effect."""
         return _Runner(self, run).undo()
 
     def must_finish(self, run: OperationAttempt) -> bool:
         """Return whether to ignore a cancellation.
 
-        It is ignored once the commit may have taken effect, until a step has used all its attempts.
+        Once the irreversible step may have taken effect, the procedure can only go forward. A
+        cancellation is then ignored, unless a step has already failed ATTEMPTS times.
         """
         try:
             position = msgspec.convert(run.checkpoint.data.get("position"), _Position)
@@ -151,8 +160,9 @@ class _Runner:
     def finish(self) -> str:
         position = self._position
         if failure := self._run.checkpoint.failure:
-            # The agent records a failure after several workers have crashed, even after the commit.
-            # Undo the steps only if the commit has not been made; otherwise continue.
+            # The agent marks the operation as failed when its worker process has crashed several
+            # times, even if the irreversible step is done. In that case, clear the mark and
+            # continue. Otherwise `_require_commit` raises, and the steps are undone.
             self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
             self._run.save(failure="")
         while position.finished < len(self._steps()):
@@ -187,8 +197,8 @@ class _Runner:
         return self._list.after_undo()
 
     def _steps(self) -> list[Step]:
-        # Build the list anew each time, because a step that is taken from another procedure can get
-        # its arguments from the results of earlier steps.
+        # Do not cache the list, because steps can be built from the results of earlier steps. For
+        # example, the actions that undo an upgrade need the restore point that it has chosen.
         return list(self._list.steps())
 
     def _undoing(self) -> list[tuple[str, Action]]:
@@ -198,25 +208,29 @@ class _Runner:
     def _begin(self, step: Step) -> None:
         self._run.show(step.text)
         self._position.begun += 1
-        # Record the doubt before the commit is tried. Whatever interrupts it, nothing is then
-        # undone until `_require_commit` has found that it had no effect.
+        # Store IN_DOUBT before the irreversible step runs. If the step is interrupted, nothing is
+        # then undone until `_require_commit` has confirmed that the step had no effect.
         if step.commit and self._position.commit is _Commit.NOT_MADE:
             self._position.commit = _Commit.IN_DOUBT
         self._save()
 
     def _require_commit(self, step: Step, error: OperationError) -> None:
-        """Raise `error` if the commit has not been made, so that the worker calls `undo`."""
+        """Decide whether to undo the procedure after a step has failed with `error`.
+
+        Raise `error` if the irreversible step has not taken effect; the worker then calls `undo`.
+        Otherwise return, and the caller tries the failed step again.
+        """
         position = self._position
         self._run.is_cancellable = False
         if step.commit and position.commit is _Commit.IN_DOUBT:
             try:
                 position.commit = _Commit.MADE if step.commit() else _Commit.NOT_MADE
             except HamgrError:
-                return  # The next attempt of the step may remove the doubt.
+                return  # It is unknown whether the step took effect, so try it again.
         if position.commit is _Commit.NOT_MADE:
             position.failures = 0
-            # Store the failure together with NOT_MADE. A new leader that found only NOT_MADE would
-            # try the commit again without recording that it is in doubt.
+            # Store the failure and NOT_MADE in one write. A new leader that found NOT_MADE without
+            # the failure would repeat the irreversible step without first storing IN_DOUBT.
             self._run.fail(error, data=self._data())
             raise error
 
@@ -251,8 +265,9 @@ class _Runner:
         except HamgrError as error:
             raise OperationError(error.cause, error.remedy) from None
         except Exception as error:
-            # Treat a bug like any other failure. If it ended the worker, users would wait for
-            # several more workers to crash before anything is undone.
+            # Turn an unexpected exception into an ordinary failure, so that the undo begins at
+            # once. If the worker process crashed instead, the agent would restart it several times
+            # before undoing anything, and users would wait meanwhile.
             place = traceback.extract_tb(error.__traceback__)[-1]
             cause = f"internal error in {place.name}, line {place.lineno}: {error!r}"
             raise OperationError(cause, "report this as a bug") from None

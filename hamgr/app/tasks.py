@@ -1,8 +1,9 @@
 """The work that a procedure can ask of another node, as typed requests and results (rule 35.12).
 
-`app.cluster.calls` sends a request, and `app.node.task_runner` executes it. Unless its type says
-otherwise, a task runs on the primary's node, and is repeated after an interruption. During an
-adoption, the primary stays on the old server. Requests and results must contain no secret.
+`app.cluster.calls` sends a request, and `app.node.task_runner` executes it. Unless its class says
+otherwise, a task runs on the node of the database's primary, and is repeated after an interruption.
+During an adoption, the primary stays on the old server, so tasks run there. Requests and results
+must contain no secret.
 """
 
 from typing import ClassVar, Generic, TypeVar
@@ -14,11 +15,12 @@ from hamgr.config.apps.table import StoredRelease
 
 ResultT = TypeVar("ResultT")
 ORDER_OPTION = "--order"
-"""This option gives a job the ID of its `TaskOrder`, which it reads from the running operation."""
+"""The command-line option that tells a job which task to execute. Its value is the ID of a
+`TaskOrder`, which the job reads from the checkpoint of the running operation."""
 
 
 class NodeTask(Struct, Generic[ResultT], frozen=True, tag=True, forbid_unknown_fields=True):
-    """A request. The type's parameter is the type of its result."""
+    """A request for work on one node. `ResultT` is the type of the result that the node returns."""
 
     group_suffix: ClassVar[str] = "db"
     job: ClassVar[str] = TASK_JOB
@@ -41,7 +43,11 @@ class CreateRepository(NodeTask[None], frozen=True):
 
 
 class ResumeOldInstallation(NodeTask[None], frozen=True):
-    """Lets the old installation serve. It is refused once the new one may have had users."""
+    """Starts the old installation again.
+
+    The task fails if the new installation may have served users, because the old installation lacks
+    their uploads.
+    """
 
 
 class AddLogin(NodeTask[None], frozen=True):
@@ -53,10 +59,11 @@ class CopyOldFiles(NodeTask[None], frozen=True):
 
 
 class StopOldInstallation(NodeTask[None], frozen=True):
-    """Copies the recent files, stops the old installation durably, and copies its last changes.
+    """Stops the old installation so that no reboot starts it, and completes the copy of its files.
 
-    After an interruption, it first lets the old installation serve again, so that users do not wait
-    while the copy is compared anew.
+    Recently changed files are copied before the stop, to keep the downtime short. If the task is
+    repeated after an interruption, it first starts the old installation again, so that users can
+    work while it compares all files with their copies.
     """
 
 
@@ -64,35 +71,45 @@ class StopOldInstallation(NodeTask[None], frozen=True):
 
 
 class FileSelection(Struct, frozen=True, kw_only=True):
-    """The files to which one restore returns."""
+    """Selects the backed-up state of the files that a restore brings back."""
 
     label: str
-    """Names the restore's directory among the shared files."""
+    """Identifies this restore in the name of its working directory on the shared file system."""
     target: float | None
-    """A Unix time, or None for the latest backup."""
+    """The Unix time to restore, or None for the latest backup."""
     accepts_version: bool = False
-    """The data may be that of another version of the application."""
+    """Whether to restore data even if another version of the application has written it."""
     needs_later_backup: bool = False
-    """Refuse unless the files have a backup from after the target. An unfinished command may have
-    replaced the present files, so they cannot stand in for such a backup."""
+    """Whether the restore requires a backup of the files from after `target`. Normally the present
+    files can be used instead, but not after an unfinished command that may have replaced them."""
     snapshot: str = ""
-    """A backup since which no user has been served. The files return to it."""
+    """The ID of a backup to restore exactly, or "" to select the files by `target`. The application
+    must have been stopped ever since this backup was taken."""
 
 
 class CompareVersion(NodeTask[None], frozen=True):
-    """Fails if the data at a Unix time, or the latest, belongs to another version."""
+    """Fails if the application's version at the time `target` differs from the installed version.
+
+    `target` is a Unix time, or None for the latest backup.
+    """
 
     target: float | None
 
 
 class StageFiles(NodeTask[None], frozen=True):
-    """Compares the versions, and restores the files beside the present ones."""
+    """Restores the files into a working directory, and leaves the files in use unchanged.
+
+    It first checks that the backup belongs to the installed version of the application.
+    """
 
     files: FileSelection
 
 
 class ReplaceFiles(NodeTask[str], frozen=True):
-    """Puts the files into place, staging them if necessary. Returns notes for the operator."""
+    """Replaces the files in use with the restored files, and returns notes for the operator.
+
+    If `StageFiles` has not run, this task first restores the files from the backup.
+    """
 
     files: FileSelection
 
@@ -104,21 +121,24 @@ class ReturnFiles(NodeTask[None], frozen=True):
 
 
 class DiscardStagedFiles(NodeTask[None], frozen=True):
-    """Removes what any restore has staged, and keeps what a restore has replaced."""
+    """Deletes restored files that were never put into place, also those of earlier restores.
+
+    The former files that a restore has replaced are kept.
+    """
 
 
 class SetPassword(NodeTask[None], frozen=True):
-    """Commits the present password to a restored database, and waits until a login works."""
+    """Sets the application's current password in a restored database, and waits until it works."""
 
 
 # ---- Upgrade
 
 
 class RehearseUpgrade(NodeTask[int | None], frozen=True):
-    """Tries a release and the way back on a copy of the data.
+    """Tries an upgrade and its reversal on a copy of the data.
 
-    Returns the seconds of the installation, migration and start. Without a migration, it returns
-    None if the application cannot run as a copy.
+    Returns the total seconds that the installation, the migration and the start took. Returns None
+    if the upgrade has no migration and the application cannot be run on a copy.
     """
 
     release: StoredRelease
@@ -126,7 +146,10 @@ class RehearseUpgrade(NodeTask[int | None], frozen=True):
 
 
 class BackUpFiles(NodeTask[str], frozen=True):
-    """Saves only the directories, at normal priority. Returns the snapshot's ID, or ""."""
+    """Backs up the application's directories, and returns the snapshot's ID, or "" without one.
+
+    Unlike a scheduled backup, it runs at normal priority, because users are waiting.
+    """
 
     group_suffix = "backup"
     job = FILES_JOB

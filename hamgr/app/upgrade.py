@@ -1,11 +1,13 @@
 """`hamgr app upgrade` and `hamgr app downgrade`: change the application's version.
 
-With a migration, users get the maintenance page from before the restore point until the new version
-has passed its check, so going back until then loses nothing (rule 34.6). Letting them in is the
-commit. Without a migration, the nodes change one at a time, and the data stays as it is.
+With a migration, users get the maintenance page until the new version has passed its health check.
+hamgr notes a *restore point*, a time between the users' last write and the migration. A failed
+upgrade restores the data to that time, and so loses nothing (rule 34.6). Once users are let in
+again, the upgrade is never undone automatically. Without a migration, the nodes change their
+software one at a time, and the data stays as it is.
 
 A *release* is an entry in the configuration with the commands that install and revert a version.
-Each node runs these by itself when the entry is added or withdrawn.
+Each node installs the version when the entry is added, and reverts it when the entry is removed.
 """
 
 import time
@@ -92,14 +94,14 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
     def note_version(self) -> None:
-        """Record the present version and who serves it, and choose the new release's number."""
+        """Record the present version and the serving nodes, and number the new release."""
         releases = self.cluster.releases
         self.state.former_version = releases.version()
         self.state.back.serving = releases.serving_nodes()
         self.state.number = releases.next_number()
 
     def rehearse(self) -> None:
-        """Try the upgrade and the way back on a copy from the backups, and predict the downtime."""
+        """Try the upgrade and its reversal on a restored backup, and predict the downtime."""
         request = self.request
         if not self.cluster.setup.has_backups():
             return
@@ -118,7 +120,11 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.releases.roll_out(state.number, self.request.release, state.back.serving)
 
     def check_present_version(self) -> None:
-        """Refuse if the health check fails now: it would also fail, and undo, a good upgrade."""
+        """Refuse to upgrade if the present version already fails the health check.
+
+        The new version would fail the check for the same reason, and the upgrade would be undone
+        after a needless downtime.
+        """
         self.cluster.releases.await_servers(self.state.back.serving)
 
     def stop(self) -> None:
@@ -132,18 +138,24 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.nodes.begin_backup()
 
     def stop_again(self) -> None:
-        """Stop the servers again, and the backups, which could save half-restored files."""
+        """Stop the application before an undo, this time including its backups.
+
+        A backup that ran during the undo could save half-restored files.
+        """
         self.cluster.downtime.begin(UpgradeApp.name)
 
     def choose_restore_point(self) -> None:
-        """Choose a time that follows the users' last commit. The migration will begin after it."""
+        """Choose the time to which the data is restored if the upgrade fails.
+
+        This time is after the users' last commit and before the migration.
+        """
         # A stray is an unreachable node that may have missed the order to stop. If its network
         # returned, its users could write after the restore point, and with the old software.
         self.cluster.releases.require_no_stray()
         self.state.restore_point = self.cluster.database.next_second()
 
     def change_software(self) -> None:
-        """Add the release to the configuration, and save the files while the nodes install it."""
+        """Have all nodes install the new software, and back up the files meanwhile."""
         state = self.state
         began = time.monotonic()
         release = structs.replace(self.request.release, restore_point=state.restore_point)
@@ -164,7 +176,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.nodes.end_tasks()
 
     def try_new_version(self) -> None:
-        """Start the servers behind the maintenance page, and require that they pass the check."""
+        """Start the servers and check their health, while users still get the maintenance page."""
         began = time.monotonic()
         self.cluster.downtime.start_servers()
         self.cluster.releases.await_servers(self.state.back.serving)
@@ -185,7 +197,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         return f"the rehearsal predicts a downtime of {format_duration(self.state.predicted_s)}"
 
     def after_success(self) -> str:
-        """Name the versions, and what the users have waited for."""
+        """Name the old and the new version, and how long each part of the downtime took."""
         state = self.state
         if self.request.only_rehearses:
             return self._prediction
@@ -199,7 +211,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         )
 
     def after_undo(self) -> str:
-        """Say whether the nodes have had the new version meanwhile."""
+        """Say that the former version is back, or that the upgrade failed before any change."""
         if not self.state.back.is_withdrawn:
             return "nothing has changed"
         version = self.state.former_version
@@ -211,7 +223,11 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
 
 
 class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
-    """The steps of a downgrade. After a migration, they are a restore with one further step."""
+    """The steps of a downgrade.
+
+    If the upgrade migrated the data, these are the steps of a restore, and the software is reverted
+    before the application starts again.
+    """
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order."""
@@ -245,7 +261,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
 
     @property
     def restore(self) -> RestoreSteps:
-        """The restore to the time before the migration."""
+        """The steps that restore the data to its state before the upgrade's migration."""
         own = self.request
         request = RestoreApp(
             own.app, own.restore_point, accepts_version=True, snapshot=own.snapshot
@@ -253,22 +269,28 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         return RestoreSteps(request, self.state.restore, self.cluster, self.save)
 
     def note_servers(self) -> None:
-        """Record the nodes that serve users, and the order that has stopped them, if any."""
+        """Record which nodes serve users, and whether the application is stopped already."""
         self.state.serving = self.cluster.releases.serving_nodes()
         self.state.restore.former_order = self.cluster.downtime.order()
 
     def roll_back(self) -> None:
-        """Revert one node at a time. The last upgraded one may have failed, so it goes first."""
+        """Revert the software on one node at a time, in the reverse order of the upgrade.
+
+        A failed upgrade ends at the node that it has broken, so that node is repaired first.
+        """
         self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
         self.state.is_withdrawn = True
 
     def stop(self) -> None:
-        """Stop the application on all nodes, including any that has become unreachable."""
+        """Stop the application, and fail if an unreachable node may still be running it."""
         self.cluster.downtime.begin(DowngradeApp.name)
         self.cluster.releases.require_no_stray()
 
     def withdraw_release(self) -> None:
-        """Remove the release from the configuration. Each node reverts it before it serves."""
+        """Remove the new version's entry from the configuration.
+
+        Each node then reverts its software before it serves users again.
+        """
         self.cluster.releases.withdraw(self.request.number)
         self.state.is_withdrawn = True
 
@@ -283,7 +305,11 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         return "nothing has changed"
 
     def if_unfinished(self) -> str:
-        """Warn that a second downgrade would undo an older upgrade, and discard more data."""
+        """Tell the operator how to finish the downgrade.
+
+        Once the release is removed, the command must not be repeated: it would undo the next older
+        upgrade too, and discard more data.
+        """
         if self.state.is_withdrawn:
             return f"the upgrade is undone, so do not repeat the command; {START_REMEDY}"
         command = f"hamgr app downgrade --revision {self.request.number}"
@@ -293,7 +319,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
 OVERHEAD_S = 15
 """The seconds that hamgr's own steps add to the downtime that the rehearsal has measured."""
 MARGIN_S = 120
-"""The downtime is planned for twice the prediction, plus this time."""
+"""An alert is sent if the downtime exceeds twice the predicted time plus these seconds."""
 
 
 class DowngradeState(Struct, forbid_unknown_fields=True):
@@ -303,7 +329,7 @@ class DowngradeState(Struct, forbid_unknown_fields=True):
     """The nodes that served users when the operation began."""
     restore: RestoreState = field(default_factory=RestoreState)
     is_withdrawn: bool = False
-    """The configuration no longer has the release."""
+    """Whether the new version's entry has been removed from the configuration."""
 
 
 class UpgradeState(Struct, forbid_unknown_fields=True):
@@ -317,12 +343,12 @@ class UpgradeState(Struct, forbid_unknown_fields=True):
     restore_point: int = 0
     """The Unix time to which the data returns if the upgrade is undone."""
     snapshot: str = ""
-    """The backup of the files at the restore point."""
+    """The ID of the backup that has the files as they were at `restore_point`."""
     software_s: float = 0.0
     migration_s: float = 0.0
     start_s: float = 0.0
     back: DowngradeState = field(default_factory=DowngradeState)
-    """The checkpoint of the downgrade's actions, which undo a failed upgrade."""
+    """A failed upgrade is undone with the actions of a downgrade, which keep their state here."""
 
 
 class UpgradeApp(AppProcedure, frozen=True):
@@ -336,7 +362,11 @@ class UpgradeApp(AppProcedure, frozen=True):
     only_rehearses: bool = False
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse unless the nodes have one version, and a failed upgrade could be undone."""
+        """Refuse an unsafe upgrade, or return a warning about what users will notice.
+
+        All nodes must have the same version. A migration also needs backups, from which the data is
+        restored if it fails.
+        """
         checks.require_changeable(inputs, self.app)
         servers = f"{self.app}-app"
         order = inputs.group_plan(servers).stop
@@ -365,16 +395,17 @@ class UpgradeApp(AppProcedure, frozen=True):
 
 
 class DowngradeApp(AppProcedure, frozen=True):
-    """Withdraws a release, and returns the data to the time before its migration."""
+    """Undoes an upgrade: reverts the software, and restores the data if it was migrated."""
 
     name = "app downgrade"
     step_list = DowngradeSteps
     state_type = DowngradeState
     number: str
     restore_point: int = 0
-    """A Unix time, or 0 if the upgrade had no migration."""
+    """The Unix time to which the data is restored, or 0 if the upgrade had no migration."""
     snapshot: str = ""
-    """See `RestoreApp.snapshot`. Only an upgrade that undoes itself has one."""
+    """The ID of the backup of the files that the upgrade took before its migration. It is set only
+    when a failed upgrade undoes itself; `hamgr app downgrade` selects the files by time."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped, or restarted on one node at a time."""

@@ -42,7 +42,7 @@ def file_backup_findings(inputs: StatusInputs, groups: Sequence[GroupRow]) -> It
             remedy = "wait for the next backup, or run `hamgr app backup`"
             finding = degraded(ProblemCode.NOT_RECOVERABLE, job.subject, text, remedy)
             # This is normal after an installation or a restore, and ends with the next backup. It
-            # needs no alert, because a backup that fails or is late raises its own.
+            # counts as planned, which delays its alert. A failed or late backup alerts by itself.
             yield replace(finding, is_planned=True)
         else:
             yield met(ProblemCode.NOT_RECOVERABLE, job.subject)

@@ -1,4 +1,5 @@
 """The actions of an application's procedures, which run on the leader's node.
 
-Their order belongs in the procedures, and the work on a single node in `app.node`.
+The procedures, such as `app.restore`, decide the order of these actions. Work that must run on a
+particular node is in `app.node`.
 """

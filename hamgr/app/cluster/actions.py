@@ -1,4 +1,4 @@
-"""All that the steps of an application's procedures can do."""
+"""The interface through which the steps of an application's procedures act on the cluster."""
 
 import time
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from hamgr.app.cluster.setup import SetupActions
 
 @dataclass(frozen=True, kw_only=True)
 class AppCluster:
-    """One operation's access to one application. All actions are repeatable.
+    """The actions that an operation can perform on one application. All are safe to repeat.
 
     The steps use nothing else, so a test can run them against a model of the cluster.
     """
@@ -28,7 +28,7 @@ class AppCluster:
 
     @classmethod
     def of(cls, run: OperationAttempt, app: str) -> "AppCluster":
-        """Return the access through the agent that runs the operation."""
+        """Return the actions for the real cluster, which they reach through the local agent."""
         return cls(
             label=time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at)),
             setup=SetupActions(run, app),

@@ -1,7 +1,8 @@
 """Has another node execute a request of `app.tasks`, and returns its result (rule 35.12).
 
-The request is stored in the operation's checkpoint, and the result comes in the node's status. The
-task runs as a job, so it ends when its node loses the group, before another node can repeat it.
+The leader stores the request in the operation's checkpoint, and reads the result from the executing
+node's status. The task runs as a job of a group, normally the database's. A node ends its jobs
+before their group can fail over, so a task never runs on two nodes at once.
 """
 
 import math
@@ -44,7 +45,7 @@ class NodeCalls:
     def call(
         self, task: NodeTask[ResultT], meanwhile: Callable[[], object] = lambda: None
     ) -> ResultT:
-        """Return the result of a task, however long that takes.
+        """Run a task on its node, wait without a time limit, and return the task's result.
 
         `meanwhile` is called several times a second. If it raises, the task is cancelled.
         """
@@ -57,7 +58,7 @@ class NodeCalls:
         self._end_job(f"{self.app}-db", TASK_JOB)
 
     def back_up_after(self, point: int) -> str:
-        """Save the files once a Unix time has passed. Return the snapshot's ID, or ""."""
+        """Back up the files after the Unix time `point`. Return the snapshot's ID, or ""."""
         # End a scheduled backup instead of waiting for it: its low priority would prolong the
         # downtime.
         self._end_job(self._backups, FILES_JOB)
@@ -65,10 +66,11 @@ class NodeCalls:
         return self.call(BackUpFiles())
 
     def begin_backup(self) -> None:
-        """Start a backup of the files and the version, without waiting for it.
+        """Start a backup of the files and the application's version number, without waiting.
 
-        Until there is one, a restore to a time after this operation would also get files from
-        before it. If the backup cannot start now, the next scheduled one does the same.
+        Until a new backup exists, a restore to a time after this operation would use the previous
+        backup, and bring back outdated files. A failure to start is ignored, because the next
+        scheduled backup serves the same purpose.
         """
         with suppress(AgentError):
             jobs.start(self.run.run_dir, self._backups, FILES_JOB, (ALLOW_EMPTY,))
@@ -129,10 +131,10 @@ class _Call:
                 f"the job {self._group}/{self._task.job} was interrupted", "see `hamgr job list`"
             )
         except OperationError:
-            # Remove the order from the checkpoint before cancelling the job, because the
-            # cancellation can be lost. A queued job then finds nothing to do. For a task that must
-            # run only once, store an empty order as a record of the attempt. If this leader fails
-            # before it has stored the error, the next one then does not start the task again.
+            # Remove the task from the checkpoint before cancelling its job. If the cancellation is
+            # lost, a job that is still queued then finds nothing to do. A task that must run only
+            # once is replaced with an empty order instead, which tells the next leader that the
+            # task has been tried and must not be started again.
             spent = TaskOrder(id="", caller=self._caller, request={})
             self._run.save(task=None if self._task.is_repeatable else spent)
             if not (self._job_run and self._job_run.is_finished):
@@ -145,12 +147,15 @@ class _Call:
         return self._run.key(type(self._task).__name__)
 
     def _resume(self) -> bool:
-        """Take over the run that an earlier worker has started for this call, if there is one."""
+        """Follow the job that an interrupted attempt of the operation has started for this task.
+
+        Return False if there is no such job, so that the caller must start the task.
+        """
         order = self._run.inherited_task
         if order is None or order.caller != self._caller or order != self._run.checkpoint.task:
             return False
-        # Take the run over only once. If the step sends the same request again, as after a failover
-        # of the database, the task must run again.
+        # Clear `inherited_task`, so that only this call reuses the earlier job. If the step sends
+        # the same request again, as after a failover of the database, the task must run again.
         self._run.inherited_task = None
         if order.run is None and not self._task.is_repeatable:
             raise OperationError("the leader has failed during work that runs only once")
@@ -199,7 +204,10 @@ class _Call:
         return "" if current.is_finished else current.text or f"working on {current.node}"
 
     def _require_progress(self) -> None:
-        """Enforce the limit that a task has set for itself, which it cannot do while it hangs."""
+        """Fail if the task has made no progress for the time that its report allows (`stall_s`).
+
+        The leader enforces this limit, because a task that hangs cannot do so itself.
+        """
         if self._report and self._report.stall_s:
             limit_s = min(self._report.stall_s, self._run.timeout_s)
             if time.monotonic() > self._advanced_at + limit_s:
@@ -209,13 +217,16 @@ class _Call:
                 )
 
     def _tolerate(self, error: AgentError) -> str:
-        """Return the error's text to keep waiting. Raise it if it has outlasted a failover."""
+        """Return the text of `error`, which makes the caller keep waiting.
+
+        Raise OperationError once the job has been unreachable for longer than a failover takes.
+        """
         if time.monotonic() > self._last_contact + max(SILENCE_S, self._run.timeout_s):
             raise OperationError(error.cause, error.remedy) from None
         return str(error)
 
     def _missing_report(self, inputs: StatusInputs) -> str:
-        """Read the task's report from its node's status. Return "" if it has the result."""
+        """Read the task's report. Return "" if it has the result, or else the reason to wait."""
         order = self._run.checkpoint.task
         assert order is not None and self._job_run is not None
         status = reports(inputs, self._app).get(self._job_run.node)
@@ -227,7 +238,10 @@ class _Call:
         return "" if self._report and self._report.is_finished else "waiting for the result"
 
     def _final_report(self) -> TaskReport | None:
-        """Return the report of a success, or None after an interruption. Raise the task's error."""
+        """Return the ended task's report, or None if the task was interrupted.
+
+        Raises OperationError if the task has failed or was cancelled.
+        """
         ended = self._job_run
         assert ended is not None
         if ended.state is RunState.CANCELLED:
@@ -246,5 +260,8 @@ class _Call:
 
 
 def _position(report: TaskReport) -> tuple[float, int | None]:
-    """Return the values whose change counts as progress. An estimate also changes in a stall."""
+    """Return the fields of a report whose change shows that the task is making progress.
+
+    The estimated remaining time is left out, because it changes even while the task hangs.
+    """
     return report.stall_s, report.progress.done if report.progress else None

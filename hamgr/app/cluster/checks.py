@@ -1,4 +1,4 @@
-"""What the status says about an application. A function that refuses raises OperationError."""
+"""Queries and preconditions on an application's status. A refusal raises OperationError."""
 
 from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.groups import check_stop
@@ -25,7 +25,7 @@ def find_application(inputs: StatusInputs, name: str) -> ExpectedApplication:
 
 
 def find_database(inputs: StatusInputs, app: str) -> tuple[GroupName, str]:
-    """Return the group and the service of the database, and refuse one without backups."""
+    """Return the names of the database's group and service. Refuse if it has no backups."""
     name = find_application(inputs, app).parts["database"][0]
     for group, service in inputs.expected.backups:
         if group == name:
@@ -34,7 +34,7 @@ def find_database(inputs: StatusInputs, app: str) -> tuple[GroupName, str]:
 
 
 def reports(inputs: StatusInputs, app: str) -> dict[NodeName, AppReport]:
-    """Return the report of each node of an application that answers."""
+    """Return what each reachable node reports about the application."""
     return {node: each.apps[app] for node, each in inputs.agents.items() if app in each.apps}
 
 
@@ -44,7 +44,7 @@ def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
-    """Return the nodes that could take a running group over, and then those that run it."""
+    """Return the nodes that run a group, preceded by the nodes to which it could fail over."""
     running = running_on(inputs, group)
     spec = cluster_of(inputs).group(group)
     if spec is None or spec.clone or not running:
@@ -55,7 +55,11 @@ def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def require_active_node(inputs: StatusInputs, app: str, node: NodeName) -> bool:
-    """Refuse a command beside another node's single server. Return whether that runs on `node`."""
+    """Refuse a command on `node` if the application's only server runs on another node.
+
+    That server's caches would miss the command's changes. Return True if the only server runs on
+    `node`, and False if the application is stopped or has servers on several nodes.
+    """
     holder = inputs.group_plan(f"{app}-app").holder
     if holder and holder.node != node:
         raise OperationError(
@@ -66,19 +70,22 @@ def require_active_node(inputs: StatusInputs, app: str, node: NodeName) -> bool:
 
 
 def versions(inputs: StatusInputs, app: str) -> list[str]:
-    """Return the application's distinct versions, except on nodes that have yet to change it."""
+    """Return the application's versions on the nodes, without duplicates.
+
+    A node that has yet to install or revert an upgrade is left out.
+    """
     return sorted({each.version for each in reports(inputs, app).values() if not each.is_outdated})
 
 
 def require_changeable(inputs: StatusInputs, app: str) -> None:
-    """Refuse if a node would miss an order to stop, or a configuration is still on trial."""
+    """Refuse if a node would miss an order to stop, or the configuration may yet be rolled back."""
     groups = find_application(inputs, app).groups
     check_stop(inputs, [name for name in groups if cluster_of(inputs).group(name)])
     require_no_trial(inputs)
 
 
 def require_restorable(inputs: StatusInputs, app: str) -> None:
-    """Refuse unless the application has backups, and its database and files may run."""
+    """Refuse a restore without backups, or while the database or the shared files are stopped."""
     group, _ = find_database(inputs, app)
     require_changeable(inputs, app)
     started_group(inputs, group)
@@ -95,10 +102,11 @@ def require_one_version(inputs: StatusInputs, app: str) -> None:
 
 
 def require_no_stray(inputs: StatusInputs, app: str) -> None:
-    """Refuse if an unreachable node could serve users with another version than the data has.
+    """Refuse if there is a stray: an unreachable node that may still run the application.
 
-    Without a VIP, users come to each node's proxy. A node whose network returns can reach the
-    database before it has read the order to stop. A single server cannot, as it needs a lease.
+    Without a VIP, users connect to each node's own proxy. When a stray's network returns, it can
+    reach the database before it reads the order to stop, and so use data of another version. An
+    application with a single server is safe, because that server stops when its lease expires.
     """
     servers = cluster_of(inputs).group(f"{app}-app")
     if not servers or not servers.clone or cluster_of(inputs).group(f"{app}-address"):

@@ -1,4 +1,4 @@
-"""The database's part of an application's restore. `RestoreDatabase` talks to the members."""
+"""Restores an application's database. `RestoreDatabase` sends the requests to its servers."""
 
 import secrets
 import time
@@ -33,12 +33,12 @@ class DatabaseActions:
         return self._primary(self.run.inputs()) is not None
 
     def acting_node(self) -> NodeName:
-        """Return the member that would restore now: the primary, if there is one."""
+        """Return the node that would run a restore now, which is normally the primary."""
         group, service = find_database(self.run.inputs(), self.app)
         return backups.acting_member(DatabaseClient(self.run.run_dir, group, service))
 
     def next_second(self) -> int:
-        """Return a Unix time after all commits, also if the primary's clock is ahead."""
+        """Return a Unix time after all commits so far, even if the primary's clock is ahead."""
         inputs = self.run.inputs()
         clocks = [time.time()]
         for node in running_on(inputs, f"{self.app}-db"):
@@ -46,7 +46,10 @@ class DatabaseActions:
         return int(max(clocks)) + 1
 
     def await_archive(self, target: float | None) -> None:
-        """Wait until the log is archived up to `target`. The restore reports it if it is not."""
+        """Wait until the database's log is archived up to the Unix time `target`.
+
+        After ARCHIVE_S, return without an error: the restore that follows reports the missing log.
+        """
 
         def obstacle(inputs: StatusInputs) -> str:
             node = self._primary(inputs)
@@ -62,10 +65,11 @@ class DatabaseActions:
     def choose(
         self, target: float | None, backup: str, *, is_old_site_down: bool
     ) -> RestoreDatabase:
-        """Return a new order to restore on `acting_node`. Nothing is sent yet."""
-        # Forget the last task. If it was `SetPassword` on the former member, a new leader would
-        # reuse its result. The newly restored data would then lack the first commit, without which
-        # a failover can bring the former data back (rule R14).
+        """Build a request to restore the database to `target`, without sending it."""
+        # Remove the last task from the checkpoint. It may be the `SetPassword` of an earlier
+        # attempt on another node, and a new leader would then skip that task in this attempt. But
+        # `SetPassword` makes the first commit in the restored database, without which a failover
+        # can bring the former data back (rule R14).
         self.run.save(task=None)
         order = self._order(self.acting_node(), target)
         return structs.replace(
@@ -76,29 +80,39 @@ class DatabaseActions:
         )
 
     def keep_staging(self, order: RestoreDatabase) -> None:
-        """Have the member begin or continue `restore_beside`, without waiting for it."""
+        """Like `restore_beside`, but only start the work or keep it going, and return at once."""
         order.keep_staging(self.run)
 
     def restore_beside(self, order: RestoreDatabase) -> None:
-        """Restore beside the present data, which stays in use."""
+        """Restore the database into a separate directory, while the present data stays in use."""
         with self.run.scope(order.task):
             order.stage(self.run)
 
     def install(self, order: RestoreDatabase) -> str:
-        """Replace the data, and wait for a replica. Return a clause that warns if none runs."""
+        """Replace the database with the restored copy, and wait until a replica has copied it.
+
+        Return "", or a warning to append to the operation's result if no replica runs.
+        """
         with self.run.scope(order.task):
             return order.install(self.run)
 
     def require_replaced(self, order: RestoreDatabase) -> None:
-        """Wait for a primary, and fail if that has the data from before the order."""
+        """Wait for a primary, and fail if it still has the data from before the restore."""
         order.require_replaced(self.run)
 
     def cancel(self, order: RestoreDatabase) -> Ballot | None:
-        """End the member's work. Return the origin of its data then, or None if it is silent."""
+        """Cancel the restore, and return the origin of the data that its node has afterwards.
+
+        The origin is an identifier that changes with each restore. The result is None if the node
+        does not answer.
+        """
         return order.cancel(self.run)
 
     def has_taken_effect(self, order: RestoreDatabase) -> bool:
-        """Cancel the order. Return whether its member has restored, and is `acting_node`."""
+        """Cancel the restore, and return whether it had already replaced the database.
+
+        The result is False if another node has become the primary since.
+        """
         origin = self.cancel(order)
         return origin not in (None, order.origin) and self.acting_node() == order.node
 

@@ -16,9 +16,11 @@ from hamgr.model.records import StopOrder
 from hamgr.model.types import GroupName, RequestKind
 
 RESTORE_S = 600.0
-"""The planned downtime of a restore: a stop, a promotion, one replica's copy, and a start."""
+"""A restore raises an alert if its downtime is longer than this. The time allows for stopping the
+application, promoting the restored database, copying it to a replica, and starting again."""
 _STOPPED = ("app", "services", "jobs", "backup")
-"""The suffixes of the groups that stop. A running backup could save half-restored files."""
+"""The suffixes of the groups that are stopped during a downtime. The backups are among them,
+because a backup could otherwise save half-restored files."""
 
 
 @dataclass(frozen=True)
@@ -29,7 +31,7 @@ class Downtime:
     app: str
 
     def order(self) -> StopOrder | None:
-        """Return the order by which the servers are stopped, if they are."""
+        """Return the stop order of the application's servers, or None if they are meant to run."""
         return self.run.inputs().group_plan(self._servers).stop
 
     def begin(
@@ -61,19 +63,25 @@ class Downtime:
         self._start(text, self._groups(*_STOPPED), self._groups("proxy", "address"))
 
     def abandon(self, former: StopOrder | None) -> None:
-        """Undo `begin`, before which the servers had the order `former`. The data is unchanged."""
+        """Undo `begin` for an operation that has left the data unchanged.
+
+        `former` is the stop order that the servers had before `begin`. If it is None, the
+        application starts again. Otherwise it stays stopped, for the former reason.
+        """
         if former is None:
             self.end()
             return
         stop_groups(self.run, self._groups("app"), self._servers, until=former.until)
-        # `hamgr app stop` leaves the services and the backups running, so they start again.
+        # The application had been stopped by `hamgr app stop`, which leaves the services and the
+        # backups running. Only `begin` has stopped those two groups, so start them again.
         if not former.until:
             self._start("starting the services", self._groups("services", "backup"))
 
     def _start(self, text: str, names: list[GroupName], awaited: Sequence[GroupName] = ()) -> None:
         run = self.run
         inputs = self.run.inputs()
-        # A scheduler that an operator has stopped by its own name stays stopped.
+        # Skip a group that an operator has stopped separately, as with `hamgr group stop crm-jobs`.
+        # It must stay stopped after the downtime.
         orders = ((name, inputs.group_plan(name).stop) for name in names)
         names = [name for name, order in orders if not order or order.scope == self._servers]
         if names:
@@ -86,7 +94,10 @@ class Downtime:
         return f"{self.app}-app"
 
     def _groups(self, *suffixes: str) -> list[GroupName]:
-        """Return the groups with these suffixes that exist, or none if there are no servers."""
+        """Return the application's existing groups with these suffixes.
+
+        The list is empty while an unfinished installation has no group of servers.
+        """
         cluster = cluster_of(self.run.inputs())
         candidates = (f"{self.app}-{each}" for each in suffixes)
         names = [name for name in candidates if cluster.group(name)]

@@ -1,7 +1,8 @@
 """The steps by which an operation changes an application's software (rule 35.11).
 
-The operation only adds a release to the configuration, or withdraws it. Each node then drains
-itself and follows, also one that returns later.
+A *release* is an entry in the configuration with the commands that install and revert a version.
+The operation only adds or removes this entry. Each node then stops its own servers and runs the
+command by itself. A node that is down does so when it returns.
 """
 
 import time
@@ -30,23 +31,26 @@ from hamgr.model.types import SECOND, GroupName, NodeName, RequestKind
 from hamgr.status.inputs import StatusInputs
 
 CHECK_S = 30.0
-"""How long a server that has started may fail the health check."""
+"""How long to wait for a newly started server to pass the health check."""
 
 
 @dataclass(frozen=True)
 class ReleaseChange:
-    """One change of the releases. The methods raise OperationError."""
+    """The actions that upgrade or downgrade the nodes' software. They raise OperationError."""
 
     run: OperationAttempt
     name: str
 
     @cached_property
     def app(self) -> Application:
-        """The application, before or after the change."""
+        """The application's configuration. It is read once, so its releases may be out of date."""
         return applied_application(self.run, self.name)
 
     def serving_nodes(self) -> list[NodeName]:
-        """Return the nodes whose servers run, after those that could take over a single one."""
+        """Return the nodes that run the application's servers.
+
+        If only one server runs at a time, the list begins with the nodes to which it can fail over.
+        """
         return checks.usable_nodes(self.run.inputs(), self._servers)
 
     def version(self) -> str:
@@ -54,7 +58,7 @@ class ReleaseChange:
         return " and ".join(checks.versions(self.run.inputs(), self.name)) or "unknown"
 
     def next_number(self) -> str:
-        """Return the number for a new release, which is that of the next revision."""
+        """Return the configuration's next revision number, which identifies a new release."""
         return str(applied_record(self.run.run_dir).revision + 1)
 
     def require_no_stray(self) -> None:
@@ -65,11 +69,12 @@ class ReleaseChange:
         """Store a revision with the release. All nodes begin to install it."""
         change = partial(edits.with_release, name=self.name, number=number, release=release)
         digest = store_revision(self.run, change)
-        # Wait until the leader has read its own write, from which later actions take the revision.
+        # Wait until the local agent has read the new revision back. Later actions ask this agent
+        # for the current revision, and would otherwise get the previous one.
         self.run.require(lambda _: "" if self._digest() == digest else "reading the revision")
 
     def await_one_version(self) -> None:
-        """Wait until the running nodes have followed `add`, and require the same result on all."""
+        """Wait until the running nodes have installed the release. Fail if versions differ."""
         await_revision(self.run, self._digest())
         self.await_software()
         versions = checks.versions(self.run.inputs(), self.name)
@@ -102,7 +107,7 @@ class ReleaseChange:
                 self._vacate(node)
 
     def await_software(self) -> None:
-        """Wait until each running node has the software of the revision that it uses."""
+        """Wait until each running node has installed the version that its configuration names."""
         self._await_software([*self.app.nodes])
 
     def _digest(self) -> str:
@@ -128,7 +133,7 @@ class ReleaseChange:
                 run.step("checking the new servers", partial(self._return, node))
 
     def _move_to(self, node: NodeName) -> None:
-        """Move the single server to a node, because only that can test the node's software."""
+        """Move the application's only server to `node`, to test the software on that node."""
 
         def is_absent(inputs: StatusInputs) -> bool:
             return is_down(inputs, node) or node in standby_nodes(inputs)
@@ -146,7 +151,8 @@ class ReleaseChange:
     def _restart_outdated(self) -> None:
         """Restart the processes if their generated files have changed since their start.
 
-        A node that never got the new software still had the new settings for a while.
+        This happens when an upgrade is undone: even a node that never installed the new software
+        had files with the new settings for a while, and a process may have started with them.
         """
         if any(each.needs_restart for each in reports(self.run.inputs(), self.name).values()):
             self.run.remember("restart begun", lambda: None)
@@ -156,9 +162,12 @@ class ReleaseChange:
                 RestartApp(self.name).run(self.run)
 
     def _vacate(self, node: NodeName) -> None:
-        """Move the processes that run only once away, because they would otherwise fail over."""
+        """Move the groups that run on only one node, such as the scheduler, away from `node`.
+
+        Changing the node's software would otherwise stop them, and cause an unplanned failover.
+        """
         groups = [group for group in self.app.process_groups if group != self._servers]
-        # A single server takes its scheduler along.
+        # If the application has only one server, move that server; its scheduler moves with it.
         for group in [self._servers] if self.app.profile.single_server else groups:
             if node in running_on(self.run.inputs(), group):
                 text = f"moving {group} away"
@@ -185,9 +194,10 @@ class ReleaseChange:
         self.run.require(obstacle)
 
     def await_servers(self, nodes: Sequence[NodeName]) -> None:
-        """Wait until the servers of those nodes that can serve pass the check.
+        """Wait until the servers on `nodes` run and pass the health check.
 
-        A single server must do so on one of them.
+        Nodes that are down or in standby are skipped. If the application runs only one server at a
+        time, it is enough that this server passes on one of the nodes.
         """
         run = self.run
         began = time.monotonic()

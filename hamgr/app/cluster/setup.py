@@ -1,4 +1,4 @@
-"""Moves an application through the stages of its installation, and waits for their groups."""
+"""Advances an installation from stage to stage, and waits for the groups that each stage starts."""
 
 import math
 import time
@@ -32,12 +32,13 @@ from hamgr.status.model import ProblemCode
 from hamgr.status.services import RUNNING_STATES
 
 SETTLE_S = 60.0
-"""How long servers that have started may fail their check, or have warnings."""
+"""How long to wait after a start for health checks to pass and for warnings to end."""
 FAILURES_MAX = 3
 ADOPTED_START_SHARE = 0.2
 """The share of a step's timeout that an adopted database gets to restart: 2 minutes by default."""
 FIRST_INSTALLATION_S = 6 * 3600
-"""An installation or adoption that takes longer raises an alert. It may have to copy all data."""
+"""An installation or adoption raises an alert if it takes longer than this. The limit is generous,
+because an adoption has to copy all data."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class SetupActions:
     name: str
 
     def stage(self) -> str:
-        """Return the stage in the latest revision that the leader has read."""
+        """Return the installation's stage, as this node has last read it."""
         return self._application().state.stage
 
     def has_backups(self) -> bool:
@@ -56,20 +57,22 @@ class SetupActions:
         return self._application().backup is not None
 
     def announce(self, *, in_use: Collection[str], is_brief: bool = False) -> None:
-        """Keep the installation from raising alerts, except for an outage of the groups `in_use`.
+        """Mark the installation as planned work, so that its unfinished parts raise no alerts.
 
-        The groups are given by their suffixes. A brief announcement lasts for one step's timeout.
+        `in_use` has the suffixes, such as "db", of the groups that users already depend on. An
+        outage of these groups still raises an alert. The mark expires after FIRST_INSTALLATION_S,
+        or with `is_brief` after the timeout of one step.
         """
         unused = tuple(f"{self.name}-{each}" for each in GROUP_SUFFIXES if each not in in_use)
         within_s = self.run.timeout_s if is_brief else FIRST_INSTALLATION_S
         self.run.save(unused=unused, setup_until=int(time.time() + within_s))
 
     def enter_stage(self, stage: str) -> None:
-        """Store a revision with this stage, and wait until the running nodes use it."""
+        """Store `stage` in the configuration, and wait until all running nodes have applied it."""
 
         def change(text: str) -> str:
-            # Never leave the stage RUNNING. A request that has waited for another installation
-            # would otherwise take the servers away from their users.
+            # Never go back from the stage RUNNING. If two commands install the same application,
+            # the second would otherwise stop the servers that the first has opened to users.
             if stage != RUNNING and valid_config(text).application(self.name).is_installed:
                 raise OperationError(f"{self.name} is installed already", "see `hamgr status`")
             return edits.with_stage(text, self.name, stage)
@@ -77,7 +80,7 @@ class SetupActions:
         self._apply(change)
 
     def settled_stage(self) -> str:
-        """Return the stage, after making sure that no earlier write can still change it."""
+        """Return the installation's stage, once no delayed write can change it."""
         return valid_config(settled_record(self.run).document).application(self.name).state.stage
 
     def test_stage(self, stage: str) -> None:
@@ -93,7 +96,10 @@ class SetupActions:
         self._apply(edits.with_alerts)
 
     def await_groups(self, *suffixes: str) -> None:
-        """Wait until these groups run, and users are served if that includes the proxies."""
+        """Wait until the application's groups with these suffixes run.
+
+        If "proxy" is among them, also wait until the application's URL passes the health check.
+        """
         app = self._application()
         groups = [*map(app.group, suffixes)]
         self._clear_failures(groups)
@@ -122,9 +128,10 @@ class SetupActions:
             )
 
     def await_returned_database(self) -> None:
-        """At the stage RETURNING, wait until the old server runs its database and units itself."""
+        """After a failed adoption, wait until the old installation runs without hamgr again."""
         node = self._application().old_server
-        # End the announcement, which would suppress the alert if the old server reports a problem.
+        # Stop marking the adoption as planned work. The mark would suppress the alert if the old
+        # server fails to start its database.
         self.run.save(setup_until=0)
         self.await_old_server()
 
@@ -149,7 +156,11 @@ class SetupActions:
             raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
 
     def end_trial_of_single_server(self) -> None:
-        """Stop it until the cutover, because its caches miss what the old installation changes."""
+        """Stop the new server after its test, if the profile allows only one server at a time.
+
+        Such a server caches data. If it kept running until the users switch over, its caches would
+        miss the changes that the old installation makes meanwhile.
+        """
         group = f"{self.name}-app"
 
         def obstacle(inputs: StatusInputs) -> str:
@@ -180,16 +191,17 @@ class SetupActions:
             before = copied
 
     def await_no_problem(self) -> None:
-        """Wait at most SETTLE_S for the application's problems to end. Never fail for one."""
+        """Wait until the status shows no problem of the application, or SETTLE_S has passed."""
         app = self._application()
         within_s = min(self.run.timeout_s, SETTLE_S)
         text = "waiting for the first checks and backups"
         self.run.poll(lambda inputs: text if problems_of(app, inputs) else "", within_s)
 
     def require_same_shipped_files(self) -> None:
-        """Refuse if the nodes' software differs in the files with which new directories start.
+        """Refuse if the nodes disagree about the initial content of the shared directories.
 
-        Only the primary's node copies its files, so the application would lack the others'.
+        A new shared directory is filled with the files that come with the software on the primary's
+        node. A file that only another node has would be missing from it.
         """
         app = self._application()
         nodes: dict[str, list[str]] = {}
@@ -219,7 +231,7 @@ class SetupActions:
 
 
 class _Client(ConfigClient):
-    """Writes on behalf of an operation."""
+    """Changes the configuration for the running operation, while other writers are refused."""
 
     def __init__(self, run: OperationAttempt) -> None:
         super().__init__(run.run_dir, Path(files.CONFIG), operation=run.id)
@@ -255,9 +267,10 @@ def problems_of(app: Application, inputs: StatusInputs) -> list[str]:
 def missing_group(
     app: Application, groups: Collection[GroupName], inputs: StatusInputs, *, needs_all: bool
 ) -> str:
-    """Return what the groups wait for, or "". Raises OperationError if a service keeps failing.
+    """Return why one of `groups` is not ready yet, or "" if all are.
 
-    With `needs_all`, a clone must run on each of its nodes that is up, and otherwise on one.
+    A clone group, which runs on several nodes, is ready once it runs on one node. With `needs_all`,
+    it must run on all of its nodes that are up. Raises OperationError if a service keeps failing.
     """
     status = build_status(inputs)
     rows = [row for row in status.groups if row.name in groups]

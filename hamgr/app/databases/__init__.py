@@ -12,7 +12,7 @@ __all__ = ["LocalServer", "managed_server", "newest_version", "product"]
 
 
 def product(app: Application) -> type[LocalServer]:
-    """Return the class for the application's database. The other product is not imported."""
+    """Return the class for the application's database product, importing only that module."""
     if app.product == POSTGRESQL:
         from hamgr.app.databases.postgresql import LocalPostgresql
 
@@ -23,10 +23,13 @@ def product(app: Application) -> type[LocalServer]:
 
 
 def managed_server(config: Config, app: Application) -> LocalServer:
-    """Return the access to the server that hamgr runs for the application on this node."""
+    """Return a `LocalServer` for the application's database that hamgr runs on this node."""
     return product(app)(app, config.group[app.group("db")].service[0].settings)
 
 
 def newest_version(app: Application) -> int:
-    """Return the newest major version on this node, or 0 if there is none to choose from."""
+    """Return the newest major version of the application's database product on this node.
+
+    The result is 0 if none is installed, and for MariaDB, which offers no choice of versions.
+    """
     return product(app).newest_version()

@@ -25,7 +25,7 @@ _LOGINS = (
 
 
 class LocalMariadb(LocalServer):
-    """Uses the client `mariadb`, which the server admits as a superuser by its system user."""
+    """Runs `mariadb` as the server's system user, who is a superuser without a password."""
 
     system_user = "mysql"
     conflicting_unit = prerequisites.MARIADB_UNIT
@@ -152,5 +152,5 @@ class LocalMariadb(LocalServer):
 
     @property
     def _tables(self) -> str:
-        """The application's database in MariaDB's GRANT, in which "_" is a wildcard."""
+        """The GRANT pattern for all of the application's tables, with the wildcard "_" escaped."""
         return "`" + self._name.replace("_", r"\_") + "`.*"

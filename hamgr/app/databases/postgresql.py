@@ -15,8 +15,9 @@ from hamgr.databases.postgresql.settings import PostgresqlSettings
 
 _CHECKPOINT_S = 3600.0
 _SESSION = "SET log_statement = none; SET log_min_error_statement = panic; SET search_path = '';"
-"""Keeps passwords out of the log, and empties the search path: with a schema in it, the superuser
-could call a function that another role has created."""
+"""Precedes each script of the superuser. It turns off the logging of statements, which can contain
+passwords. It also empties the search path, so that the superuser cannot accidentally call a
+function that another role has created."""
 _AS_ROLE = """
 BEGIN READ WRITE;
 SET check_function_bodies = off;
@@ -31,9 +32,10 @@ RESET search_path;
 SELECT * FROM pg_temp.query();
 ROLLBACK;
 """
-"""Runs a query with the privileges of the application's role. SET ROLE would not do, because the
-application's code in a view could return to the superuser; in a SECURITY DEFINER function it
-cannot. The rollback discards what that code may have left to run later, such as a trigger."""
+"""Runs a query with the privileges of the application's role. The query can execute the
+application's code, for example through a view. After SET ROLE, that code could become the superuser
+again with RESET ROLE, which a SECURITY DEFINER function forbids. The rollback discards anything
+that the code has left to run later, such as a trigger."""
 _DATABASES = "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';"
 _LOGINS = (
     "SELECT rolname FROM pg_roles WHERE rolcanlogin AND oid >= 16384 AND (rolname = "
@@ -50,13 +52,14 @@ DO $$ DECLARE setting record; BEGIN
     END LOOP;
 END $$;
 """
-"""Gives the new role the old one's settings. These can include search_path and client_encoding,
-by which the old role could have the superuser run its code. All functions are therefore qualified,
-and no value passes through the client."""
+"""Copies the settings of the role `old` to the role `new`. Each setting briefly applies to the
+superuser's session, so a malicious search_path or client_encoding could make the superuser run
+foreign code. To prevent that, the functions in the loop are named with their schema, and no value
+passes through the client."""
 
 
 class LocalPostgresql(LocalServer):
-    """Uses psql, which the server admits as the superuser by its system user."""
+    """Runs psql as the server's system user, who is the superuser without a password."""
 
     system_user = "postgres"
 
@@ -172,7 +175,8 @@ class LocalPostgresql(LocalServer):
 
     def inherit_login(self, old: str) -> None:
         new = self._app.database_user
-        # The new role acts as the old one, which thus keeps owning all objects.
+        # Make each session of the new role switch to the old role. It can then use the existing
+        # tables, and the tables that it creates belong to the old role too.
         grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
         self.sql(grant + _COPY_SETTINGS.format(old=old, new=new))
 

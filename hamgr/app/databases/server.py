@@ -12,12 +12,12 @@ from hamgr.config.apps.table import StoredAdoption, StoredApp
 from hamgr.waiting import wait_while
 
 SQL_S = 600.0
-"""The limit of a script. A profile's query may have to read a large table."""
+"""The time limit of an SQL script. It is long, because a profile's query may read a large table."""
 REPEAT_S = 120.0
 
 
 class LocalServer(ABC):
-    """The superuser's access to the server on this node. The methods raise AppError."""
+    """Administers the database server on this node as its superuser. The methods raise AppError."""
 
     system_user: ClassVar[str]
     """The user that Debian's package creates for the server."""
@@ -30,9 +30,9 @@ class LocalServer(ABC):
         self.settings = settings
         self._name = app.database_name
         self.marker = f"hamgr_initializing_{self._name}"
-        """The name of a role that exists until the database is initialized, and allows a further
-        attempt to drop it. The name includes the database's, so the role never allows another
-        database to be dropped."""
+        """The name of a role that exists only while the database is being initialized. If a later
+        installation finds this role, the database is incomplete, and may be dropped and created
+        again. The name includes the database's name, so the role marks only this database."""
 
     @staticmethod
     @abstractmethod
@@ -42,7 +42,10 @@ class LocalServer(ABC):
     @staticmethod
     @abstractmethod
     def client_command(app: Application) -> list[str]:
-        """Return a client that reads statements, and needs `client_environment`."""
+        """Return the command of an SQL client that reads statements from its standard input.
+
+        The command must run with the variables from `client_environment`.
+        """
 
     @staticmethod
     @abstractmethod
@@ -52,16 +55,19 @@ class LocalServer(ABC):
     @staticmethod
     @abstractmethod
     def with_packaged_server(app: Application) -> StoredApp:
-        """Return the application's state with the running server of Debian's package."""
+        """Find the database server to adopt, which Debian's package runs on this node.
+
+        Return the application's state with the facts about that server, such as its port.
+        """
 
     @classmethod
     @abstractmethod
     def packaged(cls, app: Application) -> Self:
-        """Return the access to the server that `with_packaged_server` has found."""
+        """Return an instance for the server to adopt, which `with_packaged_server` has found."""
 
     @abstractmethod
     def of_copy(self, directory: Path, port: int) -> Self:
-        """Return the access to the server of a restored copy, whose socket is in `directory`."""
+        """Return an instance for the server of a restored copy, whose socket is in `directory`."""
 
     @abstractmethod
     def required_directories(self) -> list[str]:
@@ -69,16 +75,18 @@ class LocalServer(ABC):
 
     @abstractmethod
     def sql(self, script: str) -> str:
-        """Run statements, and return their rows. Neither a command line nor a log gets them.
+        """Run SQL statements as the superuser, and return their rows.
 
-        They must not use the application's tables, which can run its code; see `query`.
+        The statements appear in no command line or log, so they may contain passwords. Use `query`
+        for the application's tables: a view or trigger could run its code as the superuser here.
         """
 
     @abstractmethod
     def query(self, statement: str, password: str) -> str:
         """Return the rows of a SELECT in an adopted database, with the application's privileges.
 
-        `password` is that of the application's database user, or "" if that does not exist yet.
+        `password` belongs to the application's database user. It is "" until hamgr has created that
+        user.
         """
 
     @abstractmethod
@@ -87,11 +95,14 @@ class LocalServer(ABC):
 
     @abstractmethod
     def prepare_restart(self) -> None:
-        """Do in advance the part of a shutdown for which users would otherwise wait."""
+        """Write cached changes to disk now, so that the coming restart interrupts users less."""
 
     @abstractmethod
     def undo_adoption(self) -> None:
-        """Undo the driver's changes to the server's files. Run as `system_user`. Raises OSError."""
+        """Undo the changes that hamgr has made to the files of an adopted server.
+
+        The calling process must run as `system_user`. Raises OSError.
+        """
 
     @abstractmethod
     def packaged_unit(self) -> str:
@@ -119,11 +130,12 @@ class LocalServer(ABC):
 
     @abstractmethod
     def logins(self, database: str, given: str, new: str) -> list[str]:
-        """Return `given` if this login exists. Without `given`, return the database's logins.
+        """Return the logins with which the old installation may be using `database`.
 
-        The result never has the built-in superusers: the cutover locks the login, and hamgr needs
-        the superusers itself. `new` is the login that an earlier attempt may have added for the new
-        servers.
+        If the login is known, it is passed as `given`, and is returned only if it exists. Built-in
+        superusers are never returned, because the adoption locks the old login, and hamgr needs the
+        superusers itself. `new` is the login that an earlier attempt may have added for the new
+        servers, which must not be mistaken for the old login.
         """
 
     @abstractmethod
@@ -132,7 +144,7 @@ class LocalServer(ABC):
 
     @abstractmethod
     def set_lock(self, login: str, *, is_locked: bool) -> None:
-        """Refuse a login and end its sessions, or allow it again."""
+        """Lock a login and end its sessions, or unlock it if `is_locked` is False."""
 
     @abstractmethod
     def _local_client(self) -> list[str]:

@@ -1,5 +1,6 @@
 """Prepares the configuration of an application in the operator's command.
 
-Whatever needs the operator's files or secrets in clear text belongs here, because the arguments of
-an operation are not secret. The steps that follow belong in the procedures.
+Code that needs the operator's files or unencrypted secrets belongs here. It cannot run in an
+operation, because an operation's arguments are stored unencrypted. The work that follows the change
+of the configuration is in the procedures, such as `app.install`.
 """

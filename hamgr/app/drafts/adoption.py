@@ -45,8 +45,9 @@ class AppAdoption(AppChanges):
             tuned = old.database_server(app).with_tuning(app.adoption)
             app = replace(app, state=structs.replace(app.state, adoption=tuned))
         values = old.old_secrets(app, given)
-        # Drop the first draft's secrets. In a cluster without applications, each draft generates
-        # its own key, so the second draft could not decrypt them.
+        # Discard the encrypted secrets that the call of `draft` above has generated. In a cluster
+        # without applications, each call generates its own encryption key, so the call below could
+        # not decrypt them.
         state = structs.replace(app.state, secrets=state.secrets)
         draft = self.draft(name, keys, alerts, state=state, values=values)
         for each in app.profile.adopt.secrets:
@@ -65,14 +66,17 @@ class AppAdoption(AppChanges):
 
 
 def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str, object]]:
-    """Return what is known before the profile is read, and defaults for the table.
+    """Return the initial state of an adoption, and default keys for its `[app]` table.
 
-    Raises AppError or ProvisionError.
+    If an earlier attempt has stored a state, the adoption continues with that state. Raises
+    AppError or ProvisionError.
     """
     node = host.local_node(config, None)
     if (state := config.stored.app.get(name)) is None:
         return StoredAdoption(node=node), {"all_addresses": True}
-    # A command that was interrupted before its operation began has stored only the table.
+    # The stage REMOVED normally means that a removed application has left its data. But an adoption
+    # that was interrupted right after storing its `[app]` table has this stage too. It has no data
+    # yet, so it may continue.
     is_only_stored = name in config.app and not state.profile
     is_removed = state.stage == REMOVED and not is_only_stored
     if not state.adoption.node or state.stage == INITIALIZING or is_removed:

@@ -20,7 +20,9 @@ LIFETIME = timedelta(days=820)
 def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> AppSecrets:
     """Return the secrets with a certificate for the application's host name. Raises AppError.
 
-    Unless `renew` is set, a usable one is kept if the operator's file is not on this node.
+    The certificate is read from the file that the `[app]` table names; if it names none, hamgr
+    issues a certificate. Without `renew`, a valid stored certificate is replaced only if such a
+    file exists on this node.
     """
     host = app.hostname.strip("[]")
     table = app.table
@@ -40,17 +42,21 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
 
 
 def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets:
-    """Limit the names for which the CA may sign, so that a stolen key cannot forge other sites."""
+    """Return the secrets with a new certificate from the application's own CA.
+
+    The CA may sign only for the host name and the VIP, so its key cannot forge other sites.
+    """
     key = secrets.authority_key
     authority = secrets.authority
     names = [*dict.fromkeys(filter(None, (host, app.vip)))]
     if not certificates.is_constrained_to(authority, host):
         key, authority = certificates.authority(certificates.new_key(), only_for=names)
-    # Omit a new VIP that the CA may not sign for. Including it would take a new CA, which all users
-    # would have to trust again.
+    # If the VIP has changed since the CA was created, the CA may not sign for it, so leave it out.
+    # Including it would need a new CA, which all users would have to trust again.
     names = [name for name in names if certificates.is_constrained_to(authority, name)]
-    # Use the application's name as the common name: OpenSSL would test one such as 10.0.0.100
-    # against the CA's permitted host names, and reject the certificate.
+    # Use the application's name as the common name, because the host may be an IP address. OpenSSL
+    # would compare such a common name with the host names for which the CA may sign, and reject the
+    # certificate.
     issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, LIFETIME)
     return replace(secrets, certificate=issued.combined, authority_key=key, authority=authority)
 

@@ -1,7 +1,8 @@
 """Drafts, checks and stores the configuration of an application, for the `hamgr app` commands.
 
-After `store`, an operation installs the application. `configure` and `remove` need none: each is
-one revision, which the cluster keeps or rolls back by itself.
+To install an application, a command calls `store` and then starts an operation. `configure` and
+`remove` need no operation: each changes the configuration in one revision, which the cluster keeps
+or rolls back by itself.
 """
 
 import shutil
@@ -72,24 +73,25 @@ class AppDraft:
     config: Config
     secrets: AppSecrets
     revision: int
-    """The revision on which it is based."""
+    """The number of the configuration's revision from which this draft was made."""
     adds_backup: bool = False
-    """The database already runs, without archiving its changes."""
+    """Whether the draft adds backups to a running database, which must restart to archive its
+    log."""
     has_new_repository: bool = False
-    """The application has not used the repository with these credentials before."""
+    """Whether the backup repository or its credentials are new, so it may have to be created."""
 
     @property
     def app(self) -> Application:
-        """The application, at the stage that the cluster has reached."""
+        """The drafted application. Its installation stage is still the one in the cluster."""
         return self.config.application(self.name)
 
     def at_stage(self, stage: str) -> str:
-        """Return the text in which the application has this stage."""
+        """Return the draft's text with the application's installation stage set to `stage`."""
         return with_stage(self.text, self.name, stage)
 
     @property
     def enables_alerts(self) -> bool:
-        """Whether the secrets have receivers of alerts that the configuration does not name yet."""
+        """Whether --alerts has given receivers, but `alerts.urls_file` has yet to be set."""
         return ALERTS_FILE in self.secrets.copies and not self.config.alerts.urls_file
 
 
@@ -102,11 +104,11 @@ class AppChanges:
 
     run_dir: Path
     timeout_s: float
-    """The limit of each wait."""
+    """How many seconds a method waits for each change in the cluster before it gives up."""
     progress: Progress
 
     def applied(self) -> tuple[str, Config, int]:
-        """Return the text, the value and the revision of the applied configuration."""
+        """Return the applied configuration as text and in parsed form, and its revision number."""
         applied = self._client().read_from_agent()
         if applied.parsed.config is None:
             raise AppError("the applied configuration is invalid", "see `hamgr config diff`")
@@ -143,10 +145,12 @@ class AppChanges:
         state: StoredApp | None = None,
         values: Mapping[str, str] | None = None,
     ) -> AppDraft:
-        """Set keys of an application's table, given as "backup.repository", and store its secrets.
+        """Return a draft with `keys` set in the application's table, and with its secrets.
 
-        `alerts` is the text of the file of receivers. `renew` replaces only the certificate.
-        `state` and the secret `values` are those of an adoption.
+        A key can be dotted, such as "backup.repository". `alerts` is the text of the file that
+        lists the receivers of alerts. `renew` replaces the certificate, and rereads neither the
+        profile nor other files. An adoption passes what it has found in the old installation: the
+        facts in `state`, and the secrets in `values`.
         """
         text, old, revision = self.applied()
         if name not in old.applications:
@@ -193,7 +197,7 @@ class AppChanges:
         return AppDraft(name, text, validated(text), secrets, revision, adds_backup, is_new)
 
     def fit(self, draft: AppDraft) -> AppDraft:
-        """Store the size that suits the application's smallest node, and show the result."""
+        """Return the draft sized for the cores and memory of the smallest node."""
         app = draft.app
         if not app.is_installed:
             self._await_nodes(draft)
@@ -209,17 +213,18 @@ class AppChanges:
         states = stored.app | {app.name: structs.replace(app.state, size=size)}
         text = with_stored(draft.text, structs.replace(stored, app=states))
         draft = replace(draft, text=text, config=validated(text))
-        # Describe a new application as at the stage COPYING, because the description needs the
-        # groups of the database and the pooler.
+        # The description needs the groups of the database and the pooler, which a new application
+        # does not have yet. Use its configuration at the stage COPYING, which has both.
         started = draft.config if app.is_installed else validated(draft.at_stage(COPYING))
         values = sizing.description(started, app.name)
         self.progress(f"for {size.cores} cores and {size.memory_mib / 1024:.1f} GiB: {values}")
         return draft
 
     def share_files(self, draft: AppDraft) -> AppDraft:
-        """Give the nodes of a known application the operator's new files.
+        """Copy the operator's new files, such as backup credentials, to the application's nodes.
 
-        They would refuse a revision that names a file before they have it.
+        This takes a separate revision before the draft is applied, because a node refuses a
+        configuration that names a file which it does not have yet.
         """
         text, old, revision = self.applied()
         if (former := old.applications.get(draft.name)) is None or revision != draft.revision:
@@ -235,7 +240,7 @@ class AppChanges:
         return replace(draft, revision=self._apply(draft, with_stored(text, stored)).revision)
 
     def check(self, draft: AppDraft) -> None:
-        """Have the application's nodes report what they lack for the finished installation."""
+        """Fail if a node lacks software, ports or addresses that the application will need."""
         self._await_nodes(draft)
         self.progress("checking the software, ports and addresses of all nodes")
         rehearse(self._client(), self._compare(draft.at_stage(RUNNING), draft.revision))
@@ -244,7 +249,8 @@ class AppChanges:
     def check_release(self, name: str, release: StoredRelease) -> tuple[str, ...]:
         """Validate an upgrade, and return warnings, such as a file that a node lacks.
 
-        Unless it installs anything, the running nodes must have all that its settings name.
+        If the release has no install command, the programs and files that its settings name must
+        already exist on the running nodes.
         """
         text, _, revision = self.applied()
         diff = self._compare(with_release(text, name, str(revision + 1), release), revision)
@@ -257,22 +263,25 @@ class AppChanges:
     # ---- Methods that store a new revision
 
     def store(self, draft: AppDraft) -> None:
-        """Apply a draft that has passed `check`. Its stage stays, so nothing starts yet."""
+        """Apply a draft that has passed `check`. Nothing starts until an operation installs it."""
         self._apply(draft, draft.text, test=False)
 
     def configure(self, draft: AppDraft, *, names_backup: bool = False) -> list[str]:
         """Apply a draft of an installed application, and return the problems that remain.
 
-        `names_backup` says that the command has --backup. An interrupted command may have stored
-        that option without restarting the database, so pending restarts are then performed.
+        `names_backup` is True if the operator gave --backup. Any pending restart of the database is
+        then performed, because an earlier, interrupted command may have enabled backups without the
+        restart that they need.
         """
         app = draft.app
-        # The limit allows for the revision, and for the restart of each database member.
+        # Announce the change as planned work, so that it raises no alerts. Allow one timeout for
+        # applying the configuration, and one for the database's restart on each node.
         within_s = self.timeout_s * (1 + len(app.nodes))
         with announced(app.name, within_s, (app.group("backup"),)):
             if app.backup and draft.has_new_repository:
-                # Create the repository only now that a revision stores its passphrase. Otherwise a
-                # repeated command would generate another passphrase, and could not open it.
+                # Create the repository only after `share_files` has stored its passphrase in the
+                # cluster. If the command were interrupted before that, its repetition would
+                # generate another passphrase, and could not open the repository.
                 AppRepository(app.backup, draft.secrets.copies, app).create()
             self.progress("updating the nodes")
             applied = self._apply(draft, draft.text, rollback=True)
@@ -299,11 +308,14 @@ class AppChanges:
         return wait_while(present, within_s, POLL_S)
 
     def update(self, draft: AppDraft) -> None:
-        """Apply a draft without changing the stage."""
+        """Apply a draft that needs no restart, such as one with a renewed certificate."""
         self._apply(draft, draft.text)
 
     def remove(self, name: str) -> None:
-        """Remove an application's table and overrides. Its data and secrets stay."""
+        """Remove an application from the configuration, with the overrides of its groups.
+
+        Its data and secrets are kept, so that it can be installed again.
+        """
         text, config, revision = self.applied()
         tree: Any = tomlkit.parse(without_stored(text))
         if config.application(name).is_adopting:
@@ -328,7 +340,10 @@ class AppChanges:
             raise AppError(f"nothing was changed, because {cause}", "bring all nodes online first")
 
     def _restart_database(self, restart: RestartDatabase) -> None:
-        """Restart the members so that they archive. A failed restart stays in the status."""
+        """Restart the database's servers, so that they begin to archive their log for backups.
+
+        A failed restart is printed but raises no error; `hamgr status` goes on reporting it.
+        """
         self.progress("restarting the database on one node at a time, which backups need")
         operation = restart.as_operation(self.timeout_s)
         *_, last = tracking.follow(self.run_dir, tracking.begin(self.run_dir, operation))
@@ -392,7 +407,11 @@ class AppChanges:
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
-    """Return the operator's files as they are on this node, or else as they were stored."""
+    """Return the text of the backup credentials and alert receivers that all nodes need, by path.
+
+    A file of the `backup` table is read from this node if possible. Otherwise its stored copy is
+    used.
+    """
     generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value('backup')}\n"}
     known = generated | secrets.copies
     for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
@@ -405,7 +424,11 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
 
 
 def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
-    """Return those of `texts` that the `backup` table names, and the database's key, by path."""
+    """Return the text of each file that the backups need on all nodes, by path.
+
+    The files that the `backup` table names are taken from `texts`. One further file has the key of
+    the database's backups, which is derived from the passphrase.
+    """
     copies = {}
     for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
         if not texts.get(path, "").strip():

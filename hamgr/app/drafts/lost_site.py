@@ -38,15 +38,15 @@ from hamgr.options.issues import Issues
 
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
 _PORTABLE_TABLES = ("alerts", "log", "upgrades")
-"""The tables that a new site takes over. The others can name addresses, devices or programs that
-only the old machines had."""
+"""The configuration tables that are copied from the lost site. Other tables can name addresses,
+devices or programs that only the old machines had."""
 _SITE_TABLES = ("cluster", "node", "zookeeper", "heartbeat", "address")
-"""`hamgr init` writes these anew."""
+"""The tables that describe the machines. `hamgr init` writes them anew for the new site."""
 
 
 @dataclass(frozen=True)
 class LostSite:
-    """What a repository says about the site that has written it."""
+    """The configuration and the secrets of a lost cluster, as read from its backup repository."""
 
     access: Mapping[str, Any]
     """The keys of the `backup` table by which the new nodes reach the repository."""
@@ -56,7 +56,8 @@ class LostSite:
     config: Config
     saved_at: float
     site: int
-    """The new `StoredApp.site`. Only the site with the highest number may write backups."""
+    """The number of the new site, which is higher than the lost site's. Only the site with the
+    highest number may write backups, so the lost site cannot write any if it comes back."""
 
     @classmethod
     def read(cls, access: Mapping[str, Any], texts: Mapping[str, str]) -> "LostSite":
@@ -76,7 +77,7 @@ class LostSite:
 
     @cached_property
     def tree(self) -> dict[str, Any]:
-        """The tables that the operator had written."""
+        """The lost site's configuration as parsed TOML, without the `stored` section."""
         return tomllib.loads(without_stored(self.saved.document))
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
@@ -101,8 +102,9 @@ class LostSite:
         if "alerts" in tree and "command" not in alerts:
             tables["alerts",] = alerts
         generated = generated_names(structs.replace(self.config, app={name: app.table}))
-        # Drop `fencing`: the new site lacks the old one's fence devices, for which the group would
-        # wait. Drop the placement too if the nodes differ.
+        # Copy the operator's overrides of the application's groups and checks. Leave out `fencing`,
+        # or a group would wait for fence devices that only the lost site had. If the node names
+        # have changed, also leave out the keys that name nodes.
         dropped = {"fencing", *(() if hosts == [*app.nodes] else ("nodes", "prefer"))}
         for kind, names in generated.items():
             for each in sorted(names & tree.get(kind, {}).keys()):
@@ -110,7 +112,7 @@ class LostSite:
         return tables
 
     def omitted(self, hosts: list[str]) -> list[str]:
-        """Return the names of the operator's tables that `tables` lacks."""
+        """Return the names of the lost site's tables that the new cluster does not take over."""
         paths = (
             path
             for key, table in self.tree.items()
@@ -129,7 +131,11 @@ class LostSite:
         write_file(OLD_CONFIGURATION, without_stored(self.saved.document).encode())
 
     def state(self) -> StoredApp:
-        """Return the application's state at the new site, which has no old installation."""
+        """Return the application's initial state at the new site.
+
+        An adopted application keeps the names of its database, user and directories. The facts
+        about the server from which it was adopted are dropped, because that server is gone.
+        """
         app = self.config.application(self.saved.app)
         old = app.adoption
         adoption = StoredAdoption(
@@ -148,9 +154,9 @@ class AppRecovery(AppChanges):
     """Adds the application of a lost site to the local cluster."""
 
     def recovery_draft(self, lost: LostSite, keys: Mapping[str, object]) -> AppDraft:
-        """Return the saved application, with further `keys` in its table.
+        """Return a configuration with the lost site's application, and `keys` set in its table.
 
-        If it is installed already, the draft changes nothing.
+        If the application is installed here already, return the present configuration.
         """
         text, old, revision = self.applied()
         name = lost.saved.app
