@@ -4,7 +4,7 @@ import os
 import pwd
 from dataclasses import dataclass
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from msgspec import structs
 
@@ -75,5 +75,8 @@ class SavedApplication:
             version=self.version,
             packages={},
         )
-        with patch("hamgr.app.node.repository.require_mounted"):
+        with (
+            patch("hamgr.app.node.repository.require_mounted"),
+            patch("hamgr.client.agent.status", return_value=Mock(snapshot=None)),
+        ):
             return list(self.job().run(saved, BackupOptions.parse(arguments)))

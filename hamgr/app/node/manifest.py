@@ -24,6 +24,7 @@ _OUTDATED = f"""
 SELECT c.* FROM copies c LEFT JOIN originals o USING (path)
 WHERE o.kind IS NOT c.kind
     OR c.kind != {stat.S_IFDIR} AND (o.size != c.size OR o.modified != c.modified)
+    OR c.kind = {stat.S_IFREG} AND o.permissions != c.permissions
 ORDER BY c.path DESC
 """
 _MISSING = "SELECT * FROM originals WHERE path NOT IN (SELECT path FROM copies) ORDER BY rowid"

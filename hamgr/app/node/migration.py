@@ -124,7 +124,7 @@ def _serve_once(app: Application) -> None:
             limit_s=Unlimited.GROWS_WITH_DATA,
             stdout=programs.INHERIT,
             stderr=programs.INHERIT,
-        )
+        ).check()
     with programs.started(
         app.argv(server.command, MAIN_SERVER),
         stop_s=10,

@@ -63,13 +63,12 @@ class TaskContext:
 
 
 def running_operation(app: str) -> Request | None:
-    """Return the application's running operation, or None if the local agent reports none."""
-    with suppress(AgentError):
-        snapshot = agent.status(RUN_DIR).snapshot
-        for request in snapshot.requests if snapshot else ():
-            is_own = request.operation and request.operation.arguments.get("app") == app
-            if is_own and request.operation_state is OperationState.RUNNING:
-                return request
+    """Return the application's running operation, if it has one. Raises AgentError."""
+    snapshot = agent.status(RUN_DIR).snapshot
+    for request in snapshot.requests if snapshot else ():
+        is_own = request.operation and request.operation.arguments.get("app") == app
+        if is_own and request.operation_state is OperationState.RUNNING:
+            return request
     return None
 
 
@@ -121,7 +120,10 @@ def _await_order(app: str, order_id: str) -> tuple[str, TaskOrder]:
     found = list[tuple[str, TaskOrder]]()
 
     def is_missing() -> bool:
-        request = running_operation(app)
+        try:
+            request = running_operation(app)
+        except AgentError:
+            return True
         order = request.operation.checkpoint.task if request and request.operation else None
         if request and order and order.id == order_id:
             found.append((request.id, order))

@@ -175,8 +175,16 @@ class RestoreDirectory:
         """Delete the plan and the staged entries, but keep the replaced files in `old`."""
         with suppress(FileNotFoundError, NotADirectoryError), self.opened() as own:
             self.withdraw_plan()
-            for name in (_PARTIAL_PLAN, _PREPARED, "new"):
-                remove_entry(own, name)
+            remove_entry(own, _PARTIAL_PLAN)
+            remove_entry(own, _PREPARED)
+            if status_of(own, "old") is None:
+                remove_entry(own, "new")
+            else:
+                # Keep the marker of a half-applied restore. Without it, the backup job would take
+                # the restore for finished, and would not report that files have been lost.
+                with self.opened(b"new") as new:
+                    for name in {*os.listdir(new)} - {_UNFINISHED}:
+                        remove_entry(new, name)
         with suppress(OSError):
             self._path.rmdir()
 

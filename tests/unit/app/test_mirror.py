@@ -112,3 +112,10 @@ def test_copy_never_overlaps_the_original(old: Path, target: str) -> None:
     with pytest.raises(AppError):
         Mirror(old, old / target, pwd.getpwuid(os.getuid()), "own").update()
     assert contents(old) == before
+
+
+def test_further_pass_copies_a_change_of_a_files_permissions(old: Path) -> None:
+    (first := mirror(old)).update()
+    (old / "kept").chmod(0o600)
+    first.update(is_final=True)
+    assert (old.with_name("new") / "kept").stat().st_mode & 0o777 == 0o600

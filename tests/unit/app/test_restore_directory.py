@@ -162,3 +162,10 @@ def test_user_who_renames_staged_entries_gets_no_directory_of_roots(tmp_path):
 
     with patch("os.mkdir", mkdir), opened_below(tmp_path, b"restore", user) as opened:
         assert os.fstat(opened).st_uid == 0
+
+
+def test_half_applied_restore_stays_unfinished_when_it_is_discarded(tmp_path):
+    directory = staged(tmp_path)
+    assert not finishes(lambda: directory.apply("7"), 3)
+    directory.discard()
+    assert len(os.listdir(directory.new)) == 1
