@@ -217,6 +217,15 @@ def _check_combinations(profile: AppProfile, issues: Issues) -> None:
             ("service", name),
             f"could run on another node than the single server; write [server.{name}]",
         )
+    # A new server waits for a lock that the schedulers hold among the shared files. A scheduler
+    # that cannot take the lock could change the data on its old node, unseen by the new caches.
+    for name, scheduler in profile.scheduler.items() if profile.single_server else ():
+        if scheduler.unit or scheduler.image or profile.image or not profile.directory:
+            issues.error(
+                ("scheduler", name),
+                "could still run when the single server has moved; give the profile a [directory] "
+                f"and the scheduler a command without an image, or write [server.{name}]",
+            )
     for name, pattern in profile.adopt.secrets.items():
         with suppress(re.error):
             if name in profile.secrets and re.compile(pattern).groups == 1:

@@ -29,6 +29,8 @@ SINGLE = f"single_server = true\n{DATA}"
         f'{SINGLE}cache.a.path = "other/cache"',
         f'{SINGLE}cache.a.path = "data/a"\ncache.b.path = "data/a/b"',
         f'{SINGLE}service.a.command = "/bin/queue"',
+        f'{SINGLE}scheduler.a.unit = "loop.service"',
+        'single_server = true\nscheduler.a.command = "/bin/loop"',
     ],
 )
 def test_declaration_that_could_lose_files_or_serve_old_ones_is_refused(keys: str) -> None:

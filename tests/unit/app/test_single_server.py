@@ -20,7 +20,8 @@ from tests.unit.engine.script_runner import _spec
 pytestmark = pytest.mark.ci
 
 RELEASE = StoredRelease(install="new", revert="old")
-TEXT = stored_text(TABLES, f'single_server = true\nscheduler.loop.command = "/bin/loop"\n{MINIMAL}')
+KEYS = 'single_server = true\nscheduler.loop.command = "/bin/loop"\ndirectory.data = {}\n'
+TEXT = stored_text(TABLES, KEYS + MINIMAL)
 
 
 class Site(OperatedSite):
