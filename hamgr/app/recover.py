@@ -4,6 +4,9 @@ Before these steps run, the command has created the cluster, and added the `[app
 secrets from the backup to its configuration (`drafts.lost_site`). The steps are those of an
 installation, except that the data is restored instead of initialized. Users cannot connect before
 the restore has finished.
+
+A failure before the database is replaced only removes the staged data; a later step that fails is
+tried again. In both cases the database keeps running, and the operator can repeat the command.
 """
 
 from collections.abc import Iterator

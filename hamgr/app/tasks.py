@@ -138,7 +138,7 @@ class RehearseUpgrade(NodeTask[int | None], frozen=True):
     """Tries an upgrade and its reversal on a copy of the data.
 
     Returns the total seconds that the installation, the migration and the start took. Returns None
-    if the upgrade has no migration and the application cannot be run on a copy.
+    if the application cannot run on a copy; for an upgrade with a migration, that is an error.
     """
 
     release: StoredRelease

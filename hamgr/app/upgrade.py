@@ -71,8 +71,8 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
             undo={"stopping the services": self.stop_again},
         )
         # A restore replaces the files first, so that it can still go back if the database fails.
-        # Undoing a migration has no way back, so it replaces the database first: the task that
-        # replaces the files runs on the primary's node, and a failed migration may leave no
+        # This undo never returns to the migrated data, and replaces the database first: the task
+        # that replaces the files runs on the primary's node, and a failed migration may leave no
         # primary until the database is restored.
         yield Step(
             "migrating",

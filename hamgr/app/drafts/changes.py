@@ -407,7 +407,7 @@ class AppChanges:
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
-    """Return the text of the backup credentials and alert receivers that all nodes need, by path.
+    """Return {path: contents} for the files of backup credentials and of alert receivers.
 
     A file of the `backup` table is read from this node if possible. Otherwise its stored copy is
     used.

@@ -188,11 +188,12 @@ class AppRecovery(AppChanges):
         paths = ((k, lost.access[k]) for k in BACKUP_FILE_KEYS if k in lost.access)
         given = {backup_file(name, k): lost.texts[path] for k, path in paths}
         secrets = lost.saved.secrets
-        # Prefer the files at this site to the saved copies: the operator may have put new
-        # credentials at the old paths.
+        # Leave out the lost site's backup credentials, because the operator has given new ones.
         unused = lost.config.app[name].backup.values()
         copies = {path: text for path, text in secrets.copies.items() if path not in unused}
         copies |= lost.saved.files
+        # Prefer the files at this site to the saved copies: the operator may have put new
+        # credentials at the old paths.
         for file in lost.saved.files:
             with suppress(OSError, UnicodeError):
                 copies[file] = Path(file).read_text()

@@ -358,7 +358,7 @@ class AppBackupRun:
         if new.value("unchecked") if is_urgent else not new.value("since"):
             self._scan(used, within_s)
         yield from self._period_values()
-        # Report the first snapshot's result: that of a second would say that no file is new.
+        # Report the first snapshot's result. The second scan above would count no new files.
         yield result
 
     def _period_values(self) -> Iterator[str]:

@@ -232,7 +232,7 @@ def return_database(app: Application) -> bool:
     """Run the database with Debian's unit again, and start the old units.
 
     Returns False, and changes nothing, while hamgr's own server still uses the data directory.
-    The agent must have dropped the database's service, or it could start that server again.
+    Call this only once the agent no longer manages the database, which it would restart.
     """
     own = systemctl.show(unit_name((app.group("db"), DATABASE)), "ActiveState")
     if own["ActiveState"] not in ("inactive", "failed"):

@@ -504,8 +504,9 @@ def _serial(snapshot: ResticSnapshot) -> int:
 def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) -> int:
     """Return how many of the snapshots, which are in order of writing, began up to a Unix time.
 
-    If a clock was set back, several snapshots seem to be the last before that time. The one in the
-    longest period around the time is chosen, because a clock is right for longer than it is wrong.
+    If a clock was set back, several snapshots seem to be the last before that time. The choice then
+    falls on the longest unbroken series of backups (those with the same tag `since`) around the
+    time, because a clock is usually right for longer than it is wrong.
     """
 
     def rank(index: int) -> tuple[float, float]:
