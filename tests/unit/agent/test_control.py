@@ -77,7 +77,8 @@ def run_with_server(
             '{"kind":"poll","id":"7"}',
             Task(kind=TaskKind.POLL, id="7"),
             TaskState(progress="1%"),
-            '{"progress":"1%","error":"","result":null,"is_staged":false,"origin":null}',
+            '{"progress":"1%","measured":null,"error":"","result":null,"is_staged":false,'
+            '"origin":null}',
         ),
     ],
 )
