@@ -33,7 +33,7 @@ class Product(ABC):
     """The argument of `hamgr app install`."""
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl", "glusterfs-client"),
-        *("nginx-light", "rsync"),
+        "nginx-light",
         *("e2fsprogs", "redis-server", "pgbackrest", "zstd", "restic"),
     )
     """The Debian packages of the nodes' image. Each other set needs another image."""
@@ -312,7 +312,7 @@ class Odoo(Product):
     profile = "odoo"
     packages = (
         *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
-        *("pgbackrest", "zstd", "restic", "nginx-light", "rsync"),
+        *("pgbackrest", "zstd", "restic", "nginx-light"),
         *odoo_cache.DEPENDENCIES,
     )
     options = "--set settings.workers=2"
@@ -457,7 +457,7 @@ class Wordpress(Product):
     single_server = True
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
-        *("nginx-light", "rsync"),
+        "nginx-light",
         *("restic", "apache2"),  # NGINX alone would satisfy the dependency on a web server.
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
     )

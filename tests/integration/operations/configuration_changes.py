@@ -24,8 +24,9 @@ def apply(node: Node, text: str, options: str = "") -> subprocess.CompletedProce
 
 
 def outcome(result: subprocess.CompletedProcess[str]) -> str:
-    """Return the last line, because the preview quotes the wrong value anyway."""
-    return result.stdout.splitlines()[-1]
+    """Return the result without the preview, which quotes the wrong value anyway."""
+    _, found, text = result.stdout.rpartition("\napply new.toml: ")
+    return text if found else result.stdout.splitlines()[-1]
 
 
 def history(node: Node) -> list[dict[str, Any]]:
