@@ -33,7 +33,7 @@ class Product(ABC):
     """The argument of `hamgr app install`."""
     packages: ClassVar[tuple[str, ...]] = (
         *("postgresql", "pgbouncer", "haproxy", "python3-venv", "curl", "glusterfs-client"),
-        "nginx-light",
+        *("nginx-light", "lego", "rclone", "cron"),
         *("e2fsprogs", "redis-server", "pgbackrest", "zstd", "restic"),
     )
     """The Debian packages of the nodes' image. Each other set needs another image."""
@@ -312,7 +312,7 @@ class Odoo(Product):
     profile = "odoo"
     packages = (
         *("postgresql", "pgbouncer", "haproxy", "glusterfs-client", "curl"),
-        *("pgbackrest", "zstd", "restic", "nginx-light"),
+        *("pgbackrest", "zstd", "restic", "nginx-light", "lego", "rclone", "cron"),
         *odoo_cache.DEPENDENCIES,
     )
     options = "--set settings.workers=2"
@@ -457,9 +457,10 @@ class Wordpress(Product):
     single_server = True
     packages = (
         *("wordpress", "mariadb-server", "mariadb-backup", "haproxy", "glusterfs-client", "curl"),
-        "nginx-light",
+        *("nginx-light", "lego", "rclone", "cron"),
         *("restic", "apache2"),  # NGINX alone would satisfy the dependency on a web server.
         *("podman", "crun", "busybox-static"),  # test_container.py shares the image.
+        "galera-arbitrator-4",
     )
     CONTENT = "/var/lib/wordpress/wp-content"
 

@@ -174,8 +174,10 @@ def _extend(base: Path, tree: Path, names: list[str]) -> None:
         *("env", "DEBIAN_FRONTEND=noninteractive", "sh", "-ec", install, "sh", *names),
     )
     shutil.rmtree(tree / "var/lib/apt/lists")
-    # Its default site takes port 80. A test that concerns this unit enables it.
-    (tree / "etc/systemd/system/multi-user.target.wants/nginx.service").unlink(missing_ok=True)
+    # NGINX's default site takes port 80, and cron would run Debian's jobs at random points of a
+    # test. A test that concerns one of these units enables it.
+    for unit in ("nginx.service", "cron.service"):
+        (tree / "etc/systemd/system/multi-user.target.wants" / unit).unlink(missing_ok=True)
 
 
 def _apt_settings() -> list[str]:
