@@ -37,6 +37,9 @@ GRACE_S = 5.0
 """The time that a buffer gets for a start, before it is reported or started again."""
 HUNG_S = 30.0
 """The time after which a buffer that runs but does not answer is killed."""
+SHORTAGE_S = 5
+"""How long other data must leave too little space, before requests bypass the buffer. A file
+system needs a moment to count the blocks of a closed file as free."""
 _GIB = 2**30
 
 # HAProxy applies all limits, so no change of the settings needs a restart of NGINX.
@@ -48,6 +51,7 @@ user root;
 pid "{socket}.pid";
 # Lower levels quote query strings, which can contain secrets.
 error_log stderr alert;
+worker_shutdown_timeout 1s;
 worker_rlimit_nofile {files};
 events {{ worker_connections {connections}; }}
 http {{
@@ -90,21 +94,48 @@ http {{
 """
 
 # NGINX has no limit for the sum of its files, and fails requests if it cannot write them. This main
-# process of the unit therefore ends it, which frees its files. That works without the agent.
+# process of the unit therefore watches the disk, which works without the agent. If stored bodies
+# reach the reserve, a reload ends their transfers, while a new process of NGINX takes new requests.
+# Only a shortage that other data causes leads to a bypass, which the file `marker` requests.
+# Visitors could otherwise force the bypass, and then occupy all workers with slow transfers.
 _GUARD = """\
-storage=$1 reserve=$2
-shift 2
+storage=$1 reserve=$2 needed=$3 shortage_max=$4 marker=$5
+shift 5
 is_writable() { file=$(mktemp -p "$storage") && rm "$file"; }
-has_room() { free=$(stat -f -c '%a * %S' "$storage") && [ $(($free)) -gt "$reserve" ]; }
+stored_bytes() {
+    sum=0
+    for pid in $(cat /proc/$nginx/task/$nginx/children); do
+        for size in $(stat -L -c %s /proc/$pid/fd/* 2>/dev/null); do sum=$((sum + size)); done
+    done
+    echo $sum
+}
+check_space() {
+    free=$(stat -f -c '%a * %S' "$storage") || exit
+    free=$(($free))
+    if [ $free -lt $needed ] && [ $((free + $(stored_bytes))) -lt $needed ]; then
+        shortage=$((shortage + 1))
+    else
+        shortage=0
+    fi
+    if [ $shortage -ge $shortage_max ]; then
+        : >"$marker"
+        [ $free -gt $reserve ] || exit
+    else
+        [ ! -e "$marker" ] || rm "$marker"
+        [ $free -gt $reserve ] || { kill -HUP $nginx; sleep 1; }
+    fi
+}
 
 is_writable || exit
 "$@" &
-trap 'kill $!' EXIT
+nginx=$! shortage=0
+trap 'kill $nginx' EXIT
 trap exit TERM
 while is_writable; do
     for second in 1 2 3 4 5 6 7 8 9 10; do
-        kill -0 $! && has_room || exit
         sleep 1
+        kill -0 $nginx || exit
+        check_space
     done
 done
 """
@@ -119,12 +150,16 @@ def reserve_bytes() -> int:
     return max(_GIB, shutil.disk_usage(STORAGE).total // 10 + _GIB // 2)
 
 
+def _needed_bytes() -> int:
+    """New requests are turned away above the reserve, so that running ones can usually finish."""
+    reserve = reserve_bytes()
+    return reserve + min(reserve, 2 * _GIB)
+
+
 def storage_problem() -> str:
     """Return why the disk should get no further bodies, with the remedy, or ""."""
     try:
-        # Turn new requests away earlier, so that the running transfers can usually finish.
-        reserve = reserve_bytes()
-        needed = reserve + min(reserve, 2 * _GIB)
+        needed = _needed_bytes()
         if shutil.disk_usage(STORAGE).free < needed:
             return f"{STORAGE} has less than {needed / _GIB:.1f} GiB free; free some space"
     except OSError as error:
@@ -139,6 +174,7 @@ class BodyBuffer:
         """Pass requests to the socket `target`. Without a `unit`, the caller runs `prepare`."""
         self._directory = directory
         self._socket = directory / SOCKET
+        self._marker = self._socket.with_name("shortage")
         self._target = target
         self._unit = unit
         self._started_at = -HUNG_S
@@ -170,7 +206,8 @@ class BodyBuffer:
         write_file(config, text.encode(), 0o644, durable=False)
         write_file(guard, _GUARD.encode(), 0o644, durable=False)
         nginx = (find_program("nginx"), "-e", "stderr", "-c", str(config))
-        return ["/bin/sh", str(guard), str(STORAGE), str(reserve_bytes()), *nginx]
+        arguments = (guard, STORAGE, reserve_bytes(), _needed_bytes(), SHORTAGE_S, self._marker)
+        return ["/bin/sh", *map(str, arguments), *nginx]
 
     def keep_running(self, user: pwd.struct_passwd) -> None:
         """Start the buffer unless it runs, and kill one that hangs. `problem` has any error."""
@@ -209,12 +246,16 @@ class BodyBuffer:
         elif self._silent_since is None:
             self._silent_since = time.monotonic()
 
+    def shortage(self) -> str:
+        """Return `storage_problem`, unless only the stored bodies cause it."""
+        return storage_problem() if self._marker.exists() else ""
+
     def problem(self) -> str:
         """Return a message for operators if requests bypass the buffer, or ""."""
-        cause = storage_problem()
+        cause = self.shortage()
         if not cause and self._unit and self._silence_s() > GRACE_S:
             silence = f"nginx does not answer; see `journalctl -u {self._unit.name}`"
-            cause = self._start_error or silence
+            cause = storage_problem() or self._start_error or silence
         return cause and f"slow transfers are not buffered and occupy workers, because {cause}"
 
     def _silence_s(self) -> float:

@@ -17,7 +17,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from hamgr.adapters.net.port_owner import tcp_connections
-from hamgr.drivers.balancer.body_buffer import BodyBuffer, storage_problem
+from hamgr.drivers.balancer.body_buffer import BodyBuffer
 from hamgr.drivers.balancer.haproxy_queue import (
     BUFFER_SERVER,
     SERVER_VARIABLE,
@@ -456,7 +456,7 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             if row["svname"] != BUFFER_SERVER:
                 continue
             self.buffer.record_check(has_failed=row["status"].startswith("DOWN"))
-            is_full = bool(storage_problem())
+            is_full = bool(self.buffer.shortage())
             if is_full != row["status"].startswith("MAINT"):
                 yield f"set server {entry}/{BUFFER_SERVER} state {'maint' if is_full else 'ready'}"
 

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -444,8 +445,8 @@ def test_buffer_is_bypassed_and_reported_while_space_is_short(app, disk):
     waiting = [proxy.send("/large") for _ in range(3)]
     proxy.wait_queued(len(waiting))
     (disk / "database").write_bytes(bytes(LARGE * 5 // 2))
+    wait_until(proxy.haproxy.problems, "the report of the shortage")
     proxy.haproxy.apply(proxy.pool)
-    assert proxy.haproxy.problems()
     app.proceed.set()
     assert len(proxy.get(body=bytes(2 * LARGE)).read()) == 2 * LARGE
     assert {len(each.getresponse().read()) for each in waiting} == {LARGE}
@@ -460,9 +461,36 @@ def test_buffer_frees_the_reserve_without_the_worker(app, disk):
     proxy = Proxy(app)
     with suppress(ConnectionError):
         proxy.send(body=bytes(LARGE * 7 // 2), headers={"Content-Length": str(9 * LARGE)})
-    proxy.buffer.wait(30)
     wait_until(lambda: not shutil.disk_usage(disk).used, "free space")
     assert proxy.get().status == 200
+
+
+def test_buffer_ends_without_the_worker_if_other_data_takes_the_reserve(app, disk):
+    proxy = Proxy(app)
+    (disk / "database").write_bytes(bytes(LARGE * 7 // 2))
+    proxy.buffer.wait(60)
+    assert len(proxy.get(body=bytes(LARGE)).read()) == LARGE
+
+
+def test_visitors_who_fill_the_disk_cannot_make_requests_bypass_the_buffer(app, disk):
+    proxy = Proxy(app)
+    endless = {"Content-Length": str(9 * LARGE)}
+
+    def assert_that_stalled_uploads_occupy_no_worker() -> None:
+        proxy.haproxy.apply(proxy.pool)
+        for source in ADDRESSES:
+            proxy.send("/stalled", source, bytes(100_000), endless)
+        assert proxy.get().status == 200
+        assert "/stalled" not in app.paths
+
+    filler = proxy.send("/", VISITOR, bytes(LARGE * 5 // 2), endless)
+    wait_until(body_buffer.storage_problem, "a shortage of space")
+    time.sleep(body_buffer.SHORTAGE_S + 2)  # The buffer must not react in this time.
+    assert_that_stalled_uploads_occupy_no_worker()
+    with suppress(ConnectionError):
+        filler.send(bytes(LARGE))
+    wait_until(lambda: not shutil.disk_usage(disk).used, "the end of the stored transfers")
+    assert_that_stalled_uploads_occupy_no_worker()
 
 
 @pytest.mark.parametrize(("connections", "files"), [(100, 4096), (4000, 1500)])
