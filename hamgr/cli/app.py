@@ -27,6 +27,7 @@ from hamgr.app.secrets import AppError
 from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.app_differences import differences, require_same_options
+from hamgr.cli.first_node import ensure_cluster
 from hamgr.cli.operation import (
     EXIT_HELP,
     await_earlier,
@@ -141,6 +142,7 @@ def install(
     refuses other options for an installed application; use `hamgr app configure` for those.
     """
     with app_changes(run_dir, timeout) as cluster:
+        ensure_cluster(run_dir, yes=yes)
         cluster.await_leader()
         name = name or _default_name(cluster)
         await_earlier(InstallApp(name), run_dir)
@@ -241,6 +243,7 @@ def adopt(
     """
     facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
     with app_changes(run_dir, timeout) as changes:
+        ensure_cluster(run_dir, yes=yes)
         changes.await_leader()
         cluster = AppAdoption(run_dir, timeout, changes.progress)
         name = name or _default_name(cluster)

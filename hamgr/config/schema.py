@@ -638,6 +638,11 @@ class Config(Struct, frozen=True, kw_only=True):
         apps = map(self.application, self.app)
         return {app.name: app for app in apps if app.state.stage != REMOVED}
 
+    @property
+    def has_one_node(self) -> bool:
+        """Whether the cluster is a single machine, so that nothing can fail over."""
+        return len(self.node) == 1
+
     def application(self, name: str) -> Application:
         """Return the application of an `[app]` table. One that is not installed may lack texts."""
         table = self.app[name]

@@ -646,7 +646,7 @@ def _group_nodes(config: Config, group: Group, path: KeyPath, issues: Issues) ->
         issues.error(
             path, "is empty; name the nodes that may run this group, the preferred one first"
         )
-    elif len(group.nodes) == 1:
+    elif len(group.nodes) == 1 and not config.has_one_node:
         issues.warn(
             path,
             f"only {group.nodes[0]} can run this group, so it cannot fail over; add a second node",
@@ -842,7 +842,7 @@ def _cluster(config: Config, issues: Issues) -> None:
         )
     if count == 0:
         issues.error(servers, "names no server; name every server of the ensemble")
-    elif count == 1:
+    elif count == 1 and not config.has_one_node:
         issues.warn(
             servers,
             "with one server, switchovers and configuration changes are impossible while it is "
@@ -1036,7 +1036,7 @@ def _voters(config: Config, issues: Issues) -> None:
             f"the names of {len(config.node)} nodes do not fit into one "
             "heartbeat; use shorter names, or fewer nodes",
         )
-    elif voters == 1:
+    elif voters == 1 and not config.has_one_node:
         issues.warn(("node",), "with one voter, its failure stops the cluster; configure three")
     elif voters == 2:
         issues.warn(

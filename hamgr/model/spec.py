@@ -233,6 +233,11 @@ class ClusterSpec(Struct, frozen=True, kw_only=True, dict=True):
         """Whether the cluster is too large for heartbeats between all non-voters (rule 1.3)."""
         return len(self.nodes) > DENSE_NODES_MAX
 
+    @property
+    def has_one_node(self) -> bool:
+        """Whether the cluster is a single machine, so that nothing can fail over."""
+        return len(self.nodes) == 1
+
     @cached_property
     def vip_rings(self) -> int:
         """The rings of all groups as a bit mask, in which bit 0 is the first ring."""

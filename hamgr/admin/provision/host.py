@@ -8,10 +8,12 @@ import os
 import pwd
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
 from hamgr import programs, systemctl
+from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.zookeeper_commands import query
 from hamgr.admin.provision import zookeeper
 from hamgr.admin.provision.files import CONFIG, ProvisionError
@@ -28,6 +30,8 @@ AGENT_UNITS = ("hamgr-deadman.socket", "hamgr.service")
 _WEB_UNIT = "hamgr-web.service"
 _UNIT_DIRECTORY = Path("/etc/systemd/system")
 _RESTART_TIMEOUT_MIN_S = 120.0
+_DISTANT_ADDRESSES = ("198.51.100.1", "2001:db8::1")
+"""Reserved for documentation (RFC 5737 and 3849), so only a default route leads to them."""
 
 
 def local_node(config: Config, wanted: str | None) -> NodeName:
@@ -43,6 +47,21 @@ def local_node(config: Config, wanted: str | None) -> NodeName:
             f"one node ({nodes})",
             "run this command on a node, or name the node with --as",
         ) from None
+
+
+def main_address() -> str:
+    """Return the source address of the default route, or else the machine's only address."""
+    for distant in _DISTANT_ADDRESSES:
+        with suppress(OSError):  # The kernel may lack IPv6.
+            if address := source_address(distant):
+                return address
+    addresses = programs.attempt(("hostname", "-I"), limit_s=systemctl.REQUEST_S).stdout.split()
+    if len(addresses) != 1:
+        raise ProvisionError(
+            f"this machine has no default route and {len(addresses)} addresses",
+            "choose one with `hamgr init --node NAME=ADDRESS`, and repeat this command",
+        )
+    return addresses[0]
 
 
 def is_virtual_machine() -> bool:

@@ -185,7 +185,8 @@ def _validate_topology(service: ServiceConfig[PostgresqlSettings], issues: Issue
             "a PostgreSQL service has a primary and replicas; set promotable = true, in a group "
             "that is not a clone",
         )
-    if len(service.voters) < VOTERS_MIN:
+    is_single_machine = len({*service.nodes, *service.voters}) == 1
+    if len(service.voters) < VOTERS_MIN and not is_single_machine:
         issues.error(
             (*path, "driver"),
             f"PostgreSQL needs at least {VOTERS_MIN} voters to fail over safely; add a node with "

@@ -93,7 +93,7 @@ def _validate_size(service: ServiceConfig[Any], issues: Issues, *, has_arbitrato
     count = len(service.nodes)
     if count > MEMBERS_MAX:
         issues.error((*path, "driver"), f"allows at most {MEMBERS_MAX} nodes; remove some")
-    elif count + has_arbitrator < 3:
+    elif count + has_arbitrator < 3 and len({*service.nodes, *service.voters}) > 1:
         issues.warn(
             (*path, "driver"),
             "the database needs a majority of its members, so it survives no failure with fewer "

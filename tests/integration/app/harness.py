@@ -2,15 +2,15 @@
 
 For a cluster that stays until you remove it:
 
-    python -m tests.integration.app.harness SITE PRODUCT
+    python -m tests.integration.app.harness SITE PRODUCT [--nodes 1 [--machines 3]]
     HAMGR_SITE=SITE pytest tests/integration/app/test_availability.py -k PRODUCT
     python -m tests.integration.install --site SITE down
 """
 
+import argparse
 import json
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -20,12 +20,14 @@ from tests.integration.app import users
 from tests.integration.app.products import PRODUCTS, Product
 from tests.integration.app.users import Browser, Session, Staff
 from tests.integration.install.cluster import Cluster, status
-from tests.integration.install.nodes import Node, Site, fresh_nodes, wait_for
+from tests.integration.install.nodes import STORAGE, Node, Site, fresh_nodes, wait_for
 from tests.soak import health
 
 KEPT_SITE = os.environ.get("HAMGR_SITE", "")
 TIMING = os.environ.get("HAMGR_TIMING", "virtual-machine")
 INSTALL_S = 1800
+LOCAL_BACKUP = f"--backup {STORAGE}"
+"""The option for backups in a directory that outlives the nodes."""
 SITE_AUTHORITY = "/etc/site-ca.pem"
 """The issuer of a single server's certificate, which the adopted application keeps."""
 
@@ -118,14 +120,14 @@ class App:
 
     def servers(self) -> list[Node]:
         """Return the nodes that should run the servers."""
-        return [self.holder("app")] if self.product.single_server else [*self.cluster.site.nodes]
+        return [self.holder("app")] if self.product.single_server else self.cluster.members
 
     def holder(self, part: str) -> Node:
         """Wait until the group NAME-`part` is active, and return its node."""
 
         def active() -> Node | None:
             site, name = self.cluster.site, f"{self.name}-{part}"
-            rows = status(next(node for node in site.nodes if node.is_on))["groups"]
+            rows = status(next(node for node in self.cluster.members if node.is_on))["groups"]
             return next(
                 (site[n] for row in rows if row["name"] == name for n in row["active"]), None
             )
@@ -139,6 +141,19 @@ class AppCluster(Cluster):
     def __init__(self, site: Site, product: Product, cleanup: ExitStack) -> None:
         super().__init__(site)
         self.cleanup, self.app = cleanup, App(self, product)
+        if len(site.nodes) == 1:
+            self.app.vip = ""
+
+    @property
+    def members(self) -> list[Node]:
+        """The machines that have been set up as nodes."""
+        return [node for node in self.site.nodes if node.read("/etc/hamgr/hamgr.toml")]
+
+    def prepare_machines(self) -> None:
+        """Install the software, but form no cluster. The first machine will serve without a VIP."""
+        self.app.vip = ""
+        if not self.members:
+            self.site.each(self.prepare)
 
     def prepare(self, node: Node) -> None:
         """Install the software on a fresh node."""
@@ -162,7 +177,8 @@ class AppCluster(Cluster):
         if tolerated:
             super().wait_healthy(*tolerated)
             return
-        nodes = self.site.nodes
+        nodes = self.members
+        assert nodes
         try:
             wait_for(lambda: all(health.api_health(n) == "healthy" for n in nodes), "health", 400)
         except TimeoutError as error:
@@ -190,17 +206,38 @@ def formed_cluster(
         yield cluster
 
 
-def main(name: str, product: Product, *, installs: bool) -> None:
+@contextmanager
+def fresh_machines(product: Product, count: int = 1) -> Iterator[AppCluster]:
+    """Yield machines with only the software. `App.install` makes the first a cluster of one."""
+    with nodes_for(product, count) as site, ExitStack() as stack:
+        cluster = AppCluster(site, product, stack)
+        cluster.prepare_machines()
+        yield cluster
+
+
+def main() -> None:
     """Create a site that outlives this process."""
-    site = Site(name)
+    parser = argparse.ArgumentParser()
+    parser.add_argument("site")
+    parser.add_argument("product", choices=PRODUCTS)
+    parser.add_argument("--nodes", type=int, default=3, help="nodes of the cluster")
+    parser.add_argument("--machines", type=int, help="with --nodes 1: all machines, with spares")
+    parser.add_argument("--backup", action="store_true", help=f"install with {LOCAL_BACKUP}")
+    parser.add_argument("--no-install", action="store_true")
+    options = parser.parse_args()
+    site, product = Site(options.site), PRODUCTS[options.product]
     if not site.directory.exists():
-        Site.create(name, 3, product.packages, shared=product.shared())
+        count = options.machines or options.nodes
+        Site.create(site.name, count, product.packages, shared=product.shared())
     with ExitStack() as stack:
         cluster = AppCluster(site, product, stack)
-        cluster.form()
-        if installs:
-            cluster.app.install()
+        if options.nodes == 1:
+            cluster.prepare_machines()
+        else:
+            cluster.form()
+        if not options.no_install:
+            cluster.app.install(LOCAL_BACKUP if options.backup else "")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], PRODUCTS[sys.argv[2]], installs="--no-install" not in sys.argv)
+    main()
