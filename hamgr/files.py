@@ -131,6 +131,15 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
         _sync(".", os.O_DIRECTORY, parent)
 
 
+def is_mount_point(path: str | Path) -> bool:
+    """Like `os.path.ismount`, but also true for a bind mount within one file system."""
+    if os.path.ismount(path):
+        return True
+    table = os.fsdecode(Path("/proc/thread-self/mountinfo").read_bytes())
+    is_listed = any(line.split(" ")[4:5] == [str(path)] for line in table.split("\n"))
+    return is_listed and os.path.isdir(path)
+
+
 def sync_directory(path: Path) -> None:
     """Make the entries of a directory durable."""
     _sync(str(path), os.O_DIRECTORY)

@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from hamgr.config.load import to_tables
 from hamgr.config.schema import Config, Group, Service
+from hamgr.config.specs import service_config
 from hamgr.config.validate_network import vip_key
 from hamgr.drivers.checks.settings import Check
+from hamgr.drivers.settings import ServiceConfig
 from hamgr.model.records import Plan
 from hamgr.model.types import GroupName, Maintenance, NodeName
 from hamgr.options.issues import ConfigIssue, KeyPath, dotted
@@ -121,16 +123,38 @@ def unsupported_changes(
 
 
 def _replaced_copies(old: Config, new: Config) -> Iterator[ConfigIssue]:
-    """Yield an error if several copies of files would move, because the rest may be outdated."""
+    """Yield an error for each change of nodes after which copies of files may be outdated."""
     for name, group in new.group.items():
-        for service in old.group[name].service if name in old.group else ():
+        former = {each.name: each for each in old.group[name].service} if name in old.group else {}
+        for service in group.service:
             count = service.driver_class.offer(service.settings).copy_hosts
-            if len({*old.group[name].nodes[:count]} - {*group.nodes[:count]}) > 1:
-                yield _error(
-                    ("group", name, "nodes"),
-                    f"the first {count} nodes have the copies of {service.name}; replace one at a "
-                    "time, and wait until the cluster is healthy",
-                )
+            if count and service.name in former:
+                before = service_config(old, name, former[service.name])
+                if text := _unsafe_move(before, service_config(new, name, service), count):
+                    yield _error(("group", name, "nodes"), text)
+
+
+def _unsafe_move(old: ServiceConfig[Any], new: ServiceConfig[Any], count: int) -> str:
+    before = {*old.nodes[:count]}
+    after = {*new.nodes[:count]}
+    if len(before) == 1 and {*new.nodes} - {*new.settings.copy_only} != before:
+        return (
+            f"only {old.nodes[0]} has the files of {old.name}; keep that node, and add others with "
+            "`hamgr node add`, or name them in the service's copy_only"
+        )
+    if len(before) == 1 or (len(after) == 1 and after <= before):
+        return ""
+    if old.arbiter in after or new.arbiter in before:
+        return (
+            f"a node cannot change between storing {old.name} and being its witness; return to one "
+            "node, and add the others again"
+        )
+    if len({*before, old.arbiter} - {*after, new.arbiter, ""}) > 1:
+        return (
+            f"the first {count} nodes have the copies of {old.name}; replace one at a time, and "
+            "wait until the cluster is healthy"
+        )
+    return ""
 
 
 def requires_cluster_restart(

@@ -247,7 +247,7 @@ def _data(app: Application) -> Iterator[Table]:
     else:
         yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
     files: Table = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
-    if app.has_replicated_files:
+    if app.has_own_files:
         files |= {"single_client": True} if app.profile.single_server else {}
         yield files | {"driver": "replicated-directory", "port": app.port(names.FILES_OFFSET)}
     elif app.profile.directory:

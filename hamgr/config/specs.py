@@ -203,6 +203,7 @@ def service_config(
     """Return a service of the group `name` as its driver sees it."""
     group = config.group[name]
     voters = tuple(node for node, table in config.node.items() if table.voter)
+    witnesses = (node for node, table in config.node.items() if table.witness)
     # During a change, a group still lists a removed node. A driver would look up its address.
     nodes = tuple(node for node in group.nodes if node in config.node)
     return ServiceConfig(
@@ -213,7 +214,8 @@ def service_config(
         nodes=nodes,
         voters=voters,
         addresses={
-            node: tuple(map(str, config.node[node].addresses)) for node in (*nodes, *voters)
+            node: tuple(map(str, config.node[node].addresses))
+            for node in (*nodes, *voters, *witnesses)
         },
         promotable=service.promotable,
         clone=group.mode == "clone",

@@ -127,7 +127,7 @@ class ServiceConfig(Generic[SettingsT]):
     voters: tuple[NodeName, ...] = ()
     """The cluster's voters."""
     addresses: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
-    """The heartbeat addresses of `nodes` and `voters`."""
+    """The heartbeat addresses of `nodes`, `voters` and the witnesses."""
     promotable: bool = False
     clone: bool = False
     """Whether the group runs on all of its nodes at once."""
@@ -159,6 +159,12 @@ class ServiceConfig(Generic[SettingsT]):
     def key(self) -> ServiceKey:
         """The group and service names, which identify the service in the cluster."""
         return self.group, self.name
+
+    @property
+    def arbiter(self) -> NodeName:
+        """The node that decides between a group's two nodes, or "". A voter is preferred."""
+        others = self.addresses.keys() - {*self.nodes} if len(self.nodes) == 2 else set()
+        return min(others.intersection(self.voters) or others, default="")
 
     @property
     def last_starting_action(self) -> str:

@@ -1,6 +1,5 @@
 """Finds an application's configuration and shared files on this node."""
 
-import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.application import NEXT_REVISION, Application
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
+from hamgr.files import is_mount_point
 from hamgr.waiting import wait_while
 
 RUN_DIR = Path("/run/hamgr")
@@ -50,5 +50,5 @@ def await_mount(app: Application) -> None:
     """
     if not app.profile.directory:
         return
-    if wait_while(lambda: not os.path.ismount(app.files), MOUNT_WAIT_S):
+    if wait_while(lambda: not is_mount_point(app.files), MOUNT_WAIT_S):
         raise AppError(f"{app.files} is not mounted", "see `hamgr status`")

@@ -66,7 +66,7 @@ from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, OutdatedCopy, current_files
-from hamgr.files import write_file
+from hamgr.files import is_mount_point, write_file
 from hamgr.model import retention
 from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, RECOVERABLE_UNTIL
 from hamgr.model.errors import HamgrError
@@ -484,7 +484,7 @@ class AppBackupRun:
         """Return the directories that are not empty."""
         mount = self._app.files
         used = set[str]()
-        if not os.path.ismount(mount):
+        if not is_mount_point(mount):
             raise AppError(f"{mount} is not mounted", "see `hamgr status`")
         if not os.access(mount, os.W_OK):
             raise AppError(f"root could not restore {mount}", "export it with no_root_squash")
@@ -596,7 +596,7 @@ def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
     try:
         os.lstat(source.directory / item)
     except OSError as error:
-        if error.errno == errno.ENOENT and (source.is_local or os.path.ismount(source.directory)):
+        if error.errno == errno.ENOENT and (source.is_local or is_mount_point(source.directory)):
             return
     # Name the file only in the log: the error appears in the status, and a file name can be a
     # user's data.

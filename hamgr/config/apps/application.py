@@ -299,7 +299,7 @@ class Application:
     def internal_ports(self) -> list[int]:
         """All ports that the application opens, except those for users."""
         galera = range(GALERA_OFFSET, FILES_OFFSET) if self.product == MARIADB else ()
-        files = [FILES_OFFSET] if self.has_replicated_files else []
+        files = [FILES_OFFSET] if self.has_own_files else []
         queue = [] if self.only_address else [QUEUE_OFFSET]
         own = map(self.port, (POOLER_OFFSET, *galera, *files, *queue))
         return [self.database_port, *own, *self.ports.values(), *self.local_ports.values()]
@@ -362,6 +362,11 @@ class Application:
 
     @property
     def has_replicated_files(self) -> bool:
+        """Whether hamgr keeps copies of the shared directories on several nodes."""
+        return self.has_own_files and len(self.nodes) > 1
+
+    @property
+    def has_own_files(self) -> bool:
         """Whether hamgr provides the file system of the shared directories."""
         return bool(self.profile.directory) and not self.table.files.mount
 

@@ -136,6 +136,25 @@ def packages(app: Application) -> list[str]:
     return [*map(app.render, app.profile.packages), *(name for name, _ in _programs(app))]
 
 
+def witness_packages(app: Application) -> list[str]:
+    """Return the Debian packages that the witness of an application with two servers needs."""
+    return [name for name, _ in _witness_programs(app)]
+
+
+def missing_on_witness(app: Application) -> Iterator[Finding]:
+    """Like `missing_software`, for that witness."""
+    missing = [name for name, program in _witness_programs(app) if not _is_installed(program)]
+    if missing:
+        yield Finding("packages are missing", f"run `apt-get install {' '.join(missing)}`")
+
+
+def _witness_programs(app: Application) -> Iterator[tuple[str, str]]:
+    if app.has_own_files:
+        yield "glusterfs-client", "glusterfs"
+    if app.product != POSTGRESQL:
+        yield "galera-arbitrator-4", "garbd"
+
+
 def _programs(app: Application) -> Iterator[tuple[str, str]]:
     """Yield the package and a program of each server that hamgr runs for the application."""
     yield from (("haproxy", "haproxy"), ("nginx", "nginx"))

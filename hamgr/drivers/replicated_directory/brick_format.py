@@ -36,6 +36,8 @@ _TIMES_ATTRIBUTE = "trusted.glusterfs.mdata"
 _TIMES = struct.Struct("!BQ6q")
 """Version, flags, and the seconds and nanoseconds of the last change, modification and access."""
 MARK_PREFIX = "trusted.afr."
+ATTRIBUTE_PREFIXES = (ID_ATTRIBUTE, MARK_PREFIX, "trusted.glusterfs.")
+"""The names of all attributes that GlusterFS gives to a file begin like this."""
 _BLOCK_BYTES = 1 << 20
 _UNFLUSHED_BYTES_MAX = 128 << 20
 """A flush of gigabytes would stall the database's commits, on all hosts at once. Each agent could
@@ -106,30 +108,54 @@ def with_new_ids(items: Iterable[TreeItem]) -> Iterator[TreeItem]:
         yield item
 
 
-def read_brick(brick: Path, skipped: tuple[str, ...]) -> Iterator[TreeItem]:
+def read_brick(
+    brick: Path, skipped: tuple[str, ...], *, has_contents: bool = True
+) -> Iterator[TreeItem]:
     """Yield the tree of a brick that is in use, without its marks.
 
     An entry that is created, renamed or deleted meanwhile can be missing or appear twice. `skipped`
     has the prefixes of names to leave out of the top directory.
     """
-    return _read_directory(brick, 0, (_HANDLES, *skipped))
+    return _read_directory(brick, 0, (_HANDLES, *skipped), has_contents)
 
 
-def _read_directory(directory: Path, depth: int, skipped: tuple[str, ...]) -> Iterator[TreeItem]:
+def _read_directory(
+    directory: Path, depth: int, skipped: tuple[str, ...], has_contents: bool
+) -> Iterator[TreeItem]:
     with os.scandir(directory) as children:
         for child in children:
             if not child.name.startswith(skipped):
                 with suppress(FileNotFoundError), pinned(child.path, 0) as path:
-                    yield from _read_entry(path, child.name, depth)
+                    yield from _read_entry(path, child.name, depth, has_contents)
 
 
-def _read_entry(path: Path, name: str, depth: int) -> Iterator[TreeItem]:
-    attributes = _read_attributes(path)
+def _read_entry(path: Path, name: str, depth: int, has_contents: bool) -> Iterator[TreeItem]:
+    attributes = read_attributes(path)
     if ID_ATTRIBUTE not in attributes:  # The brick is just creating the file.
         return
     status = path.stat()
+    yield describe(path, name, depth, status, attributes)
+    if stat.S_ISDIR(status.st_mode):
+        yield from _read_directory(path, depth + 1, (), has_contents)
+    elif stat.S_ISREG(status.st_mode) and has_contents:
+        yield from content(path)
+
+
+def content(path: Path) -> Iterator[bytes]:
+    """Yield the blocks of a regular file that is `pinned`."""
+    descriptor = os.open(path, os.O_NOATIME)
+    try:
+        yield from blocks(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def describe(
+    path: Path, name: str, depth: int, status: os.stat_result, attributes: dict[str, bytes]
+) -> BrickEntry:
+    """Return the entry for a file that is `pinned`."""
     is_link = stat.S_ISLNK(status.st_mode)
-    yield BrickEntry(
+    return BrickEntry(
         depth=depth,
         name=os.fsencode(name),
         mode=status.st_mode,
@@ -139,17 +165,10 @@ def _read_entry(path: Path, name: str, depth: int) -> Iterator[TreeItem]:
         device=status.st_rdev,
         attributes=attributes,
     )
-    if stat.S_ISDIR(status.st_mode):
-        yield from _read_directory(path, depth + 1, ())
-    elif stat.S_ISREG(status.st_mode):
-        descriptor = os.open(path, os.O_NOATIME)
-        try:
-            yield from blocks(descriptor)
-        finally:
-            os.close(descriptor)
 
 
-def _read_attributes(path: Path) -> dict[str, bytes]:
+def read_attributes(path: Path) -> dict[str, bytes]:
+    """Return the extended attributes of a file that is `pinned`, without its marks."""
     attributes = {}
     for name in os.listxattr(path):
         try:
@@ -194,7 +213,7 @@ class StagedTree:
 
     def write(self, items: Iterable[TreeItem]) -> None:
         """Write all files durably, with one flush for thousands of them."""
-        _set_synchronous(self._directory, is_set=False)
+        set_synchronous(self._directory, is_set=False)
         self._tree.mkdir()
         self._handles.mkdir()
         is_created = False
@@ -214,7 +233,7 @@ class StagedTree:
         # Set the attribute last: with it, even the removal of an incomplete tree would be slow.
         _make_synchronous(self._tree, self._on_step)
         for directory in itertools.chain(self._handles.glob("*"), self._handles.glob("*/*")):
-            _set_synchronous(directory, is_set=True)
+            set_synchronous(directory, is_set=True)
         sync_file_system(self._directory)
 
     def place(self, brick: Path, parent: Path) -> None:
@@ -301,12 +320,12 @@ def _make_synchronous(directory: Path | str, on_step: Callable[[], None]) -> Non
             if is_directory:
                 _make_synchronous(child.path, on_step)
             if is_directory or child.is_file(follow_symlinks=False):
-                _set_synchronous(child.path, is_set=True)
+                set_synchronous(child.path, is_set=True)
 
 
-def _set_synchronous(path: Path | str, *, is_set: bool) -> None:
+def set_synchronous(path: Path | str, *, is_set: bool, follows_link: bool = False) -> None:
     """Do what `chattr +S` or `chattr -S` does. Acknowledged writes are durable only with it."""
-    descriptor = os.open(path, os.O_NOFOLLOW)
+    descriptor = os.open(path, os.O_RDONLY if follows_link else os.O_NOFOLLOW)
     try:
         (flags,) = struct.unpack("I", fcntl.ioctl(descriptor, _GET_FLAGS, bytes(4)))
         flags = flags | _SYNCHRONOUS if is_set else flags & ~_SYNCHRONOUS

@@ -77,7 +77,8 @@ def stage_seed(volume: Volume, directory: Path, report: Callable[[int], None]) -
     """Receive another copy's files in an empty directory. `report` gets their growing number."""
     brick_format.require_tested_version()
     # Prefer the group's later node, because the first usually has the database's primary.
-    *_, sender = (node for node in [*volume.addresses][:COPIES] if node != volume.node)
+    senders = {*volume.data_hosts} - {volume.node}
+    *_, sender = (node for node in volume.addresses if node in senders)
     order = TransferOrder(sender=sender, receiver=volume.node)
     staged = StagedTree(directory, brick_format.ROOT_ID)
     with (
@@ -159,7 +160,9 @@ def _serve_seed(volume: Volume, transfer: Transfer) -> None:
         # state, and be healed here before that host looks for marks.
         transfer.await_phase(TransferPhase.READY, COPIES - 1)
         skipped = (FILL, SEED, DISCARDED_PREFIX)
-        transfer.send(brick_format.read_brick(volume.directory / "brick", skipped), 1)
+        has_contents = order.receiver != volume.arbiter
+        brick = volume.directory / "brick"
+        transfer.send(brick_format.read_brick(brick, skipped, has_contents=has_contents), 1)
 
 
 def _received(
@@ -171,6 +174,7 @@ def _received(
         disk = os.statvfs(volume.directory)
         if disk.f_bfree < disk.f_blocks / 10 or disk.f_ffree < disk.f_files / 10:
             raise OSError(f"less than a tenth of the disk of {volume.directory} is free")
-        yield from segment
-        count += sum(isinstance(item, BrickEntry) for item in segment)
+        entries = [item for item in segment if isinstance(item, BrickEntry)]
+        yield from entries if volume.is_arbiter else segment
+        count += len(entries)
         report(count)

@@ -15,6 +15,10 @@ A more recent snapshot looks like a power cut. So before a brick starts, the oth
 all that has changed since its last round as missing there. If one of them does not run, the brick
 starts at once, because the files are unavailable without it. tests/models/copies.pml checks these
 rules.
+
+A volume that grows from a plain directory has a new *origin*. Copies of different origins ignore
+each other, because neither has recorded what the other lacks. No node mounts the volume for users
+until the plain directory has been given up (tests/models/plain_directory.pml).
 """
 
 from collections.abc import Collection, Mapping
@@ -22,7 +26,9 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from hamgr.drivers.replicated_directory.growth_state import GrowthProgress
 from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 
 
@@ -40,6 +46,23 @@ class Copy(Struct, frozen=True, kw_only=True):
     """The IDs of former copies. Nothing has recorded what they have missed since."""
     offers_seed: str = ""
     """The ID of a recorded copy that lacks so many files that it should be seeded (see `bulk`)."""
+    group: int = 0
+    """The numeric ID of the user's group, for the arbiter, whose machine need not have the user."""
+    is_arbiter: bool = False
+    origin: str = ""
+    """The ID of the copy beside the plain directory from which the volume has grown, or ""."""
+    is_unfilled: bool = False
+    """That plain directory may still be in use."""
+
+    @property
+    def is_source(self) -> bool:
+        """Whether its node has the plain directory from which the volume is being filled."""
+        return self.is_unfilled and self.origin == self.id
+
+    @property
+    def current_key(self) -> str:
+        """The key in `Rounds` of a Unix time up to which this copy has all changes."""
+        return f"{self.id}-current"
 
 
 class CopyReport(Struct, frozen=True, kw_only=True):
@@ -57,6 +80,17 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     """A random value while its brick waits for the marks of the other copies."""
     answered: tuple[str, ...] = ()
     """The current requests of other nodes for which it has set its marks."""
+    growth: GrowthProgress | None = None
+    """Set while the node has the files in a plain directory."""
+    is_unused: bool = False
+    """The service is neither started nor starting on the node."""
+    is_sufficient: bool = False
+    """No node uses the files, and its copy has since been found to lack nothing."""
+    awaited: NodeName = ""
+    """From the arbiter: the unreachable server that alone has some changes."""
+    warning: str = ""
+    shortage: Finding | None = None
+    """The findings of the arbiter, for which the status has no service."""
 
 
 Reports = Mapping[NodeName, CopyReport]
@@ -76,6 +110,36 @@ def attribute_name(path: str) -> str:
 def other_copies(volume: Volume, reports: Reports) -> dict[NodeName, Copy]:
     """Return the known copies of the other hosts."""
     return {node: each.copy for node, each in reports.items() if node in volume.hosts and each.copy}
+
+
+def required_origin(own: Copy | None, volume: Volume, reports: Reports) -> str:
+    """Return the origin that the copy of a host without a plain directory must have."""
+    others = other_copies(volume, reports)
+    is_in_use = own is not None and own.has_joined and not own.is_unfilled
+    for node, other in others.items():
+        # Only the configuration lets a plain directory displace files that users have written. The
+        # directory could be a leftover, or come from a snapshot.
+        if other.is_source and (node == volume.source or not is_in_use):
+            return other.origin
+    origins = [each.origin for each in others.values() if each.has_joined]
+    needed = 2 if own and own.has_joined else 1
+    if len(origins) >= needed and len({*origins}) == 1:
+        return origins[0]
+    return own.origin if own else ""
+
+
+def of_origin(origin: str, reports: Reports) -> Reports:
+    """Return the reports without the copies of other origins."""
+    return {
+        node: replace(each, copy=None) if each.copy and each.copy.origin != origin else each
+        for node, each in reports.items()
+    }
+
+
+def is_filled(origin: str, volume: Volume, reports: Reports) -> bool:
+    """Return whether the volume has no plain directory, as far as the other copies show."""
+    others = other_copies(volume, of_origin(origin, reports)).values()
+    return not origin or any(not each.is_unfilled for each in others)
 
 
 def next_rounds(own: Copy, rounds: Rounds, reports: Reports, now: int) -> dict[str, int]:
@@ -109,7 +173,7 @@ def _leads(own: Copy, rounds: Rounds, reports: Reports) -> dict[str, int]:
     """Return by how many rounds each copy is ahead. One that has not joined has no better files."""
     others = {
         _pair(own, each.copy): each.rounds
-        for each in reports.values()
+        for each in of_origin(own.origin, reports).values()
         if own.has_joined and each.copy and each.copy.has_joined
     }
     return {pair: other.get(pair, 0) - rounds.get(pair, 0) for pair, other in others.items()}
@@ -170,6 +234,15 @@ def join_obstacle(own: Copy, volume: Volume, reports: Reports) -> str:
         is_former = report.copy is not None and report.copy.has_joined
         if is_former and not any(each.has_joined for each in others.values()):
             return f"only {node} has the files; make it one of the group's first three nodes"
+    joined = [node for node, each in others.items() if each.has_joined]
+    # The arbiter never joins first. So if only its copy has joined, both others have been lost.
+    if volume.is_arbiter and not joined:
+        return f"the new copy on {volume.node} waits for those of the servers"
+    if joined == [volume.arbiter]:
+        return (
+            f"both servers have lost their copies; delete {volume.directory} on {volume.arbiter}, "
+            "and restore a backup"
+        )
     return ""
 
 
@@ -182,5 +255,6 @@ def is_seed_offered(own: Copy, volume: Volume, reports: Reports) -> bool:
 def owners(own: Copy | None, volume: Volume, reports: Reports) -> dict[NodeName, int]:
     """Return the user IDs that the local one must equal: those of joined copies, or else of all."""
     known = other_copies(volume, reports) | ({volume.node: own} if own else {})
+    known.pop(volume.arbiter, None)
     joined = {node: each for node, each in known.items() if each.has_joined}
     return {node: each.owner for node, each in (joined or known).items()}

@@ -28,16 +28,18 @@ from hamgr.adapters.process import cgroup
 from hamgr.adapters.process.client import CommandResult
 from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.adapters.runtime.periodic import until_next_period
-from hamgr.drivers.base import DriverContext
-from hamgr.drivers.replicated_directory import copies, handles, mount_hosts, repair
+from hamgr.drivers.base import ActionResult, DriverContext
+from hamgr.drivers.replicated_directory import copies, growth_state, handles, mount_hosts, repair
 from hamgr.drivers.replicated_directory.copies import CopyReport
 from hamgr.drivers.replicated_directory.eviction import EvictionWatcher, evicted_nodes
+from hamgr.drivers.replicated_directory.growth_state import GrowthPhase, GrowthProgress
 from hamgr.drivers.replicated_directory.repair import RepairOutcome, RepairRequest
 from hamgr.drivers.replicated_directory.volfile_server import VolfileServer
 from hamgr.drivers.replicated_directory.volume import (
     CLIENT,
     COPIES,
     DATA,
+    SWITCH,
     Volume,
 )
 from hamgr.drivers.replicated_directory.worker import HANDLER, CheckDisk, DiskState, ListConnections
@@ -51,8 +53,9 @@ from hamgr.drivers.shared_mount import (
 )
 from hamgr.drivers.units import processes
 from hamgr.drivers.units.definition import SLICE, missing_systemd
+from hamgr.model.effects import RunService
 from hamgr.model.errors import Finding
-from hamgr.model.types import NodeName
+from hamgr.model.types import NodeName, ServiceAction
 from hamgr.options.constraints import UNPRIVILEGED_PORT, Pattern
 from hamgr.options.issues import Issues
 from hamgr.ports import ServiceDetails
@@ -74,6 +77,10 @@ _SCAN_PAUSE_FACTOR = 10
 """The pause after a search for missing handles, in multiples of its duration."""
 _COMPARE_AGAIN_S = 600.0
 """The time after which an interrupted comparison of the copies continues."""
+_SWITCH_S = 12.0
+"""How long a start waits for `growth`, before it uses the plain directory again."""
+_REPORT_AGE_S = 30
+"""It exceeds the time that a missed write takes to appear in another node's report."""
 _UNCHECKED = "the copies have not been checked yet"
 _PATH = Pattern(
     r"(?=.{,100}$)(/\w[\w.-]*)+", "an absolute path of up to 100 letters, digits, ., - and _"
@@ -92,6 +99,9 @@ class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
     single_client: bool = False
     """Whether only one node at a time uses the files. Access is then faster, but a node may see
     another one's change only after a second. Cannot be changed for an existing service."""
+    copy_only: tuple[NodeName, ...] = ()
+    """The nodes that are being added to a group of one. They receive the files, but cannot use
+    them. After the removal of this key, the service's next start switches to the copies."""
 
 
 Service = ServiceConfig[ReplicatedDirectorySettings]
@@ -131,6 +141,18 @@ class _Directory:
     transfers: tuple[int, ...] = ()
     """The value of `DiskState.transfers` when `serving` began."""
     serving: asyncio.Task[None] | None = None
+    is_starting: bool = False
+    verification: asyncio.Task[None] | None = None
+    """It runs while no node uses the files, and ends when the local copy lacks nothing."""
+    awaited: str = ""
+    """Why this server must not use the files until the other one returns."""
+    switch_error: str = ""
+    wakeup: asyncio.Event = field(default_factory=asyncio.Event)
+    """Ends the pause between two steps."""
+
+    @property
+    def is_plain(self) -> bool:
+        return bool(self.outcome and self.outcome.is_plain)
 
 
 class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
@@ -141,15 +163,21 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
-        """Require three nodes of a clone group, and a path and port that no other service has."""
+        """Require a clone group without a tie, and a path and port that no other service has."""
         for number, service in enumerate(services):
             own = service.settings
-            if not service.clone or len(service.nodes) < COPIES:
+            if not service.clone:
+                issues.error((*service.path, "driver"), 'needs a clone group; set mode = "clone"')
+            elif len(service.nodes) == COPIES - 1 and not service.arbiter:
                 issues.error(
                     (*service.path, "driver"),
-                    f'needs a group with mode = "clone" and at least {COPIES} nodes, because two '
-                    "copies have no majority after a failure, and a witness stores no files; add "
-                    'a node, or mount a file server with the driver "shared-mount"',
+                    "cannot use two machines, because neither could tell whether the other has "
+                    "failed or has newer files; add a small third one as a witness, or use one",
+                )
+            if own.copy_only and _source(service) not in service.nodes[:COPIES]:
+                issues.error(
+                    (*service.path, "copy_only"),
+                    "must leave one of the group's first three nodes; list all the other nodes",
                 )
             for other in services[:number]:
                 name = "/".join(other.key)
@@ -177,7 +205,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         yield from super().missing_prerequisites(services)
         yield from missing_systemd(services)
         for service in services:
-            if not os.access(CLIENT, os.X_OK) or not os.access("/usr/bin/chattr", os.X_OK):
+            lacks_client = len(service.nodes) > 1 and not os.access(CLIENT, os.X_OK)
+            if lacks_client or not os.access("/usr/bin/chattr", os.X_OK):
                 remedy = "run `apt-get install glusterfs-client e2fsprogs`"
                 yield Diagnosis(service.key, "driver", "GlusterFS or chattr is missing", remedy)
             # Skip a path that this process may not read: the repair has more privileges, and checks
@@ -195,19 +224,24 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     def configure(self, services: Sequence[Service]) -> None:
         """Replace the services."""
         super().configure(services)
-        local = {each.settings.path: each for each in services if self.context.node in each.nodes}
+        local = {each.settings.path: each for each in services if self._takes_part(each)}
         for path, directory in self._directories.items():
             directory.service = local.get(path, directory.service)
             directory.is_configured = path in local
+            directory.wakeup.set()
+
+    def _takes_part(self, service: Service) -> bool:
+        return self.context.node in (*service.nodes, service.arbiter)
 
     async def start(self) -> None:
         """Begin to maintain the new directories."""
         await super().start()
         for service in self.services.values():
             path = service.settings.path
-            if self.context.node in service.nodes and path not in self._directories:
+            if self._takes_part(service) and path not in self._directories:
                 self._directories[path] = _Directory(service)
-                self._worker.start()
+                if len(service.nodes) > 1:
+                    self._worker.start()
                 self._spawn(self._maintain(self._directories[path]))
 
     async def close(self) -> None:
@@ -238,24 +272,83 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     def report_details(self, service: ServiceKey, details: ServiceDetails) -> None:
         """Add the findings about the local copy to each report."""
         for each in self._directories.values():
-            if each.service.key == service:
+            if each.service.key == service and not each.is_plain:
                 details = replace(
                     details,
                     disk_shortage=each.disk_shortage,
                     unverified_files=each.unverified_files,
                 )
+                if each.awaited:
+                    # GlusterFS refuses only the outdated files, which an application could take
+                    # for missing ones.
+                    details = replace(
+                        details, problem=each.awaited, fails_requests=True, forbids_requests=True
+                    )
         super().report_details(service, details)
+
+    async def execute(self, service: Service, effect: RunService) -> ActionResult:
+        """Perform an action, and tell the other nodes whether the files are in use."""
+        directory = self._directories.get(service.settings.path)
+        if directory is None or effect.action not in (ServiceAction.START, ServiceAction.STOP):
+            return await super().execute(service, effect)
+        directory.is_starting = effect.action is ServiceAction.START
+        directory.wakeup.set()
+        try:
+            return await super().execute(service, effect)
+        finally:
+            directory.is_starting = False
 
     async def _refusal(self, service: Service) -> str:
         """Wait until the volume exists, and the node may use it."""
         directory = self._directories[service.settings.path]
-        while not (directory.outcome and directory.outcome.may_mount):
-            self.report_details(service.key, ServiceDetails(problem=directory.warning))
-            await asyncio.sleep(_STEP_S / 4)
+        await self._await_repair(directory)
+        volume = self._volume(directory.service)
+        is_ready = directory.is_plain and growth_state.load(volume).phase is GrowthPhase.READY
+        if is_ready and not (volume.source or volume.is_single):
+            await self._switch(directory, volume)
+            await self._await_repair(directory)
         return ""
 
+    async def _await_repair(self, directory: _Directory) -> None:
+        """Wait for an outcome that allows the mount, and is not from before a change of form."""
+        while True:
+            volume = self._volume(directory.service)
+            is_outdated = _has_grown(volume) if directory.is_plain else volume.is_single
+            if directory.outcome and directory.outcome.may_mount and not is_outdated:
+                return
+            self.report_details(directory.service.key, ServiceDetails(problem=directory.warning))
+            await asyncio.sleep(_STEP_S / 4)
+
+    async def _switch(self, directory: _Directory, volume: Volume) -> None:
+        """Unmount the plain directory, and give `growth` the time to replace it."""
+        directory.switch_error = f"a process uses {volume.path}; end it, or leave that directory"
+        if await is_mounted(volume.path):
+            # Unlike the unit's lazy unmount, this fails while a process could still write.
+            await self._run(
+                *("/usr/bin/systemd-run", "--quiet", "--wait", "--collect"),
+                *("/bin/umount", volume.path),
+            )
+        if await is_mounted(volume.path):
+            return
+        if not (await self._run("/bin/systemctl", "stop", volume.unit("plain"))).ok:
+            return
+        directory.switch_error = ""
+        files.write_file(volume.run_file(SWITCH), os.urandom(8), durable=False)
+        deadline = time.monotonic() + _SWITCH_S
+        while growth_state.load(volume).phase is GrowthPhase.READY:
+            if time.monotonic() >= deadline:
+                directory.switch_error = f"the last changes took more than {_SWITCH_S:g} s"
+                break
+            await asyncio.sleep(_STEP_S / 10)
+        directory.wakeup.set()
+
     async def _mount(self, service: Service) -> None:
-        await self._run("/bin/systemctl", "start", self._volume(service).unit("mount"))
+        volume = self._volume(service)
+        if self._directories[volume.path].is_plain:
+            # The unit has no process, so it is still active if someone has unmounted the path.
+            await self._run("/bin/systemctl", "restart", volume.unit("plain"))
+        else:
+            await self._run("/bin/systemctl", "start", volume.unit("mount"))
 
     def _copies_warning(self, service: Service, *, is_usable: bool) -> str:
         return self._directories[service.settings.path].warning
@@ -269,7 +362,11 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         try:
             while True:
                 try:
-                    await asyncio.sleep(await self._step(directory))
+                    directory.wakeup.clear()
+                    pause_s = await self._step(directory)
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(pause_s):
+                            await directory.wakeup.wait()
                 except (OSError, ValueError, msgspec.DecodeError) as error:
                     directory.error = f"the copies cannot be checked: {error}"
                     await asyncio.sleep(CHECK_S)
@@ -331,6 +428,9 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             return _STEP_S
         await self._volfiles.open()
         volume = replace(self._volume(service), lacks_inodes=directory.lacks_inodes)
+        if len(volume.hosts) == COPIES - 1 and directory.is_configured:
+            # A change of the configuration is in progress, and has removed a node.
+            return _STEP_S
         reports = self._reports(service)
         request = RepairRequest(
             volume=volume,
@@ -339,6 +439,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             },
             removes=not directory.is_configured and not self._marker(service).exists(),
             awaits_marks=copies.awaits_marks(directory.token, volume, reports),
+            has_grown=_has_grown(volume),
+            absent=_absent_server(volume, reports) if directory.has_backlog else "",
         )
         is_due = request != directory.request
         is_due |= bool(directory.warning) and time.monotonic() >= directory.repeat_at
@@ -348,11 +450,18 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             return _STEP_S
         # Keep the group off this node with a score. Unlike a failed start, that ends by itself when
         # the cause has been corrected.
-        is_refused = bool(outcome.refusal) and not self._marker(service).exists()
+        refusal = outcome.refusal
+        if outcome.is_elsewhere and not volume.is_arbiter:
+            refusal = f"the files of {volume.path} are still being copied from the first node"
+        is_refused = bool(refusal) and not self._marker(service).exists()
         if directory.is_configured and (is_refused or directory.is_refused):
-            self.report_score(service.key, -INFINITY if is_refused else 0, outcome.refusal)
+            self.report_score(service.key, -INFINITY if is_refused else 0, refusal)
         directory.is_refused = is_refused
-        directory.connected = await self._connections(volume)
+        if outcome.is_plain:
+            directory.connected = dict.fromkeys(volume.hosts, False)
+        else:
+            directory.connected = await self._connections(volume)
+        is_unused = not (directory.is_starting or self._marker(service).exists())
         hosts = await self._mount_hosts(directory, request, outcome)
         self._answer_requests(directory, volume, reports)
         has_joined = outcome.copy and outcome.copy.has_joined and volume.node in volume.hosts
@@ -365,6 +474,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             reached=tuple(node for node, is_up in directory.connected.items() if is_up),
             request=directory.token if needs_marks else "",
             answered=tuple(token for token, task in directory.markings.items() if task.done()),
+            growth=_growth(volume, directory, reports) if outcome.is_plain else None,
+            is_unused=is_unused,
+            is_sufficient=self._is_sufficient(directory, volume, reports, is_unused),
+            awaited=outcome.awaited,
+            warning=(directory.error or outcome.warning) if volume.is_arbiter else "",
+            shortage=directory.disk_shortage if volume.is_arbiter else None,
         )
         value = None if request.removes else msgspec.json.encode(report).decode()
         attributes = self.context.attributes
@@ -374,7 +489,31 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         self._update_warning(directory)
         is_marking = len(report.answered) < len(directory.markings)
         is_waiting = is_due or is_marking or outcome.warning or not outcome.may_mount
-        return _STEP_S if is_waiting else CHECK_S
+        return _STEP_S if is_waiting or directory.verification else CHECK_S
+
+    def _is_sufficient(
+        self, directory: _Directory, volume: Volume, reports: copies.Reports, is_unused: bool
+    ) -> bool:
+        """Return `CopyReport.is_sufficient`, and begin or end the work for it."""
+        is_unused &= all(each.is_unused for each in reports.values())
+        is_running = directory.outcome and directory.outcome.is_running
+        if is_unused and is_running and not (volume.is_arbiter or volume.source):
+            directory.verification = directory.verification or self._spawn(self._verify(volume))
+            return directory.verification.done()
+        if directory.verification:
+            directory.verification.cancel()
+            directory.verification = None
+        return False
+
+    async def _verify(self, volume: Volume) -> None:
+        request = RepairRequest(volume=volume, verifies=True)
+        file = volume.run_file("verify.json")
+        await asyncio.sleep(_STEP_S)
+        while True:
+            with suppress(OSError):
+                if (await self._run_repair(request, file, timeout_s=math.inf)).ok:
+                    return
+            await asyncio.sleep(CHECK_S)
 
     async def _mount_hosts(
         self, directory: _Directory, request: RepairRequest, outcome: RepairOutcome
@@ -439,7 +578,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         """Return the reports of the group's other nodes that are online."""
         reports = {}
         online = self.context.topology().online
-        for node in service.nodes:
+        for node in _participants(service):
             if node != self.context.node and node in online:
                 value = self.context.attributes.get(node, _attribute(service), Lifetime.REBOOT)
                 reports[node] = CopyReport()
@@ -450,13 +589,19 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     def _update_warning(self, directory: _Directory) -> None:
         service = directory.service
         outcome = directory.outcome or RepairOutcome(warning=_UNCHECKED)
-        missing = _missing_copy(self._volume(service), directory, self._reports(service))
+        volume = self._volume(service)
+        reports = self._reports(service)
+        directory.awaited = _awaited(volume, reports)
+        if outcome.is_plain:
+            missing = _unfinished_growth(volume, _growth(volume, directory, reports))
+        else:
+            missing = directory.awaited or _missing_copy(volume, directory, reports)
         directory.warning = directory.error or outcome.refusal or outcome.warning or missing
         topology = self.context.topology()
         if (instances := topology.instances(service.group)) is not None:
             is_needed = any(each.leaving for each in instances if each.node != self.context.node)
             is_needed |= service.group in topology.maintenance
-            directory.is_spare = not (directory.warning or is_needed)
+            directory.is_spare = not (directory.warning or is_needed or outcome.is_plain)
         if details := self.details.get(service.key):
             self.report_details(service.key, replace(details, warning=directory.warning))
 
@@ -483,7 +628,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             directory.outcome = msgspec.json.decode(file.read_bytes(), type=RepairOutcome)
             directory.rounds = directory.rounds or directory.outcome.rounds
             directory.error = ""
-            if not (directory.outcome.refusal or directory.outcome.is_seeding):
+            outcome = directory.outcome
+            if not (outcome.refusal or outcome.is_seeding or outcome.awaited):
                 directory.repeat_at = time.monotonic() + _REPEAT_S
 
     async def _run_repair(
@@ -527,6 +673,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 # Store no new round while the brick is stopped. The stored times tell the others
                 # which changes to mark for this copy, and must still do so after another power cut.
                 is_due &= directory.outcome.is_running
+                if not directory.warning:
+                    rounds[own.current_key] = now - _REPORT_AGE_S
                 state = await self._check_disk(volume, rounds if is_due else None)
                 directory.has_backlog = state.has_backlog
                 self._notice_transfers(directory, state)
@@ -547,6 +695,11 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             return
         directory.disk_shortage = state.shortage
         directory.lacks_inodes = state.lacks_inodes
+        if volume.is_arbiter:
+            return
+        arbiter = self._reports(directory.service).get(volume.arbiter)
+        if arbiter and arbiter.shortage and not state.shortage:
+            directory.disk_shortage = Finding(f"on {volume.arbiter}, {arbiter.shortage.cause}")
         directory.unverified_files = state.comparison.finding(volume, time.time())
         is_due = state.comparison.is_due(time.time()) and time.monotonic() >= directory.compare_at
         # A node in standby may have no mount, and then cannot tell whether all copies work.
@@ -601,15 +754,82 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         return f"{cgroup.mount_point()}/{cgroup.systemd_root(cgroup.BOOTED.parent)}/{SLICE}"
 
     def _volume(self, service: Service) -> Volume:
+        # While a growth is being cancelled, the group still lists the other nodes, but without
+        # their votes. Their absence or their old copies must not end the use of a plain directory.
+        is_only_voter = service.voters == (self.context.node,)
         return Volume(
             path=service.settings.path,
             user=service.settings.user,
             port=service.settings.port,
             node=self.context.node,
-            addresses={node: service.addresses[node][0] for node in service.nodes},
+            addresses={node: service.addresses[node][0] for node in _participants(service)},
             run_dir=str(self.context.run_dir),
             single_client=service.settings.single_client,
+            arbiter=service.arbiter,
+            source=_source(service) or (self.context.node if is_only_voter else ""),
         )
+
+
+def _participants(service: Service) -> tuple[NodeName, ...]:
+    return (*service.nodes, service.arbiter) if service.arbiter else service.nodes
+
+
+def _source(service: Service) -> NodeName:
+    """Return `Volume.source`."""
+    serving = [node for node in service.nodes if node not in service.settings.copy_only]
+    return serving[0] if service.settings.copy_only and len(serving) == 1 else ""
+
+
+def _has_grown(volume: Volume) -> bool:
+    return growth_state.load(volume).phase is GrowthPhase.DONE
+
+
+def _growth(volume: Volume, directory: _Directory, reports: copies.Reports) -> GrowthProgress:
+    """Return the progress of a node with a plain directory."""
+    progress = growth_state.load(volume)
+    obstacles = [directory.error, *(each.warning for each in reports.values())]
+    obstacles.append(directory.outcome.warning if directory.outcome else "")
+    # The removal of `copy_only` is the decision to switch, after which two copies suffice.
+    if volume.source:
+        absent = {*volume.hosts} - {volume.node, *reports}
+        obstacles += (f"{node} is offline" for node in sorted(absent))
+        has_backlog = directory.has_backlog or any(each.has_backlog for each in reports.values())
+        if has_backlog and progress.phase is GrowthPhase.READY:
+            obstacles.append("a copy is receiving the files that it has missed")
+    if obstacle := next(filter(None, obstacles), ""):
+        return GrowthProgress(GrowthPhase.COPYING, obstacle)
+    return replace(progress, detail=progress.detail or directory.switch_error)
+
+
+def _unfinished_growth(volume: Volume, progress: GrowthProgress) -> str:
+    """Return the warning of a node with a plain directory."""
+    if volume.is_single or (volume.source and progress.phase is GrowthPhase.READY):
+        return ""
+    cause = f"{volume.path} is only on {volume.node} so far"
+    cause += f": {progress.detail}" if progress.detail else ""
+    if progress.phase is GrowthPhase.READY:
+        return f"{cause}; repeat `hamgr node add`, or stop and start the group"
+    return cause
+
+
+def _absent_server(volume: Volume, reports: copies.Reports) -> NodeName:
+    """Return `RepairRequest.absent`."""
+    if not volume.is_arbiter:
+        return ""
+    reached = {node for each in reports.values() for node in each.reached}
+    working = reports.keys() & (reached or reports.keys())
+    absent = {*volume.data_hosts} - working
+    return absent.pop() if len(absent) == 1 else ""
+
+
+def _awaited(volume: Volume, reports: copies.Reports) -> str:
+    """Return `_Directory.awaited`."""
+    if node := reports.get(volume.arbiter, CopyReport()).awaited:
+        return (
+            f"{volume.path} waits for {node}, which has changes that the other server has missed; "
+            f"start {node}"
+        )
+    return ""
 
 
 def _attribute(service: Service) -> str:
@@ -626,6 +846,8 @@ def _missing_copy(
             f"{volume.path} cannot be used without its copies on {' and '.join(offline)}; start "
             "one of these nodes, or replace both"
         )
+    if warning := reports.get(volume.arbiter, CopyReport()).warning:
+        return f"{volume.path} lacks its witness {volume.arbiter}: {warning}"
     working = [node for node in (volume.node, *reports) if directory.connected.get(node)]
     if absent := [node for node in volume.hosts if node not in working]:
         return f"{volume.path} lacks its copy on {', '.join(absent)}; see the status of that node"

@@ -82,7 +82,7 @@ def current_files(mount: str | Path, within_s: float = 0) -> CurrentFiles:
 def current_files_of(volume: Volume, within_s: float = 0) -> CurrentFiles:
     """Like `current_files`, for a known volume."""
     copy_id = _copy_id(volume)
-    if volume.node not in volume.hosts or not copy_id:
+    if volume.node not in volume.data_hosts or not copy_id:
         return CurrentFiles(Path(volume.path))
     if obstacle := wait_while(lambda: _obstacle(volume), within_s, _RETRY_S):
         return CurrentFiles(Path(volume.path), obstacle=obstacle)
@@ -90,14 +90,12 @@ def current_files_of(volume: Volume, within_s: float = 0) -> CurrentFiles:
 
 
 def _copy_id(volume: Volume) -> str:
-    """Return the ID of the local copy if that has joined, or else ""."""
+    """Return the ID of the local copy if that has joined and is in use, or else ""."""
     try:
-        own = json.decode(
-            (volume.directory / "brick/.glusterfs/hamgr.json").read_bytes(), type=Copy
-        )
+        own = json.decode((volume.directory / "brick" / volumes.COPY_STATE).read_bytes(), type=Copy)
     except (OSError, DecodeError):
         return ""
-    return own.id if own.has_joined else ""
+    return own.id if own.has_joined and not own.is_unfilled else ""
 
 
 def _obstacle(volume: Volume) -> str:

@@ -8,7 +8,6 @@ be repeated, so a power cut between any two is harmless. The argument names a fi
 import os
 import pwd
 import sys
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,18 +16,26 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from hamgr import files, systemctl
-from hamgr.drivers.replicated_directory import brick_format, bulk, copies, seeding
+from hamgr.drivers.replicated_directory import (
+    brick_format,
+    bulk,
+    copies,
+    growth_state,
+    local_copy,
+    plain,
+    seeding,
+)
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.copies import Copy, CopyReport, Reports, Rounds
-from hamgr.drivers.replicated_directory.marking import mark_changes, mark_empty, run
-from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.drivers.replicated_directory.marking import has_marks, mark_changes, mark_empty, run
+from hamgr.drivers.replicated_directory.volume import COPY_STATE, PLAIN, Volume
 from hamgr.drivers.systemd import dropin
 from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 from hamgr.programs import ProgramError
 
-_STATE = ".glusterfs/hamgr.json"
-"""The location of the `Copy` in its brick. GlusterFS hides this directory from the mounts."""
+_ROLES = ("growth", "check", "mount", "heal", "brick")
+"""The units that a plain directory does without, in the order in which they stop."""
 
 
 class RepairRequest(Struct, frozen=True, kw_only=True):
@@ -44,6 +51,12 @@ class RepairRequest(Struct, frozen=True, kw_only=True):
     """Only mark what has changed since this Unix time as missing on this node."""
     serves_transfers: bool = False
     """Only do the copy's part in the transfers of `bulk`."""
+    verifies: bool = False
+    """Only fail unless the local copy has every acknowledged write."""
+    has_grown: bool = False
+    """`growth` has finished. Its change makes the agent run the program, which ignores it."""
+    absent: NodeName = ""
+    """For the arbiter: the server that is offline, or whose brick the other does not reach."""
 
 
 class RepairOutcome(Struct, frozen=True, kw_only=True):
@@ -61,29 +74,102 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
     """Why the node cannot use the directory until the administrator acts."""
     warning: str = ""
     """Why the local copy does not work yet."""
+    is_plain: bool = False
+    """The files are in this node's plain directory."""
+    is_elsewhere: bool = False
+    """The files are still in another node's plain directory."""
+    awaited: NodeName = ""
+    """See `CopyReport.awaited`."""
 
 
 def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
     """Take all possible steps. Raises OSError, ProgramError, or KeyError for an unknown user."""
-    account = pwd.getpwnam(volume.user)
+    if volume.is_single:
+        outcome = _repair_single(volume)
+    elif plain.exists(volume):
+        outcome = _repair_source(volume, reports)
+    else:
+        outcome = _repair_copy(volume, reports, awaits_marks)
+    plain.start_cleanup(volume)
+    return outcome
+
+
+def _repair_single(volume: Volume) -> RepairOutcome:
+    _remove_units(volume, _ROLES)
+    volume.run_file(growth_state.PROGRESS).unlink(missing_ok=True)
     refusal = _lock_mount_point(volume.path)
+    plain.establish(volume, _load(volume), pwd.getpwnam(volume.user))
+    _install(volume)
+    return RepairOutcome(is_plain=True, may_mount=not refusal, refusal=refusal)
+
+
+def _repair_source(volume: Volume, reports: Reports) -> RepairOutcome:
+    """Repair a node that has a plain directory, although its group has several nodes."""
+    own = _load(volume)
+    others = copies.other_copies(volume, reports).values()
+    is_named = volume.source == volume.node
+    is_superseded = any(each.has_joined and not each.is_unfilled for each in others)
+    if not is_named and (volume.source or is_superseded):
+        _remove_units(volume, ("plain", *_ROLES))
+        # Remove the copy first. Without its plain directory, it would count as filled.
+        if own and own.is_source:
+            plain.discard(volume, volume.directory / "brick")
+        plain.set_aside(volume, volume.directory / PLAIN)
+        return _repair_copy(volume, reports, awaits_marks=False)
+    if not is_named and not (own and own.is_source):
+        return RepairOutcome(
+            refusal=f"{volume.node} has files of {volume.path} from its time as the only node; "
+            f"start with that node alone and add the others, or move {volume.directory} away"
+        )
+    refusal = _lock_mount_point(volume.path)
+    # No fault of the new copies may keep the users from the plain directory.
+    try:
+        outcome = _repair_copy(volume, reports, awaits_marks=False)
+        if outcome.is_running:
+            systemctl.run("start", "--no-block", volume.unit("growth"))
+    except (OSError, ProgramError) as error:
+        outcome = RepairOutcome(copy=own, warning=f"the copies cannot be created: {error}")
+    return replace(
+        outcome,
+        is_plain=True,
+        is_elsewhere=False,
+        # Another copy must confirm that this disk has not returned to a time before the switch.
+        may_mount=not refusal and (is_named or bool(others)),
+        refusal=refusal,
+        warning=outcome.refusal or outcome.warning,
+    )
+
+
+def _owner(volume: Volume, reports: Reports) -> tuple[int, int]:
+    """Return the IDs of the directory's user and group. The arbiter takes those of a server."""
+    if volume.is_arbiter:
+        others = copies.other_copies(volume, reports).values()
+        return next(((each.owner, each.group) for each in others if each.has_joined), (0, 0))
+    account = pwd.getpwnam(volume.user)
+    return account.pw_uid, account.pw_gid
+
+
+def _repair_copy(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
+    user, group = _owner(volume, reports)
+    refusal = "" if volume.is_arbiter else _lock_mount_point(volume.path)
     warning = ""
     own = _load(volume)
     rounds = _load_rounds(volume)
     is_host = volume.node in volume.hosts
     try:
         if is_host:
-            own = _prepare_copy(volume, reports, own, rounds, account.pw_uid)
+            own = _prepare_copy(volume, reports, own, rounds)
+            reports = copies.of_origin(own.origin, reports)
     except (OSError, ProgramError) as error:
         # Only warn if the local copy fails: the node can still mount the other copies.
         warning = f"the copy on {volume.node} does not work: {error}"
         is_host = False
     _install(volume)
-    owners = copies.owners(own, volume, reports)
+    owners = {} if volume.is_arbiter else copies.owners(own, volume, reports)
     for node, owner in owners.items():
-        if owner != account.pw_uid:
+        if owner != user:
             refusal = (
-                f"user {volume.user} has the ID {account.pw_uid} on {volume.node} and {owner} on "
+                f"user {volume.user} has the ID {user} on {volume.node} and {owner} on "
                 f"{node}; give it one ID on all nodes with `usermod --uid`, and chown its files"
             )
     is_seeding = is_host and seeding.is_unfinished(volume)
@@ -97,19 +183,23 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
         if not own.has_joined:
             warning = refusal or copies.join_obstacle(own, volume, reports)
             if not warning:
-                os.chown(volume.directory / "brick", account.pw_uid, account.pw_gid)
+                os.chown(volume.directory / "brick", user, group)
                 own, is_seeding = _join(volume, reports, own)
                 warning = seeding.progress(volume) if is_seeding else ""
     elif volume.node not in volume.hosts:
         seeding.stop(volume)
         systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
-    exists = any(each and each.has_joined for each in (own, *(r.copy for r in reports.values())))
+    known = [each for each in (own, *(report.copy for report in reports.values())) if each]
+    exists = any(each.has_joined and not each.is_unfilled for each in known)
+    is_elsewhere = volume.source not in ("", volume.node)
+    is_elsewhere |= not exists and any(each.is_unfilled for each in known)
     return RepairOutcome(
         copy=own,
         rounds=rounds,
         is_running=not _is_stopped(volume),
         is_seeding=is_seeding,
-        may_mount=exists and not refusal,
+        may_mount=exists and not (refusal or is_elsewhere),
+        is_elsewhere=is_elsewhere,
         refusal=refusal,
         warning=warning,
     )
@@ -118,16 +208,29 @@ def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcom
 def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     volumes.description_file(Path(volume.run_dir), volume.path).unlink(missing_ok=True)
-    seeding.stop(volume)
-    for unit in map(volume.unit, ("check", "mount", "heal", "brick")):
-        if (dropin.DIRECTORY / unit).exists():
-            systemctl.run("stop", unit)
-            (dropin.DIRECTORY / unit).unlink()
+    _remove_units(volume, ("plain", *_ROLES))
     dropin.DropIns(dropin.DIRECTORY).remove(_mount_unit(volume))
     systemctl.run("daemon-reload")
     if not _mounted_source(volume.path) and not mount_point_error(volume.path):
         with suppress(OSError):
             run("chattr", "-i", volume.path)
+
+
+def _remove_units(volume: Volume, roles: tuple[str, ...]) -> None:
+    seeding.stop(volume)
+    systemctl.attempt("stop", volume.unit("transfer"))
+    for unit in map(volume.unit, roles):
+        if (dropin.DIRECTORY / unit).exists():
+            systemctl.run("stop", unit)
+            (dropin.DIRECTORY / unit).unlink()
+
+
+def awaited_server(volume: Volume, absent: NodeName) -> NodeName:
+    """Return `absent` if the arbiter's marks show that the other server lacks changes, or ""."""
+    (remaining,) = {*volume.data_hosts} - {absent}
+    with suppress(FileNotFoundError):  # The brick has never run.
+        return absent if has_marks(volume, remaining) else ""
+    return ""
 
 
 def mount_point_error(path: str) -> Finding | None:
@@ -166,13 +269,19 @@ def _lock_mount_point(path: str) -> str:
 
 def _mounted_source(path: str) -> str:
     """Return what is mounted at a path, or "". This does not touch a file system that may hang."""
-    lines = Path("/proc/self/mounts").read_text(errors="replace").splitlines()
-    return next((each[0] for each in map(str.split, lines) if each[1] == path), "")
+    own = f"/{volumes.directory_of(path).name}/{PLAIN}"
+    for line in Path("/proc/self/mountinfo").read_text(errors="replace").splitlines():
+        _, _, _, root, target, *_, source, _ = line.split(" ")
+        if target == path:
+            return volumes.SOURCE if root.endswith(own) or root == f"/{PLAIN}" else source
+    return ""
 
 
 def _load(volume: Volume) -> Copy | None:
     with suppress(FileNotFoundError):
-        return msgspec.json.decode((volume.directory / "brick" / _STATE).read_bytes(), type=Copy)
+        return msgspec.json.decode(
+            (volume.directory / "brick" / COPY_STATE).read_bytes(), type=Copy
+        )
     return None
 
 
@@ -185,37 +294,49 @@ def _load_rounds(volume: Volume) -> dict[str, int]:
 
 def _save(volume: Volume, copy: Copy) -> Copy:
     if copy != _load(volume):
-        files.write_file(volume.directory / "brick" / _STATE, msgspec.json.encode(copy))
+        files.write_file(volume.directory / "brick" / COPY_STATE, msgspec.json.encode(copy))
     return copy
 
 
-def _prepare_copy(
-    volume: Volume, reports: Reports, own: Copy | None, rounds: Rounds, user: int
-) -> Copy:
+def _prepare_copy(volume: Volume, reports: Reports, own: Copy | None, rounds: Rounds) -> Copy:
     """Return the local copy, after creating it or replacing one that was dropped."""
     brick = volume.directory / "brick"
+    user, group = _owner(volume, reports)
+    has_plain = plain.exists(volume)
+    origin = copies.required_origin(own, volume, reports)
+    is_usable = False
     if own is not None:
-        own = copies.with_dropped(own, rounds, volume, reports)
-    if own is None or own.id in own.dropped or seeding.is_interrupted(volume):
+        own = copies.with_dropped(own, rounds, volume, copies.of_origin(own.origin, reports))
+        is_usable = own.is_source if has_plain else own.origin == origin
+        is_usable &= own.id not in own.dropped and own.is_arbiter == volume.is_arbiter
+    if own is None or not is_usable or seeding.is_interrupted(volume):
         seeding.stop(volume)
         if (dropin.DIRECTORY / volume.unit("brick")).exists():
             systemctl.run("stop", volume.unit("heal"), volume.unit("brick"))
-        if own is not None:
-            brick.rename(volume.directory / time.strftime("outdated-%Y%m%d-%H%M%S"))
+        if own is not None and (not own.has_joined or (own.is_unfilled and volume.source)):
+            plain.discard(volume, brick)
+        elif own is not None:
+            plain.set_aside(volume, brick)
         elif brick.exists() and {*os.listdir(brick)} - {".glusterfs"}:
-            raise OSError(f"{brick} has files, but no {_STATE}; move that directory away")
+            raise OSError(f"{brick} has files, but no {COPY_STATE}; move that directory away")
         files.make_directory(volume.directory)
         seeding.discard(volume)
+        for name in ("indices", volumes.GROWTH):
+            plain.discard(volume, volume.directory / name)
+        volume.run_file(growth_state.PROGRESS).unlink(missing_ok=True)
         # With this attribute, which new files inherit, the kernel flushes every change at once.
         run("chattr", "+S", str(volume.directory))
-        for directory in (volume.directory / "indices", brick, (brick / _STATE).parent):
+        for directory in (volume.directory / "indices", brick, (brick / COPY_STATE).parent):
             files.make_directory(directory)
-        own = Copy(id=os.urandom(4).hex(), owner=user)
-    if "S" not in run("lsattr", "-d", str((brick / _STATE).parent)).split()[0]:
+        own = Copy(id=os.urandom(4).hex(), owner=user, is_arbiter=volume.is_arbiter)
+        own = replace(own, origin=own.id if has_plain else origin, is_unfilled=True)
+    if not has_plain and (own.is_source or copies.is_filled(own.origin, volume, reports)):
+        own = replace(own, is_unfilled=False)
+    if "S" not in run("lsattr", "-d", str((brick / COPY_STATE).parent)).split()[0]:
         raise OSError(
             f"{brick} is not written synchronously; it needs ext4 or XFS, and `chattr -Rf +S`"
         )
-    return _save(volume, own if own.has_joined else replace(own, owner=user))
+    return _save(volume, replace(own, owner=own.owner if own.has_joined else user, group=group))
 
 
 def _record(volume: Volume, reports: Reports, own: Copy) -> Copy:
@@ -265,7 +386,7 @@ def _install(volume: Volume) -> None:
     changed = [role for role in texts if _write(dropin.DIRECTORY / volume.unit(role), texts[role])]
     if changed:
         systemctl.run("daemon-reload")
-    for role in {*changed} - {"mount"}:
+    for role in {*changed} - {"mount", "plain"}:
         systemctl.run("try-restart", volume.unit(role))
 
 
@@ -290,10 +411,15 @@ def main(file: Path) -> None:
             remove(request.volume)
         elif request.serves_transfers:
             bulk.serve(request.volume)
+        elif request.verifies:
+            if not (found := local_copy.current_files_of(request.volume)).is_local:
+                raise OSError(found.obstacle)
         elif request.marks:
             mark_changes(request.volume, *request.marks)
         else:
             outcome = repair(request.volume, request.reports, request.awaits_marks)
+            if request.absent:
+                outcome = replace(outcome, awaited=awaited_server(request.volume, request.absent))
         files.write_file(file, msgspec.json.encode(outcome), durable=False)
     except (OSError, ProgramError, KeyError, msgspec.DecodeError) as error:
         sys.exit(str(error))

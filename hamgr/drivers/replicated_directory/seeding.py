@@ -15,7 +15,7 @@ from hamgr import files, programs, systemctl
 from hamgr.drivers.replicated_directory import bulk
 from hamgr.drivers.replicated_directory.volume import DATA, INCOMING, Volume
 
-_DIRECTORY = "seed"
+DIRECTORY = "seed"
 _COUNT = "seeded"
 """The run file with the number of received files. It remains if the program has crashed."""
 
@@ -25,7 +25,7 @@ def prepare(volume: Volume) -> bool:
     if volume.run_file(_COUNT).exists():
         return False
     volume.run_file(_COUNT).write_text("0")
-    files.make_directory(volume.directory / _DIRECTORY)
+    files.make_directory(volume.directory / DIRECTORY)
     return True
 
 
@@ -48,12 +48,12 @@ def is_running(volume: Volume) -> bool:
 
 def is_unfinished(volume: Volume) -> bool:
     """Return whether only the program may start the brick. Raises ProgramError."""
-    return (volume.directory / _DIRECTORY).exists() or is_running(volume)
+    return (volume.directory / DIRECTORY).exists() or is_running(volume)
 
 
 def is_interrupted(volume: Volume) -> bool:
     """Return whether the brick must never start. Raises ProgramError."""
-    directory = volume.directory / _DIRECTORY
+    directory = volume.directory / DIRECTORY
     # Look twice, because the program can finish while systemd is being asked.
     return directory.exists() and not is_running(volume) and directory.exists()
 
@@ -67,7 +67,7 @@ def stop(volume: Volume) -> None:
 
 def discard(volume: Volume) -> None:
     """Leave the program's directory to `bulk.serve`, because deleting its files can take long."""
-    directory = volume.directory / _DIRECTORY
+    directory = volume.directory / DIRECTORY
     if directory.exists():
         incoming = volume.directory / INCOMING
         try:
@@ -92,7 +92,7 @@ def seed(volume: Volume) -> None:
         files.write_file(volume.run_file(_COUNT), str(count).encode(), durable=False)
 
     try:
-        staged = bulk.stage_seed(volume, volume.directory / _DIRECTORY, report)
+        staged = bulk.stage_seed(volume, volume.directory / DIRECTORY, report)
     except OSError as error:
         sys.stderr.write(f"the copy will be healed file by file, which takes longer: {error}\n")
     else:

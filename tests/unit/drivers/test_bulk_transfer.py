@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.quick, pytest.mark.skipif(os.geteuid() != 0, reason="n
 
 @pytest.fixture(autouse=True)
 def on_any_file_system(monkeypatch):
-    monkeypatch.setattr(brick_format, "_set_synchronous", lambda *_, **__: None)
+    monkeypatch.setattr(brick_format, "set_synchronous", lambda *_, **__: None)
     monkeypatch.setattr(brick_format, "sync_file_system", lambda _: None)
     monkeypatch.setattr(os, "setxattr", lambda *_, **__: None)
     monkeypatch.setattr(os, "getxattr", lambda *_: b"{}")

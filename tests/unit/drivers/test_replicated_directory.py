@@ -21,6 +21,7 @@ from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers.replicated_directory import copies, driver, eviction, repair, volume
 from hamgr.drivers.replicated_directory.copies import CopyReport
+from hamgr.model.errors import HamgrError
 from hamgr.model.topology import ClusterTopology, Instance
 from tests.support.drivers import driver_context
 
@@ -57,6 +58,7 @@ class Nodes:
     def __init__(self, directory, monkeypatch):
         self.directory, self.patch = directory, monkeypatch
         self.group, self.user_ids, self.reports = "abc", {}, {}
+        self.roles = {}
         self.started, self.marks, self.clock = set(), set(), itertools.count(1)
         monkeypatch.setattr(repair.files, "_sync", lambda *_: None)
         for name in ("fsync", "chown"):
@@ -65,6 +67,8 @@ class Nodes:
         monkeypatch.setattr("hamgr.systemctl.run", lambda *_: "")
         monkeypatch.setattr(repair, "_is_stopped", lambda own: own.node not in self.started)
         monkeypatch.setattr(repair, "_lock_mount_point", lambda path: "")
+        monkeypatch.setattr(repair.plain, "start_cleanup", lambda own: None)
+        monkeypatch.setattr(repair, "_remove_units", lambda own, _: self.started.discard(own.node))
         monkeypatch.setattr(repair, "_install", lambda own: None)
         monkeypatch.setattr(repair, "_start_brick", lambda own: self.started.add(own.node))
         monkeypatch.setattr(repair, "mark_empty", lambda own, n: self.marks.add(own.node + n))
@@ -75,7 +79,7 @@ class Nodes:
         self.patch.setattr(volume, "DATA", self.directory / node)
         addresses = dict.fromkeys(self.group, "")
         own = volume.Volume(path="/f", user="", port=0, node=node, addresses=addresses, run_dir="")
-        own = msgspec.structs.replace(own, run_dir=str(self.directory))
+        own = msgspec.structs.replace(own, run_dir=str(self.directory), **self.roles)
         others = (each for each in self.group if each not in node + offline)
         reports = {each: self.reports.get(each, CopyReport()) for each in others}
         outcome = repair.repair(own, reports, awaits_marks)
@@ -288,6 +292,104 @@ def test_different_user_ids_are_refused_until_they_agree(nodes):
     assert [nodes.step(node).may_mount for node in "abc"] == [True, True, False]
 
 
+def grow(nodes, source, group):
+    nodes.group, nodes.roles = group, {"source": source}
+    nodes.settle()
+    assert [node for node in group if nodes.step(node).may_mount] == [source]
+    nodes.roles = {}
+    assert [node for node in group if nodes.step(node).may_mount] == [source]
+
+
+def switch(nodes, source):
+    shutil.rmtree(nodes.directory / source / "f/plain")
+    nodes.settle()
+    outcomes = [nodes.step(node) for node in nodes.group]
+    assert all(each.may_mount and each.is_running and not each.is_plain for each in outcomes)
+
+
+def alone(nodes, node):
+    nodes.group, nodes.roles = node, {}
+    outcome = nodes.step(node)
+    assert outcome.is_plain and outcome.may_mount and not outcome.warning
+    return nodes.directory / node / "f/plain"
+
+
+def test_cancelled_growth_keeps_the_plain_directory_and_can_be_repeated(nodes):
+    (alone(nodes, "a") / "file").touch()
+    grow(nodes, "a", "abc")
+    assert os.listdir(alone(nodes, "a")) == ["file"]
+    grow(nodes, "a", "abc")
+    switch(nodes, "a")
+    assert not nodes.set_aside and not nodes.marks
+
+
+def test_survivor_keeps_its_files_and_displaces_the_former_copies(nodes):
+    nodes.settle()
+    (nodes.directory / "b/f/brick/file").touch()
+    assert repair.plain.possible_loss("/f")
+    assert os.listdir(alone(nodes, "b")) == ["file"]
+    assert not repair.plain.possible_loss("/f")
+    grow(nodes, "b", "bad")
+    switch(nodes, "b")
+    assert nodes.set_aside == {"a"}
+    nodes.group = "bac"
+    nodes.started.discard("c")
+    nodes.step("c", offline="a")
+    assert "c" not in nodes.started
+    nodes.settle()
+    assert nodes.set_aside == {*"ac"} and {"ac", "bc"} <= nodes.marks
+
+
+@pytest.mark.parametrize("is_growing", [False, True])
+def test_plain_directory_from_a_snapshot_is_never_served(nodes, is_growing):
+    alone(nodes, "a")
+    if is_growing:
+        grow(nodes, "a", "abc")
+    nodes.take_snapshot("a")
+    grow(nodes, "a", "abc")
+    switch(nodes, "a")
+    nodes.restore("a")
+    assert not nodes.step("a", offline="bc").may_mount
+    nodes.step("b")
+    assert not nodes.step("a").is_plain
+    nodes.settle()
+    assert (nodes.set_aside, nodes.marks) == ({"a"}, {"ba", "ca"})
+
+
+def test_witness_needs_no_user_and_is_never_the_only_source(nodes):
+    nodes.group, nodes.roles, nodes.user_ids = "bca", {"arbiter": "a"}, {"a": 1}
+    nodes.settle()
+    assert (nodes.started, nodes.marks) == ({*"abc"}, set())
+    with pytest.raises(HamgrError):
+        repair.plain.possible_loss("/f")
+    for node in "bc":
+        nodes.erase(node)
+    nodes.settle()
+    assert nodes.started == {"a"}
+
+
+def test_two_machines_are_refused_and_a_third_voter_is_the_witness():
+    text = configuration("ab").text
+    assert service_configs(parse(text).config)[0].arbiter == "c"
+    lines = (each for each in text.splitlines() if not each.startswith(("c.", "d.", "e.")))
+    assert any(error.key.endswith("driver") for error in parse("\n".join(lines)).errors)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_refused"),
+    [
+        ("a", "abc", True),
+        ("a", "b", True),
+        ("abc", "b", False),
+        ("abc", "d", True),
+        ("ab", "abc", True),
+    ],
+)
+def test_change_of_the_size_cannot_leave_the_files_behind(old, new, is_refused):
+    errors = unsupported_changes(configuration(old).config, configuration(new).config)
+    assert bool(errors) == is_refused
+
+
 def test_directory_with_files_is_not_covered():
     assert not repair.mount_point_error("/usr/missing/files")
     assert repair.mount_point_error("/usr/bin")
@@ -302,7 +404,7 @@ def test_mount_point_that_another_user_could_replace_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("nodes", "second", "key"),
     [
-        ("ab", 'path = "/srv/b", port = 24011', "driver"),
+        ("abc", 'path = "/srv/b", port = 24011, copy_only = ["c"]', "copy_only"),
         ("abc", 'path = "/srv/b"', "port"),
         ("abc", 'path = "/srv/a/b", port = 24011', "path"),
     ],
@@ -403,7 +505,8 @@ def test_rounds_are_stored_before_they_are_published(tmp_path, monkeypatch, is_o
         repair.files, "write_file", lambda file, *_, **__: file.parent.mkdir(exist_ok=True)
     )
     asyncio.run(scenario())
-    assert published[0][0] == published[0][1] == {"ab": 8, "ac": 3, "a": ANY}
+    assert published[0][0] == published[0][1]
+    assert published[0][0] | {"a-current": 0} == {"ab": 8, "ac": 3, "a": ANY, "a-current": 0}
     assert sum(each[0].endswith("systemd-run") for each in commands) == 1
     assert any("stop" in each for each in commands) != is_other_leaving
 
