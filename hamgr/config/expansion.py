@@ -94,6 +94,8 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
             groups = {name: groups[name] for name in map(app.group, kept) if name in groups}
             if groups and app.is_adopting and app.old_server:
                 _spare_old_server(app, groups)
+        if config.stored.pinned_to:
+            _pin(app, groups, config.stored.pinned_to)
         _add(tree, "group", groups, app, issues)
         _check_directives(tree, app, issues)
         _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
@@ -124,6 +126,15 @@ def _spare_old_server(app: Application, groups: dict[str, Table]) -> None:
     database["service"][0]["private_ports"] = [p for p in app.internal_ports if p not in fixed]
     for name in groups.keys() & map(app.group, ("services", "app")):
         groups[name]["nodes"] = [*app.server_nodes]
+
+
+def _pin(app: Application, groups: dict[str, Table], node: str) -> None:
+    """Keep all that serves users on one node. The others only have copies of the data."""
+    for name, group in groups.items():
+        if name == app.group("db"):
+            group["prefer"] = {each: "never" for each in app.nodes if each != node}
+        elif name != app.group("data"):
+            group["nodes"] = [node]
 
 
 def _has_valid_nodes(config: Config, name: str, issues: Issues) -> bool:

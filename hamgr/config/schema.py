@@ -653,6 +653,7 @@ class Config(Struct, frozen=True, kw_only=True):
             state=self.stored.app.get(name, StoredApp()),
             texts=self.stored.profile.get(table.profile, {}),
             nodes={each: self.node[each].addresses for each in hosts if each in self.node},
+            copy_only=self.stored.copy_only,
         )
 
     def stop_within(self, name: GroupName) -> Duration:

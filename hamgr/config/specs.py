@@ -213,6 +213,7 @@ def service_config(
         settings=service.settings,
         nodes=nodes,
         voters=voters,
+        pinned_to=config.stored.pinned_to if config.stored.pinned_to in nodes else "",
         addresses={
             node: tuple(map(str, config.node[node].addresses))
             for node in (*nodes, *voters, *witnesses)

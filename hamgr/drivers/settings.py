@@ -126,6 +126,8 @@ class ServiceConfig(Generic[SettingsT]):
     """Nodes on which the group may run."""
     voters: tuple[NodeName, ...] = ()
     """The cluster's voters."""
+    pinned_to: NodeName = ""
+    """If set, the service must work on this node without the others (protocol rule 23.8)."""
     addresses: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
     """The heartbeat addresses of `nodes`, `voters` and the witnesses."""
     promotable: bool = False

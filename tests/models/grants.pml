@@ -18,6 +18,9 @@
 #ifndef FALLBACKS
 #define FALLBACKS 0     /* How often it may allow the fallback. */
 #endif
+#ifndef VOTERS
+#define VOTERS 7        /* The first voters, as a bit mask. */
+#endif
 #ifndef BUG
 #define BUG none
 #endif
@@ -28,7 +31,7 @@ mtype = {
   none, online_before_drop, late_renewal_counted, zk_lease_ignored, old_generation_evicts,
   bump_beside_successor, plan_version_unchecked, successor_beside_zk_lease, revoked_grant_ignored,
   change_beside_successor, outgoing_voters_ignored, change_finished_unread, fallback_unconfirmed,
-  fallback_ended_unchecked
+  fallback_ended_unchecked, only_voter_outvoted
 };
 mtype = { online, zk_lease, settling, nobody, granted, revoked };
 
@@ -40,7 +43,7 @@ mtype = { online, zk_lease, settling, nobody, granted, revoked };
 typedef Plan {
   byte generation = 1;  /* In the holder's grant. */
   mtype successor = granted;
-  byte voters = 7, outgoing;
+  byte voters = VOTERS, outgoing;
   bool allows_bump;
   byte fallback         /* The number of rule 20.3, or 0. */
 };
@@ -57,7 +60,7 @@ bool is_active = true;
 mtype state = online;
 byte generation = 1, acks = 6;  /* The voters whose acks for this generation have not expired. */
 bool has_zk_lease;
-byte own_voters = 7;
+byte own_voters = VOTERS;
 bool may_reacquire;             /* Its copy of the plan permits a ZooKeeper lease. */
 bool has_current_plan = true;
 
@@ -74,7 +77,8 @@ byte suspected[4];
 #define EVICTS(set, g) (COUNT(SUSPECTING(g) & (set)) >= COUNT(set) - MAJORITY(set) + 1)
 /* 9.1. 23.5: the holder may still count the acks of the outgoing voters. */
 #define IS_EVICTED(p) (EVICTS(p.voters, p.generation) && \
-  UNLESS(outgoing_voters_ignored, !p.outgoing || EVICTS(p.outgoing, p.generation)))
+  UNLESS(outgoing_voters_ignored, !p.outgoing || EVICTS(p.outgoing, p.generation) || \
+    BUG == only_voter_outvoted && p.outgoing == 1))
 
 /* 19.4, 23.4: a successor may use a revoked grant until it has read the plan. */
 #define HAS_NO_SUCCESSOR (plan.successor != granted && \
@@ -155,6 +159,7 @@ inline lead() {
   :: change_voters(11)  /* Nodes 0, 1 and 3. */
   :: change_voters(15)
   :: change_voters(9)   /* Nodes 0 and 3. */
+  :: change_voters(1)   /* The holder alone, which then needs no acks (rule 23.7). */
   /* 23.5: the holder counts the outgoing voters until it has read the new ones. */
   :: plan.outgoing && UNLESS(change_finished_unread, own_voters == plan.voters) -> plan.outgoing = 0
 

@@ -121,6 +121,8 @@ class Application:
     """The files of the profile."""
     nodes: Mapping[NodeName, tuple[Address, ...]]
     """The nodes that run the application, with their addresses."""
+    copy_only: tuple[NodeName, ...] = ()
+    """See `StoredTables.copy_only`. A witness can be among them."""
 
     @cached_property
     def profile(self) -> AppProfile:

@@ -63,8 +63,8 @@ def with_state_of(text: str, applied: StoredTables) -> str:
     """
     names, stored = _read(text)
     known = applied.profile | stored.profile
-    carried = StoredTables(
-        key=applied.key,
+    carried = structs.replace(
+        applied,
         app={
             name: state if name in names else structs.replace(state, stage=REMOVED)
             for name, state in applied.app.items()
@@ -103,6 +103,10 @@ def _read(text: str) -> tuple[dict[str, str], StoredTables]:
 
 def _lines(stored: StoredTables) -> Iterator[str]:
     yield from ("[stored]", _NOTE, f"key = {_value(stored.key)}")
+    if stored.pinned_to:
+        yield f"pinned_to = {_value(stored.pinned_to)}"
+    if stored.copy_only:
+        yield f"copy_only = {_value(stored.copy_only)}"
     for name, state in sorted(stored.app.items()):
         values = to_builtins(state)
         header = f"stored.app.{_value(name)}"

@@ -196,6 +196,11 @@ class StoredTables(Struct, frozen=True, kw_only=True):
 
     key: str = ""
     """The key of all `secrets`, encrypted with the cluster key."""
+    pinned_to: NodeName = ""
+    """While the cluster grows from one node or returns to it: that node. It runs all servers and
+    primaries, and its databases commit without the other nodes (protocol rule 23.8)."""
+    copy_only: tuple[NodeName, ...] = ()
+    """The new nodes, until the files are shared with them. They only receive copies meanwhile."""
     app: dict[str, StoredApp] = field(default_factory=dict)
     profile: dict[str, dict[str, str]] = field(default_factory=dict)
     """The text of each file of a profile, by the value of `App.profile` and the file's name."""

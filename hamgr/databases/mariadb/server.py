@@ -63,6 +63,8 @@ _CAUGHT_UP = 16
 _POLL_S = 0.05
 _COPY_RESERVE_MB = 64
 """The room that a full copy needs in addition to the tables, the redo log and the cache."""
+_PINNED_WEIGHT = 3
+"""The votes with which one member has a majority beside two others (rule M30)."""
 _STANDALONE = "standalone-"
 _CLIENT_SETTINGS = (
     *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
@@ -561,9 +563,11 @@ class MariadbServer(SelfElectingServer):
             return str(session.query("SELECT @@version")[0][0])
 
     def _take_vote(self) -> None:
+        weight = _PINNED_WEIGHT if self.config.policy.pinned_to == self.config.node else 1
+        has_weight = "SELECT 1 WHERE INSTR(@@wsrep_provider_options, %s)"
         with closing(MariadbSession(self.settings)) as session:
-            if session.query("SELECT 1 WHERE INSTR(@@wsrep_provider_options, 'pc.weight = 0')"):
-                state.set_provider_option(session, "pc.weight=1")
+            if not session.query(has_weight, f"pc.weight = {weight};"):
+                state.set_provider_option(session, f"pc.weight={weight}")
 
     async def stop(self) -> None:
         """Shut the server down. Kill a joining one, which would first wait for its transfer."""
@@ -598,7 +602,7 @@ class MariadbServer(SelfElectingServer):
         for (name, value), found in zip(options.DURABLE.items(), present, strict=True):
             if found != value:
                 session.query(f"SET GLOBAL {name} = %s", value)
-        if self.state.votes < len(self.state.component):
+        if self.state.votes != len(self.state.component) or self.config.policy.pinned_to:
             self._take_vote()
         has_ancestors = self._seen.phase is ServerPhase.PRIMARY and self._ancestors[history]
         if has_ancestors and not state.ancestors(session, history):

@@ -120,8 +120,10 @@ class GaleraRuntime(SelfElectingRuntime):
         status = super()._current_status(now)
         policy = self._config.policy
         self._reporting = peers = self._member.peers(now)
+        server = cast("MariadbServer | None", self._server)
         summary = replace(
             status.summary,
+            needs_peers=server is None or server.state.votes <= len(server.state.component),
             arbitrator=arbitrator_node(policy.members, policy.voters),
             has_arbitrator=any(
                 r.server.has_arbitrator for r in (self._member.report, *peers.values())

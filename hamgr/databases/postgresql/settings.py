@@ -137,11 +137,13 @@ def replica_name(node: NodeName) -> str:
 def policy(service: ServiceConfig[PostgresqlSettings]) -> Policy:
     """Return the settings of a valid service for the replication protocol."""
     settings = service.settings
+    pinned = service.pinned_to
+    others = tuple(node for node in service.nodes if node != pinned)
     return Policy(
         members=service.nodes,
-        voters=service.voters,
+        voters=(pinned,) if pinned else service.voters,
         mode=CommitMode(settings.replication),
-        never_promote=settings.never_promote,
+        never_promote=others if pinned else settings.never_promote,
         maximum_lag=parse_size(settings.maximum_lag) or 0,
         replica_timeout=int(settings.replica_timeout),
         flush_timeout=int(settings.flush_timeout),

@@ -37,6 +37,8 @@ class Policy(Struct, frozen=True, kw_only=True):
     """How long a primary may be unable to flush its log before it moves."""
     commit_timeout: Duration = 60 * SECOND
     """How long all commits of a self-electing database's primary may be blocked."""
+    pinned_to: NodeName = ""
+    """The member of a self-electing database that is to outvote all others, if any."""
 
 
 class Position(NamedTuple):

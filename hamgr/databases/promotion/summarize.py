@@ -86,7 +86,11 @@ def summarize(
         for each in reports.values()
     )
     if primary is not None or is_early or not ready or not all(obstacles.values()):
-        return Summary(members=members, is_strict=policy.mode is CommitMode.STRICT)
+        return Summary(
+            members=members,
+            is_strict=policy.mode is CommitMode.STRICT,
+            needs_peers=record is None or len({*record.voters, *record.members}) > 1,
+        )
     # A holder that has lost data is stopped after each refused promotion, but keeps its position.
     known = [r for r in reports.values() if r in ready or (r.has_lost_data and r.final)]
     # A copy of upgraded data has every commit, even before it has a position (rule R15).

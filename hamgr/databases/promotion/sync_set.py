@@ -155,6 +155,14 @@ class SyncSetManager:
         current = set(record.members)
         if len(current) > 1 and target - current:
             target |= current  # Members are added before others are removed.
+        # Between one voter and three, the record has two. If commits waited for the second one when
+        # it failed, no record could end that wait. They therefore begin to wait for a replica only
+        # after the voters have grown, and cease to before the voters shrink to one.
+        changed = _change_voters(policy, record, reports)
+        if changed and len(current) == 1:
+            target = current
+        elif len(policy.voters) == 1 and len(target) == 1:
+            changed = None
         # After a restore, the first commit must wait until its replica could also be promoted.
         with_barrier = needs_barrier(current, target) and not record.awaits_copy
         wanted = sync_replicas_for(policy, record, target if with_barrier else current)
@@ -163,7 +171,7 @@ class SyncSetManager:
             return SetSyncReplicas(wanted)
         # The voters come first. After a setup, only this node would store a change of the members,
         # and would lose it with its disk (rule R4).
-        if changed := _change_voters(policy, record, reports):
+        if changed:
             return changed
         may_wait = policy.mode is CommitMode.STRICT or now < self._expected_until
         if target == current and (may_wait or not record.awaits_copy):
@@ -233,6 +241,7 @@ def _change_voters(
     present = [node for node, report in reports.items() if report.sync_set is not None]
     added = [node for node in policy.voters if node not in record.voters and node in present]
     removed = [node for node in record.voters if node not in policy.voters]
+    removed.sort(key=lambda node: node in present)  # An absent voter cannot commit a record.
     if added:
         voters = (*record.voters, added[0])
     elif removed:

@@ -90,6 +90,7 @@ class SelfElectingDriver(ReplicatedDriver[SettingsT]):
         return Policy(
             members=service.nodes,
             voters=service.voters,
+            pinned_to=service.pinned_to,
             flush_timeout=int(service.settings.flush_timeout),
             commit_timeout=int(service.settings.commit_timeout),
         )

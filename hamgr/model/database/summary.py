@@ -112,6 +112,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     """The node that should have a vote in the database, although it has no data."""
     has_arbitrator: bool = False
     """That node votes now."""
+    needs_peers: bool = False
+    """On the primary's node: the loss of all other nodes could stop the database (rule 23.8)."""
 
     def with_traffic(self, traffic: Traffic) -> "Summary":
         """Return the summary with the state of the port, and with incompatible members marked."""
