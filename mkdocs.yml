@@ -51,6 +51,7 @@ nav:
   - Handle an incident:
       - how-to/troubleshoot.md
       - how-to/restore.md
+      - how-to/customize.md
       - how-to/overload.md
       - how-to/disaster-recovery.md
       - how-to/recover-last-node.md

@@ -93,6 +93,7 @@ PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Scheduler", "[scheduler.NAME]", profile.ProfileScheduler),
     ("Directory", "[directory.NAME]", profile.ProfileDirectory),
     ("Cache", "[cache.NAME]", profile.ProfileCache),
+    ("Options", "[options]", profile.ProfileOptions),
     ("Commands", "[commands]", profile.ProfileCommands),
     ("Step", "initialize = [{ ... }]", profile.ProfileStep),
     ("Proxy", "[proxy]", profile.ProfileProxy),

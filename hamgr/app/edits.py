@@ -19,6 +19,7 @@ ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
     """Set `keys` in the table at the path `table`, and return the configuration's new text.
 
+    The value None removes a dotted key.
     The result lacks the `stored` section, which hamgr maintains; `with_stored` adds it again.
     """
     tree = tomlkit.parse(without_stored(text))
@@ -31,6 +32,14 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
             target[outer] = value
             continue
         present = target.get(outer)
+        if value is None:
+            if isinstance(present, dict) and inner in present:
+                # Build a new table, because TOML Kit can leave the comma of a deleted key behind.
+                rest = tomlkit.inline_table()
+                rest.update({k: v for k, v in target[outer].unwrap().items() if k != inner})
+                del target[outer]
+                target[outer] = rest
+            continue
         if not isinstance(present, dict):
             target[outer] = tomlkit.inline_table()
             if present:

@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct, field, json
 
 from hamgr.adapters.encryption import decrypt, encrypt
-from hamgr.config.apps.application import KEY_FILE
+from hamgr.config.apps.application import KEY_FILE, OPTION_PREFIX
 from hamgr.config.keys import read_keys
 from hamgr.config.schema import Config
 from hamgr.model.errors import Finding, HamgrError
@@ -41,7 +41,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """The random value from which `value` derives each generated password or key by its name. A
     secret that is added to the profile later therefore needs no new stored value."""
     values: dict[str, str] = {}
-    """The secret variables whose values come from an adopted installation."""
+    """The secret variables whose values come from the operator or an adopted installation."""
     certificate: str = ""
     """The TLS certificate chain that the proxies present to users, with its private key."""
     authority_key: str = ""
@@ -60,6 +60,12 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 
     def value(self, name: str) -> str:
         """Return the value of a secret variable."""
+        if name.startswith(OPTION_PREFIX) and not self.values.get(name):
+            option = name.removeprefix(OPTION_PREFIX)
+            raise AppError(
+                f"the secret option {option} has no value",
+                f"run `hamgr app configure --secret-option {option}=FILE`",
+            )
         derived = hmac.digest(bytes.fromhex(self.seed), name.encode(), "sha256").hex()
         return self.values.get(name) or derived[: 64 if name.startswith("secret.") else 32]
 

@@ -26,7 +26,8 @@ from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.secrets import AppError
 from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
-from hamgr.cli.app_differences import differences, require_same_options
+from hamgr.cli.app_differences import changes_options, differences, require_same_options
+from hamgr.cli.app_options import OptionChanges, option_changes
 from hamgr.cli.first_node import ensure_cluster
 from hamgr.cli.operation import (
     EXIT_HELP,
@@ -405,6 +406,7 @@ def _advice(draft: AppDraft, problems: list[str]) -> Iterator[str]:
 @app.command(epilog=EXIT_HELP, short_help="Change backups, alerts, certificate or settings.")
 @name_argument
 @click.option("--renew-certificate", is_flag=True, help="Replace only the users' certificate.")
+@option_changes
 @_change_options
 def configure(
     name: str,
@@ -414,7 +416,7 @@ def configure(
     yes: bool,
     timeout: float,
     run_dir: Path,
-    **given: str | None,
+    **given: Any,
 ) -> None:
     """Change an installed application. The command shows the difference and asks first.
 
@@ -422,10 +424,14 @@ def configure(
     the backup keys on this node again, and fits the application to the size of the nodes. Repeat it
     to continue after an interruption.
 
+    --set options.NAME=VALUE sets an option of the application itself, and restarts its servers.
+
     --renew-certificate needs no restart. It reads the files that the options or the [app] table
     name. If there are none, hamgr issues a certificate from the same authority as before.
     """
-    others = (alerts, further, given["address"], given["hostname"], given["backup"])
+    own = {each.name: given.pop(each.name) for each in fields(OptionChanges)}
+    changes = OptionChanges(**own)
+    others = (*own.values(), alerts, further, given["address"], given["hostname"], given["backup"])
     if renew_certificate and any(others):
         raise click.UsageError("--renew-certificate changes nothing else; run two commands")
     with app_changes(run_dir, timeout) as cluster:
@@ -438,7 +444,9 @@ def configure(
         if certificate != found.table.certificate and found.table.certificate_key:
             # The key file of the former certificate does not belong to the new one.
             keys.setdefault("certificate_key", certificate)
-        draft = cluster.draft(found.name, keys, receivers, renew=renew_certificate)
+        keys = changes.keys_for(found) | keys
+        values = changes.secrets_for(found)
+        draft = cluster.draft(found.name, keys, receivers, renew=renew_certificate, values=values)
         if renew_certificate:
             _confirm_differences(config, draft, yes=yes)
             cluster.update(draft)
@@ -450,7 +458,9 @@ def configure(
         # Even without a difference, these steps finish what an interrupted command has begun.
         draft = cluster.share_files(draft)
         _have_passphrase_saved(draft, yes)
-        problems = cluster.configure(draft, names_backup="backup.repository" in keys)
+        problems = cluster.configure(
+            draft, names_backup="backup.repository" in keys, restarts=changes_options(config, draft)
+        )
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
     for line in _advice(draft, problems):
         screen.echo(line)
@@ -464,6 +474,8 @@ def _confirm_differences(applied: Config, draft: AppDraft, *, yes: bool) -> None
     screen.echo(f"changes to {draft.name} at {applied.application(draft.name).url}:")
     for line in lines:
         screen.echo(f"  {line}")
+    if changes_options(applied, draft):
+        screen.echo("The servers will restart. Requests wait if only one node serves them.")
     if draft.adds_backup:
         screen.echo("The database will restart on one node at a time, which backups need.")
     if not yes:

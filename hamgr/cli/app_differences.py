@@ -38,6 +38,9 @@ def differences(applied: Config, draft: AppDraft) -> Iterator[str]:
     yield from _changed_keys(applied, draft.config, draft.name)
     before = _secrets(applied, draft.name)
     after = draft.secrets
+    for name, value in after.values.items():
+        if value != before.values.get(name, ""):
+            yield f"{name}: a new secret value"
     if after.certificate != before.certificate:
         yield f"certificate: a new one, valid until {expiry(after):%Y-%m-%d}"
     if after.authority != before.authority:
@@ -53,6 +56,15 @@ def differences(applied: Config, draft: AppDraft) -> Iterator[str]:
     size = draft.app.state.size
     if size != applied.application(draft.name).state.size:
         yield f"size: fitted to {size.cores} cores and {size.memory_mib / 1024:.1f} GiB"
+
+
+def changes_options(applied: Config, draft: AppDraft) -> bool:
+    """Return whether the draft changes the application's own options, which it reads at a start."""
+    before = applied.application(draft.name).table
+    keys = ("options", "secret_options", "apache_directives")
+    if any(getattr(before, key) != getattr(draft.app.table, key) for key in keys):
+        return True
+    return _secrets(applied, draft.name).values != draft.secrets.values
 
 
 def _secrets(config: Config, name: str) -> AppSecrets:

@@ -13,6 +13,7 @@ from hamgr.config import sizing
 from hamgr.config.apps import application as names
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER, HttpEvidence
+from hamgr.config.apps.restrictions import restriction_rules
 from hamgr.config.apps.table import (
     COPYING,
     INITIALIZING,
@@ -371,6 +372,7 @@ def _proxy(app: Application) -> Table:
             _MAINTENANCE_PAGE,
             _DROP_FORGED_HEADERS,
             *map(app.render, proxy.directives),
+            *restriction_rules(app),
             _DROP_FORGED_ADDRESS,
         ],
     }

@@ -47,7 +47,12 @@ class LocalMariadb(LocalServer):
     @staticmethod
     def client_environment(app: Application, password: str) -> dict[str, str]:
         port = str(app.variables()["database.port"])
-        return {"MYSQL_HOST": "127.0.0.1", "MYSQL_TCP_PORT": port, "MYSQL_PWD": password}
+        return {
+            "MYSQL_HOST": "127.0.0.1",
+            "MYSQL_TCP_PORT": port,
+            "MYSQL_PWD": password,
+            "MYSQL_HOME": app.directory,
+        }
 
     @staticmethod
     def with_packaged_server(app: Application) -> StoredApp:

@@ -29,11 +29,12 @@ from hamgr.app.databases import newest_version
 from hamgr.app.drafts.certificate import with_certificate
 from hamgr.app.edits import ALERTS_FILE, with_alerts, with_keys, with_release, with_stage
 from hamgr.app.node.repository import AppRepository, database_key, prepare_directory
+from hamgr.app.restart import RestartApp
 from hamgr.app.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config import sizing
-from hamgr.config.apps.application import GROUP_SUFFIXES, Application, backup_file
+from hamgr.config.apps.application import GROUP_SUFFIXES, OPTION_PREFIX, Application, backup_file
 from hamgr.config.apps.stored import with_current_profiles, with_stored, without_stored
 from hamgr.config.apps.table import (
     COPYING,
@@ -48,6 +49,7 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
+from hamgr.model.operation import OperationState
 from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import RequestKind
 from hamgr.options.backup import SECRET_KEYS
@@ -173,6 +175,7 @@ class AppChanges:
         before = unseal(app.state.secrets, key, name) if app.state.secrets else AppSecrets()
         secrets = with_certificate(app, before, renew=renew)
         secrets = structs.replace(secrets, values={**secrets.values, **(values or {})})
+        _require_secret_options(app, secrets)
         if not renew:
             secrets = structs.replace(secrets, copies=_copies(app, secrets, alerts))
         state = structs.replace(
@@ -266,12 +269,14 @@ class AppChanges:
         """Apply a draft that has passed `check`. Nothing starts until an operation installs it."""
         self._apply(draft, draft.text, test=False)
 
-    def configure(self, draft: AppDraft, *, names_backup: bool = False) -> list[str]:
+    def configure(
+        self, draft: AppDraft, *, names_backup: bool = False, restarts: bool = False
+    ) -> list[str]:
         """Apply a draft of an installed application, and return the problems that remain.
 
         `names_backup` is True if the operator gave --backup. Any pending restart of the database is
         then performed, because an earlier, interrupted command may have enabled backups without the
-        restart that they need.
+        restart that they need. With `restarts`, running servers restart to read their options.
         """
         app = draft.app
         # Announce the change as planned work, so that it raises no alerts. Allow one timeout for
@@ -289,6 +294,8 @@ class AppChanges:
             restart = RestartDatabase(app.group("db"), pending=not draft.adds_backup)
             if draft.adds_backup or (names_backup and restart.has_pending(self._client().inputs())):
                 self._restart_database(restart)
+            if restarts and not self._client().inputs().group_plan(app.group("app")).stop:
+                self._restart_servers(app)
             self.progress("verifying the result")
             problems = self.problems(app, min(self.timeout_s, SETTLE_S))
             if draft.enables_alerts:
@@ -338,6 +345,16 @@ class AppChanges:
 
         if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
             raise AppError(f"nothing was changed, because {cause}", "bring all nodes online first")
+
+    def _restart_servers(self, app: Application) -> None:
+        self.progress("restarting the servers and the scheduler")
+        operation = RestartApp(app.name).as_operation(self.timeout_s)
+        *_, last = tracking.follow(self.run_dir, tracking.begin(self.run_dir, operation))
+        if last.state is not OperationState.DONE:
+            raise AppError(
+                f"the options are stored, but the restart has failed: {last.reason}",
+                "see `hamgr app logs`, and correct them with `hamgr app configure`",
+            )
 
     def _restart_database(self, restart: RestartDatabase) -> None:
         """Restart the database's servers, so that they begin to archive their log for backups.
@@ -404,6 +421,13 @@ class AppChanges:
 
     def _client(self) -> ConfigClient:
         return ConfigClient(self.run_dir, Path(files.CONFIG))
+
+
+def _require_secret_options(app: Application, secrets: AppSecrets) -> None:
+    for name in app.table.secret_options:
+        value = secrets.value(OPTION_PREFIX + name)
+        if not (value.strip() and value.isprintable()):
+            raise AppError(f"the secret option {name} is not one line of text", "correct it")
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:

@@ -44,6 +44,7 @@ from hamgr.config.apps.application import (
     bracketed,
 )
 from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
+from hamgr.config.apps.restrictions import restriction_rules
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.files import make_directory, write_file
@@ -375,6 +376,7 @@ class AppCopy:
         policy = "form-action 'self'; connect-src 'self' data: blob:"
         yield f'http-response add-header Content-Security-Policy "{policy}"'
         yield from map(app.render, proxy.directives)
+        yield from restriction_rules(app)
         routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
         # HAProxy uses the first rule that matches, so a path must precede its prefixes.
         for path, name in sorted(routes, reverse=True):

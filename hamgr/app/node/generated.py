@@ -19,7 +19,9 @@ from hamgr.config.apps.application import (
     SHIPPED_SUFFIX,
     Application,
 )
+from hamgr.config.apps.options import CODE, option_variables, rendered_templates
 from hamgr.config.apps.profile import SESSIONS
+from hamgr.config.apps.table import MARIADB
 from hamgr.config.expansion import STOP_WITHIN
 from hamgr.model.types import SECOND
 
@@ -78,8 +80,12 @@ def generated_files(
     files[f"{app.directory}/environment"] = GeneratedFile(_joined(lines), 0o600)
     if app.images:
         files[_container_file(app)] = GeneratedFile(_joined(_container_lines(variables)), 0o600)
-    for path, template in app.templates.items():
-        files[_host_path(app, path)] = GeneratedFile(app.render(template, "", values), 0o640)
+    if app.product == MARIADB:
+        # MariaDB's clients have no variables for the user and the database.
+        client = f"[client]\nuser={app.database_user}\n[mysql]\ndatabase={app.database_name}\n"
+        files[f"{app.directory}/my.cnf"] = GeneratedFile(client, 0o640, needs_restart=False)
+    for path, text in rendered_templates(app, values, secrets.values.get(CODE, "")).items():
+        files[_host_path(app, path)] = GeneratedFile(text, 0o640)
     if app.templates:
         # Watch the settings files, so that a deleted one is written again. A PHP application reads
         # them at each request, and without them may offer its installer.
@@ -143,7 +149,7 @@ def environment(app: Application, secrets: Mapping[str, str]) -> dict[str, str]:
     own = {name: app.render(text, "", secrets) for name, text in app.profile.environment.items()}
     basic = {"HOME": app.home, "USER": app.user, "LANG": "C.UTF-8"}
     client = databases.product(app).client_environment(app, secrets[DATABASE_PASSWORD])
-    return basic | client | own
+    return basic | client | own | option_variables(app, secrets)
 
 
 def _host_path(app: Application, path: str) -> str:
@@ -313,7 +319,9 @@ def _apache_settings(app: Application, name: str) -> str:
         "processes": str(app.concurrency(name) + APACHE_SPARE_WORKERS),
         "proxies": " ".join(("127.0.0.1", *proxies)),
     }
-    further = _joined((*_shared_directory_rules(app), *server.directives))
+    further = _joined(
+        (*_shared_directory_rules(app), *server.directives, *app.table.apache_directives)
+    )
     return app.render(Path(__file__).with_name("apache.conf").read_text() + further, name, own)
 
 

@@ -1,6 +1,7 @@
 """One application of a revision: its names, ports, paths and template variables. No I/O."""
 
 import math
+import re
 import shlex
 import tomllib
 from base64 import urlsafe_b64encode
@@ -71,6 +72,8 @@ ALLOW_EMPTY = "allow-empty"
 """With this argument, that job saves a directory that has become empty, as after a restore."""
 DATABASE_PASSWORD = "database.password"
 ADMIN_PASSWORD = "admin.password"
+OPTION_PREFIX = "option."
+"""With the name of a secret option, this gives the name of its variable."""
 
 # Positions within an application's ports. Galera needs three.
 POOLER_OFFSET = 1
@@ -386,7 +389,7 @@ class Application:
     def job_secrets(self) -> dict[str, str]:
         """The `secrets` of a job, by which hamgr masks the values in its output."""
         own = (name for name in self.secret_names if name != ADMIN_PASSWORD)
-        return {name.replace(".", "_"): self.secret_file(name) for name in own}
+        return {re.sub(r"\W", "_", name): self.secret_file(name) for name in own}
 
     def secret_file(self, name: str) -> str:
         """Return the file that has the value of a secret variable."""
@@ -482,7 +485,8 @@ class Application:
     def secret_names(self) -> list[str]:
         """The variables whose values are secret."""
         own = (f"secret.{name}" for name in self.profile.secrets)
-        return [DATABASE_PASSWORD, ADMIN_PASSWORD, *own]
+        options = (OPTION_PREFIX + name for name in self.table.secret_options)
+        return [DATABASE_PASSWORD, ADMIN_PASSWORD, *own, *options]
 
     @property
     def settings(self) -> dict[str, Scalar]:
@@ -532,11 +536,13 @@ class Application:
     def templates(self) -> dict[str, str]:
         """The text of each template, by the path at which the application expects its file."""
         return {
-            name if name.startswith("/") else f"{self.directory}/{name}": (
-                source if is_inline(source) else self.texts[source]
-            )
+            self.template_path(name): (source if is_inline(source) else self.texts[source])
             for name, source in self.profile.templates.items()
         }
+
+    def template_path(self, name: str) -> str:
+        """Return the path of the file for a key of the profile's `templates`."""
+        return name if name.startswith("/") else f"{self.directory}/{name}"
 
     @property
     def shipped_paths(self) -> dict[str, str]:

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct, field
 
 from hamgr.config.apps.table import PLAIN_PATH, POSTGRESQL
 from hamgr.model.types import SECOND
-from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, Pattern, Range
+from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, OneOf, Pattern, Range
 from hamgr.options.issues import closest_match
 from hamgr.options.permissions import unsafe_path
 from hamgr.options.schedule import Schedule
@@ -23,6 +23,12 @@ WORKERS = "workers"
 """The setting for the number of a server's processes. Every profile that uses Apache has it."""
 SESSIONS = "sessions"
 """The shared directory in which PHP keeps its sessions, if the profile has it."""
+# The formats of an application's own options.
+ENVIRONMENT = "environment"
+INI = "ini"
+PHP = "php"
+PYTHON = "python"
+
 VARIABLE = re.compile(r"\{\{ *([\w.-]+) *\}\}")
 _URL_PATH = Pattern(r"/[!-~]*", 'a path such as "/health"')
 _CACHE_PATH = Pattern(r"/?\w[\w.@+-]*(/\.?\w[\w.@+-]*)+", 'a plain path such as "data/cache"')
@@ -172,6 +178,20 @@ class ProfileAdoption(Struct, frozen=True, kw_only=True):
     """SQL query whose result is searched for the secrets that the files lack."""
 
 
+class ProfileOptions(Struct, frozen=True, kw_only=True):
+    """How the application gets the `options` of the `[app]` table."""
+
+    format: Annotated[str, OneOf(ENVIRONMENT, INI, PHP, PYTHON)] = ENVIRONMENT
+    """Environment variables, keys in `file`, or the PHP constants or Python variables that replace
+    `{{options}}` in `file`."""
+    file: str = ""
+    """The key in `templates` of the file with the options."""
+    section: str = ""
+    """The INI section of the options that are not written as `SECTION.NAME`."""
+    reserved: tuple[str, ...] = ()
+    """Options that the administrator must not set. They can contain `*`."""
+
+
 class ProfileStep(Struct, frozen=True, kw_only=True):
     """A command that runs once. A string is short for a table with only `run`."""
 
@@ -211,7 +231,11 @@ class ProfileProxy(Struct, frozen=True, kw_only=True):
     sticky_sessions: bool = False
     """Keep each browser on one node."""
     directives: tuple[str, ...] = ()
-    """Further lines for HAProxy, for example to deny the path of an installer."""
+    """Further lines for HAProxy."""
+    closed_paths: tuple[str, ...] = ()
+    """Beginnings of the paths that nobody may request in any spelling, such as `"/install/"`."""
+    ignored_prefix: Annotated[str, Pattern(r"[!-&(-~]+", "a regular expression")] = "index[.]php"
+    """A first segment, such as a language, after which closed and restricted paths work too."""
 
 
 class AppProfile(Struct, frozen=True, kw_only=True):
@@ -242,6 +266,8 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     templates: dict[str, str] = field(default_factory=dict)
     """Files to generate. A key is a name in `{{directory}}`, or an absolute path. A value is the
     name of a file beside the profile or, if it has several lines, the text itself."""
+    options: ProfileOptions = ProfileOptions()
+    """See [Options](#options)."""
     health: HttpEvidence
     """A request that needs no login, and succeeds only if the application can read its database. A
     server that fails it gets no users while another one passes."""

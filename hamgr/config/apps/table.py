@@ -118,6 +118,14 @@ class App(Struct, frozen=True, kw_only=True):
     Change the table with `hamgr app configure`, which copies the named files to all nodes."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Values for the `[settings]` of the profile."""
+    options: dict[str, Scalar] = field(default_factory=dict)
+    """The application's [own options](../how-to/customize.md), such as its mail server."""
+    secret_options: tuple[str, ...] = ()
+    """Names of the options whose values `hamgr app configure --secret-option` has stored."""
+    restrict: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """For the beginning of a path, the only networks that may request it. Others get status 403."""
+    apache_directives: tuple[str, ...] = ()
+    """Further lines for Apache, if the profile uses it, such as `"php_value memory_limit 512M"`."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
     """The first of 20 ports for the database, the files and the servers. Only the nodes can reach
     them."""

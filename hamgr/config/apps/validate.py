@@ -1,5 +1,6 @@
 """Validation of the `[app]` tables and their profiles. The generated groups are checked later."""
 
+import configparser
 import re
 import shlex
 import tomllib
@@ -17,7 +18,10 @@ from hamgr.config.apps.application import (
     QUEUE_OFFSET,
     Application,
 )
+from hamgr.config.apps.options import check_options, merged_ini
 from hamgr.config.apps.profile import (
+    ENVIRONMENT,
+    INI,
     MAIN_FILE,
     MAIN_SERVER,
     VARIABLE,
@@ -27,6 +31,7 @@ from hamgr.config.apps.profile import (
     is_inline,
     profile_path,
 )
+from hamgr.config.apps.restrictions import check_restrictions, is_valid_path
 from hamgr.config.apps.table import MARIADB, PLAIN_PATH, POSTGRESQL, AppBackup
 from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
@@ -41,7 +46,7 @@ _PART_NAME = re.compile(r"[a-z][a-z0-9_]{0,8}")
 _RESERVED_PARTS = (DATABASE, POOLER, FILES, "users")
 _RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|root|hamgr.*")
 _RESERVED_FILES = re.compile(
-    r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|secret\..*"
+    r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|(secret|option)\..*"
 )
 _APACHE_LIMIT = re.compile(r"(?im)^\s*(MaxRequestWorkers|MaxClients|ServerLimit)\b")
 _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
@@ -65,6 +70,9 @@ def check_application(app: Application, issues: Issues) -> bool:
     if len(issues.errors) == known and _check_profile(app, issues):
         _check_table(app, path, issues)
         _check_settings(app, path, issues)
+        _check_apache_directives(app, (*path, "apache_directives"), issues)
+        check_options(app, issues)
+        check_restrictions(app, issues)
     return len(issues.errors) == known
 
 
@@ -155,8 +163,8 @@ def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:
         elif isinstance(value, str) and is_secret(name, value):
             issues.error(
                 (*path, "settings", name),
-                "looks like a secret, which all readers of the configuration would see; have the "
-                "application read it from a file on each node",
+                "looks like a secret, which all readers of the configuration would see; use "
+                "`hamgr app configure --secret-option`",
             )
 
 
@@ -178,6 +186,9 @@ def _check_profile(app: Application, outer: Issues) -> bool:
         _check_concurrency(app, issues)
         _check_files(app, issues)
         _check_caches(app, issues)
+        _check_closed_paths(app.profile, issues)
+        if not issues.errors:
+            _check_options_file(app, issues)
         for path, value in _strings(tree, ()):
             _check_text(app, path, value, issues)
         for source, template in app.texts.items():
@@ -185,6 +196,40 @@ def _check_profile(app: Application, outer: Issues) -> bool:
                 outer.include(str(file.with_name(source)), _template_errors(app, template))
     outer.include(str(file), issues.errors)
     return not issues.errors
+
+
+def _check_apache_directives(app: Application, path: KeyPath, issues: Issues) -> None:
+    lines = app.table.apache_directives
+    if lines and not any(each.document_root for each in app.profile.server.values()):
+        issues.error(path, "has no effect, because the profile does not use Apache; remove it")
+    if any(map(_APACHE_LIMIT.search, lines)):
+        issues.error(path, "sets a number of workers; use settings.workers")
+
+
+def _check_closed_paths(profile: AppProfile, issues: Issues) -> None:
+    if not all(map(is_valid_path, profile.proxy.closed_paths)):
+        issues.error(("proxy", "closed_paths"), 'is not valid; write paths such as "/install/"')
+    try:
+        re.compile(f"({profile.proxy.ignored_prefix})")
+    except re.error as error:
+        issues.error(("proxy", "ignored_prefix"), f"is not valid: {error}; correct it")
+
+
+def _check_options_file(app: Application, issues: Issues) -> None:
+    declared = app.profile.options
+    path = ("options", "file")
+    if declared.format == ENVIRONMENT:
+        return
+    text = app.templates.get(app.template_path(declared.file))
+    if text is None:
+        issues.error(path, "names no template; write a key of [templates]")
+    elif declared.format == INI:
+        try:
+            merged_ini(app.render(text), {}, "")
+        except configparser.Error:
+            issues.error(path, "is not an INI file with sections; correct it, or the format")
+    elif "options" not in VARIABLE.findall(text):
+        issues.error(path, "has no place for the options; add the line {{options}} to it")
 
 
 def _check_parts(app: Application, issues: Issues) -> None:
@@ -318,6 +363,8 @@ def _check_text(app: Application, path: KeyPath, text: str, issues: Issues) -> N
     for name in VARIABLE.findall(text):
         if error := _variable_error(app, name):
             issues.error(path, error)
+        elif name == "options" and path[0] != "templates":
+            issues.error(path, "{{options}} has no value here; use it in a template")
         elif name in app.secret_names and not is_private:
             remedy = "pass it in environment, a template or stdin"
             issues.error(path, f"other users could see {{{{{name}}}}} here; {remedy}")
@@ -336,7 +383,7 @@ def _template_errors(app: Application, template: str) -> Iterator[ConfigIssue]:
 
 
 def _variable_error(app: Application, name: str) -> str:
-    if name in (known := [*app.variables(), *app.secret_names]):
+    if name in (known := [*app.variables(), *app.secret_names, "options"]):
         return ""
     match = closest_match(name, known)
     hint = f"did you mean {{{{{match}}}}}?" if match else f"the variables are {', '.join(known)}"

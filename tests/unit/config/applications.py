@@ -2,6 +2,9 @@
 
 from collections.abc import Mapping
 
+from hamgr.app.edits import with_keys
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.profile import read_profile
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 from hamgr.config.load import parse
@@ -67,3 +70,16 @@ def valid(text: str) -> Config:
     result = parse(text)
     assert result.config is not None and not result.warnings, (result.errors, result.warnings)
     return result.config
+
+
+def shipped_text(profile: str, keys: Mapping[str, object]) -> str:
+    """Return a revision in which `crm` runs a shipped profile, with `keys` in its table."""
+    state = StoredApp(stage=RUNNING, user_id=60800)
+    stored = StoredTables(key="a2V5", app={"crm": state}, profile={profile: read_profile(profile)})
+    text = with_keys(CLUSTER + TABLE, ("app", "crm"), {"profile": profile, **keys})
+    return with_stored(text, stored)
+
+
+def shipped_app(profile: str, keys: Mapping[str, object]) -> Application:
+    """Return the application of `shipped_text`."""
+    return valid(shipped_text(profile, keys)).application("crm")
