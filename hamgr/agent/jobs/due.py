@@ -1,13 +1,17 @@
 """Decides from a job's history when it is due or overdue. Times are Unix seconds."""
 
+from itertools import takewhile
+
 from hamgr.drivers.settings import JobConfig
-from hamgr.model.jobs import JobHistory, RunState, Trigger
+from hamgr.model.jobs import JobHistory, Run, RunState, Trigger
 from hamgr.model.types import SECOND
 from hamgr.options.schedule import next_time
 
 CLOCK_ERROR_S = 300.0
 """A recorded time further in the future is ignored, so that a wrong clock cannot suspend a job."""
 OVERDUE_AFTER_S = 300.0
+EARLY_RETRIES = 3
+EARLY_RETRY_S = 30.0
 
 
 def trigger(job: JobConfig, history: JobHistory, able_since: float, now: float) -> Trigger | None:
@@ -25,9 +29,22 @@ def trigger(job: JobConfig, history: JobHistory, able_since: float, now: float) 
     for run in runs[-1:]:
         if run.state is RunState.INTERRUPTED and job.catch_up:
             return Trigger.CATCH_UP
-        if run.state is RunState.FAILED and 0 < job.retry_after / SECOND <= now - run.ended_at:
+        if run.state is RunState.FAILED and 0 < _retry_pause_s(job, runs) <= now - run.ended_at:
             return Trigger.RETRY
     return None
+
+
+def _retry_pause_s(job: JobConfig, runs: list[Run]) -> float:
+    """Return the pause after the last of `runs`, which has failed, or 0 for no repetition.
+
+    A failover can fail a driver's backup or drill. The first repetitions therefore come soon, so
+    that the cluster does not stay degraded for an hour after the cause has gone.
+    """
+    pause_s = job.retry_after / SECOND
+    failures = takewhile(lambda run: run.state is not RunState.SUCCEEDED, reversed(runs))
+    if job.is_from_driver and len({run.id for run in failures}) <= EARLY_RETRIES:
+        return min(pause_s, EARLY_RETRY_S)
+    return pause_s
 
 
 def is_overdue(job: JobConfig, history: JobHistory, now: float) -> bool:

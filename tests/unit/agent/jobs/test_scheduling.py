@@ -255,3 +255,13 @@ def test_record_of_a_job_that_was_removed_before_the_start_is_deleted(monkeypatc
 
     asyncio.run(run())
     assert [records.merged(name, b"{}") for name in names] == [None, b""]
+
+
+def test_a_drivers_job_is_repeated_soon_and_then_rarely():
+    keys = {"schedule": "@daily", "runs_at_once": True, "retry_after": 3600 * SECOND}
+    world = World(is_from_driver=True, **keys)
+    world.result = RunState.FAILED
+    world.hold("n1", 45)
+    assert len(world.runs) == 2
+    world.hold("n1", 600)
+    assert len(world.runs) == 4
