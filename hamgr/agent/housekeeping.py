@@ -50,6 +50,9 @@ STEADY_FLUSH_INTERVAL: Duration = 5 * SECOND
 """The same in the steady state. It is longer because each write wakes a thread and the disk."""
 STATUS_INTERVAL: Duration = 5 * SECOND
 """Interval between updates of the status line in systemd. A change causes an earlier update."""
+ONE_NODE_WATCHDOG: Duration = 300 * SECOND
+"""Replaces the unit's WatchdogSec on an application's only node. No other node waits for a
+stalled agent, and killing it would restart the database of a machine that is only overloaded."""
 
 _STEADY_EFFECTS = (SendHeartbeat, SetDeadline, Write, Read, SaveClusterState)
 
@@ -65,6 +68,7 @@ class Housekeeping:
         *,
         status_line: Callable[[Instant], str],
         max_stop_time: Callable[[], Duration],
+        has_one_node: Callable[[], bool],
     ) -> None:
         """Create the scheduler.
 
@@ -76,6 +80,8 @@ class Housekeeping:
         self._runtime = runtime
         self._status_line = status_line
         self._max_stop_time = max_stop_time
+        self._has_one_node = has_one_node
+        self._has_extended_watchdog = False
         self._feed_interval = runtime.systemd_watchdog // 4
         self._fed_at = self._collected_at = self._flushed_at = -NEVER
         self._status_sent_at = self._changed_at = self._extended_at = -NEVER
@@ -148,8 +154,14 @@ class Housekeeping:
 
     def feed_systemd_watchdog(self) -> None:
         """Tell systemd that the agent does not hang."""
-        if self._feed_interval:
-            self._runtime.notify("WATCHDOG=1")
+        if not self._feed_interval:
+            return
+        self._has_extended_watchdog |= self._has_one_node()
+        if self._has_extended_watchdog:
+            # Repeat the limit, because the message that restores the unit's own can be lost.
+            limit = ONE_NODE_WATCHDOG if self._has_one_node() else self._runtime.systemd_watchdog
+            self._runtime.notify(f"WATCHDOG_USEC={limit // MICROSECOND}")
+        self._runtime.notify("WATCHDOG=1")
 
     def _send_status_line(self, now: Instant) -> None:
         line = self._status_line(now)

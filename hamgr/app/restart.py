@@ -33,6 +33,7 @@ class RestartApp(Procedure, frozen=True):
     """Restarts the servers, one node at a time, and then the services and schedulers."""
 
     name = "app restart"
+    needs_other_nodes = True
     app: str
 
     def check(self, inputs: StatusInputs) -> str:

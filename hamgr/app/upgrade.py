@@ -34,18 +34,18 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order."""
         downtime = self.cluster.downtime
-        await_software = self.cluster.releases.await_software
+        end_rehearsal = self.cluster.releases.end_rehearsal
         back = self._downgrade
         restore = back.restore
         yield Step("checking the application", self.note_version)
         yield Step(
             "rehearsing on a copy of the data",
             self.rehearse,
-            undo={"waiting for the former software": await_software},
+            undo={"waiting for the former software": end_rehearsal},
         )
         # Show the predicted downtime, and wait until the node that ran the rehearsal has returned
         # from the new software to the present version.
-        yield Step(self._prediction, await_software)
+        yield Step(self._prediction, end_rehearsal)
         if self.request.only_rehearses:
             return
         if not self.request.migrates:
@@ -110,7 +110,8 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
             # application there. First move the schedulers and services, which run on only one node,
             # so that they get a planned move instead of a failover.
             self.cluster.releases.vacate_primary()
-        seconds = self.cluster.nodes.call(tasks.RehearseUpgrade(request.release, request.migrates))
+        task = tasks.RehearseUpgrade(request.release, request.migrates)
+        seconds = self.cluster.nodes.call(task, self.cluster.releases.follow_rehearsal)
         if seconds is not None:
             self.state.predicted_s = round(seconds + self.cluster.nodes.backup_s() + OVERHEAD_S)
 
@@ -372,9 +373,10 @@ class UpgradeApp(AppProcedure, frozen=True):
         order = inputs.group_plan(servers).stop
         if order and order.until == self.name:
             raise OperationError("an upgrade is unfinished", UNFINISHED_UPGRADE_REMEDY)
-        started_group(inputs, servers)
+        has_one_node = len(started_group(inputs, servers).nodes) == 1
         checks.require_one_version(inputs, self.app)
-        needed = 2 if self.release.install or not self.migrates else 1
+        takes_node_out = self.release.install or not self.migrates
+        needed = 2 if takes_node_out and not has_one_node else 1
         if len(checks.usable_nodes(inputs, servers)) < needed:
             raise OperationError("too few nodes serve users to take one out", "see `hamgr status`")
         has_backups = bool(checks.find_application(inputs, self.app).backup_group)
@@ -385,6 +387,8 @@ class UpgradeApp(AppProcedure, frozen=True):
                     "run `hamgr app configure --backup`",
                 )
             checks.require_restorable(inputs, self.app)
+        if has_one_node:
+            return self._downtimes_of_one_node(has_backups)
         if self.only_rehearses:
             return ""
         if self.migrates:
@@ -392,6 +396,16 @@ class UpgradeApp(AppProcedure, frozen=True):
             return "After a rehearsal, users will get a maintenance page during the migration."
         unverified = "" if has_backups else " Without backups, hamgr cannot rehearse that."
         return f"Both versions will serve users from the same database for a while.{unverified}"
+
+    def _downtimes_of_one_node(self, has_backups: bool) -> str:
+        times = []
+        if self.release.install and has_backups:
+            times.append("while the rehearsal installs, tries and reverts the new version")
+        if not self.only_rehearses:
+            times.append("during the upgrade")
+        if not times:
+            return ""
+        return f"There is only one node, so users get a maintenance page {', and '.join(times)}."
 
 
 class DowngradeApp(AppProcedure, frozen=True):

@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from hamgr.admin.operations.procedure import ONE_NODE_DOWNTIME
 from hamgr.app.secrets import AppError
 from hamgr.app.upgrade import DowngradeApp, UpgradeApp
 from hamgr.cli import screen
@@ -89,6 +90,8 @@ def downgrade(name: str, revision: int | None, **options: Any) -> None:
                 f" The data will return to {format_time(point)}. All work of the last "
                 f"{format_duration(time.time() - point)} will be discarded."
             )
+        if len(app.nodes) == 1:
+            warning += f" {ONE_NODE_DOWNTIME}"
         # After a repeated command, or an upgrade that has undone itself, the last is an older one.
         if str(revision) != number and (options["yes"] or revision is not None):
             raise AppError(f"{warning} If you mean this upgrade, give --revision {number}.")

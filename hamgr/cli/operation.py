@@ -115,7 +115,7 @@ def _submit(
         _await_leader(run_dir, leader_wait_s, as_json)
         if not yes:
             inputs = StatusInputs.from_agent(agent.status(run_dir, peers=True))
-            if warning := procedure.check(inputs):
+            if warning := procedure.warning(inputs):
                 screen.confirm(warning, as_json=as_json)
     except (OperationError, AgentDown, AgentRefused, screen.Cancelled) as error:
         state = OperationState.REFUSED

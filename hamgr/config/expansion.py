@@ -121,7 +121,7 @@ def _spare_old_server(app: Application, groups: dict[str, Table]) -> None:
         # A database's first start waits for all of its members (rules R6 and M2). If one failed
         # now, the old server would stay read-only.
         database["nodes"] = [app.old_server]
-    else:
+    elif not app.is_tried_in_place:
         database["prefer"] = dict.fromkeys(app.server_nodes, "never")
     fixed = {each.port for each in app.profile.server.values()}
     database["service"][0]["private_ports"] = [p for p in app.internal_ports if p not in fixed]

@@ -174,6 +174,8 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
         cause = f"{agent.node} cannot reach ZooKeeper"
     if peers.is_isolated(agent) and snapshot.voters != (agent.node,):
         impact = "without it and the other nodes, this node can have no lease"
+    elif len(snapshot.voters) == 1:
+        impact = "without it, groups keep running, but do not start after a reboot"
     elif len(snapshot.voters) > 2:
         impact = "without it, groups keep running and can fail over once"
     else:

@@ -106,7 +106,9 @@ def group_notes(inputs: StatusInputs, group: GroupRow) -> Iterator[str]:
     local = inputs.group_view(group.name)
     if agent is not None and local is not None and _is_locally_spare(agent.node, group, local):
         yield f"{agent.node} cannot be the successor for {group.name}: {local.ineligible_reason}"
-    spec = inputs.spec.group(group.name) if inputs.spec is not None else None
+    if inputs.spec is None or inputs.spec.has_one_node:
+        return
+    spec = inputs.spec.group(group.name)
     if spec is not None and len(spec.nodes) == 1 and not spec.clone:
         yield f"{group.name} cannot fail over, because only {spec.nodes[0]} is configured for it"
 

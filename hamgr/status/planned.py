@@ -190,8 +190,10 @@ def _application_work(operation: Operation, inputs: StatusInputs) -> Iterator[Wo
 
 def _restarts(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
     remedy = _RUNNING.format(operation.title)
+    has_one_node = inputs.spec is not None and inputs.spec.has_one_node
     for group, node in operation.checkpoint.restarting.items():
-        yield Work(remedy=remedy, node=node, groups=[group], stopped=[] if node else [group])
+        stopped = [group] if has_one_node or not node else []
+        yield Work(remedy=remedy, node=node, groups=[group], stopped=stopped)
     if operation.name != OPERATION:
         return
     results = operation.checkpoint.results
@@ -205,6 +207,7 @@ def _restarts(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
         remedy=f"hamgr is restarting {target}; `hamgr operation wait` shows the progress",
         node=target.node,
         groups=groups,
+        stopped=groups if has_one_node else (),
         units=(AGENT, WEB) if needs_agent_restart(inputs, target) else (target.name,),
     )
 

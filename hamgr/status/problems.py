@@ -89,6 +89,10 @@ def find_notes(
 ) -> Iterator[str]:
     """Yield information that is useful to the operator but does not affect the cluster's health."""
     agent = inputs.agent
+    if inputs.spec is not None and inputs.spec.has_one_node:
+        lacks_backups = any(not each.backup_group for each in inputs.expected.applications)
+        remedy = "run `hamgr app configure --backup`" if lacks_backups else "see `hamgr node add`"
+        yield f"there is only one node, whose loss means a recovery from backups; {remedy}"
     if agent is not None and agent.snapshot is not None:
         for group in groups:
             yield from group_notes(inputs, group)

@@ -126,8 +126,12 @@ def last_failure(inputs: StatusInputs) -> str:
     return last.reason if is_undone else ""
 
 
-def exclusion(inputs: StatusInputs, target: Pending) -> str:
-    """Return why only an operator may do a restart, with the remedy, or ""."""
+def exclusion(inputs: StatusInputs, target: Pending, *, is_ordered: bool = False) -> str:
+    """Return why only an operator may do a restart, with the remedy, or "".
+
+    `is_ordered` means that an operator has run `hamgr cluster restart`, and so accepts the downtime
+    of a single node.
+    """
     assert inputs.spec is not None
     command = f"hamgr group restart {target.group}"
     if summary_of(inputs, target.name):
@@ -135,14 +139,24 @@ def exclusion(inputs: StatusInputs, target: Pending) -> str:
     remedy = f"run `{command}`" if target.group else f"restart it by hand {_BY_HAND}"
     if target.found.cause is Change.VERSION:
         return f"that may be a new version, so follow its upgrade instructions, and {remedy}"
+    # The lease of a single node needs no ZooKeeper, so that server can restart at any time.
+    has_one_node = inputs.spec.has_one_node
     is_unprobed = any(name.startswith(ProbeKind.ZOOKEEPER) for name in inputs.expected.disabled)
-    if target.name == ZOOKEEPER and (len(inputs.spec.servers) < 3 or is_unprobed):
+    if (
+        target.name == ZOOKEEPER
+        and not has_one_node
+        and (len(inputs.spec.servers) < 3 or is_unprobed)
+    ):
         return f"ZooKeeper could lose its quorum, so {remedy}"
     versions = {e.group for e in pending_restarts(inputs) if e.found.cause is Change.VERSION}
     for group in interrupted_groups(inputs, target):
         spec = inputs.spec.group(group)
         if group in versions:
             return f"a restart would start the new version of {group}, so upgrade that first"
+        if has_one_node and is_ordered:
+            continue
+        if has_one_node:
+            return "there is only one node, so choose a time, and run `hamgr cluster restart`"
         if spec and len(spec.nodes) == 1:
             return f"no other node can run {group}, so choose a time for the outage, and {remedy}"
         for name, summary in databases_of(inputs, group).items():
@@ -158,9 +172,12 @@ def needs_agent_restart(inputs: StatusInputs, target: Pending) -> bool:
     """Return whether the restart is that of all services on the node.
 
     Nothing else restarts a resource agent's replica, or stops the clones that need another clone.
+    A single node restarts everything together, so that its users have only one outage.
     """
     assert inputs.spec is not None
     spec = inputs.spec.group(target.group)
+    if spec and inputs.spec.has_one_node:
+        return True
     if spec is None or summary_of(inputs, target.name):
         return target.name == AGENT
     others = map(inputs.spec.group, inputs.spec.dependents.get(spec.name, ()))

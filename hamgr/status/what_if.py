@@ -138,6 +138,10 @@ class WhatIf:
         )
 
     def _node_effects(self, node: NodeName) -> Iterator[PredictedOutcome]:
+        if self._spec.has_one_node:
+            text = "There is no other node, so its loss means a recovery from backups."
+            yield PredictedOutcome(Health.FAILED, text)
+            return
         keeps_zookeeper = self._keeps_zookeeper(node)
         if loses_majority(node, self._acking, len(self._voters), ()):
             if not keeps_zookeeper:  # Otherwise the other nodes use ZooKeeper leases (rule 20).
@@ -236,6 +240,9 @@ class WhatIf:
 def stopping_risks(status: AgentStatus) -> Iterator[str]:
     """Yield the risks of stopping the agent that has reported `status`, and its services."""
     node = status.node
+    if status.spec.has_one_node:
+        yield f"{node} is the only node, so all services would stop"
+        return
     plan = status.snapshot.plan if status.snapshot else None
     names = plan.voters.names if plan else tuple(n.name for n in status.spec.nodes if n.voter)
     running = {node, *(peer.node for peer in reachable_peers(status))}.intersection(names)

@@ -99,6 +99,10 @@ def _fault(
 ) -> tuple[DrillFault, GroupName]:
     """Return the fault, and the group whose VIP shows its effect."""
     config, status, _ = observation
+    if config.has_one_node:
+        raise DrillRefused(
+            "one node has no failover to drill", "`hamgr status` shows the drills of its backups"
+        )
     group = _group(request.group, status)
     probed = next((name for name in _users(group.name, config) if config.group[name].vips), "")
     if not probed:

@@ -20,6 +20,7 @@ class RestartDatabase(Procedure, frozen=True):
     """Restarts the members that do not replicate, the other replicas, and then the primary."""
 
     name = "database restart"
+    needs_other_nodes = True
     group: str
     """GROUP or GROUP/SERVICE."""
     node: NodeName = ""
@@ -97,6 +98,8 @@ class RestartDatabase(Procedure, frozen=True):
         summary = summary_of(inputs, f"{group}/{service}")
         holder = inputs.group_plan(group).holder
         if not (summary and summary.self_electing and holder and holder.node == node):
+            return
+        if len(summary.members) == 1:
             return
         try:
             step = f"moving {group} away before {text}"

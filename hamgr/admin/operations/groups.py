@@ -84,6 +84,7 @@ class RestartGroup(Procedure, frozen=True):
     """Restarts a clone on one node at a time, and any other group on its holder."""
 
     name = "group restart"
+    needs_other_nodes = True
     group: GroupName
     node: NodeName = ""
 
@@ -91,10 +92,10 @@ class RestartGroup(Procedure, frozen=True):
         """Refuse a group that could not start again."""
         spec = started_group(inputs, self.group)
         require_no_trial(inputs)
-        if spec.clone:
+        if self._is_rolling(inputs):
             nodes = CloneRestart(self.group, self.node).check(inputs)
             return f"{self.group} will be restarted on {', then '.join(nodes)}."
-        if self.node:
+        if self.node and not (spec.clone and self.node in spec.nodes):
             raise OperationError(f"{self.group} is no clone group", "do not name a node")
         names = _with_dependents(inputs, self.group)
         check_stop(inputs, names)
@@ -113,7 +114,7 @@ class RestartGroup(Procedure, frozen=True):
 
     def run(self, run: OperationAttempt) -> str:
         """Restart the group. However the operation ends, the leader ends its stop orders."""
-        if managed_group(run.inputs(), self.group).clone:
+        if self._is_rolling(run.inputs()):
             return CloneRestart(self.group, self.node).run(run)
         names = run.remember("groups", lambda: " ".join(_with_dependents(run.inputs(), self.group)))
         stop_groups(run, names.split(), scope=self.group, temporary=True)
@@ -122,6 +123,10 @@ class RestartGroup(Procedure, frozen=True):
     def undo(self, run: OperationAttempt) -> str:
         """Say how far a rolling restart has come."""
         return CloneRestart(self.group, self.node).remainder(run)
+
+    def _is_rolling(self, inputs: StatusInputs) -> bool:
+        # On one node, the groups that need a clone cannot move away, so they stop with it.
+        return managed_group(inputs, self.group).clone and not cluster_of(inputs).has_one_node
 
 
 class StopCluster(Procedure, frozen=True):

@@ -69,6 +69,7 @@ class RestartPending(Procedure, frozen=True):
     """Restarts the outdated services and hamgr's own units, one at a time."""
 
     name = restarts.OPERATION
+    needs_other_nodes = True
     automatic: bool = False
     """An agent has submitted the operation."""
 
@@ -81,7 +82,8 @@ class RestartPending(Procedure, frozen=True):
         target, obstacle = _first(inputs, targets)
         if obstacle := obstacle or self._work_in_progress(inputs, target):
             raise OperationError(f"{target} cannot be restarted while this lasts: {obstacle}")
-        return f"These will be restarted, with switchovers: {', '.join(map(str, targets))}."
+        how = "" if cluster_of(inputs).has_one_node else ", with switchovers"
+        return f"These will be restarted{how}: {', '.join(map(str, targets))}."
 
     def run(self, run: OperationAttempt) -> str:
         """Restart one target after another. Each is chosen when the previous one works again."""
@@ -128,7 +130,8 @@ class RestartPending(Procedure, frozen=True):
                 not needs_agent_restart(inputs, each),  # That includes the node's services.
             )
 
-        allowed = [each for each in pending_restarts(inputs) if not exclusion(inputs, each)]
+        excluded = partial(exclusion, inputs, is_ordered=not self.automatic)
+        allowed = [each for each in pending_restarts(inputs) if not excluded(each)]
         wanted = [e for e in allowed if e.found.cause is Change.REPLACED or not self.automatic]
         return sorted(wanted, key=rank)
 
@@ -253,6 +256,8 @@ def _obstacle(inputs: StatusInputs, target: Pending, groups: Sequence[GroupName]
 
 def _risk(inputs: StatusInputs, group: GroupRow, node: NodeName) -> str:
     """Return why a group cannot do without a node, or ""."""
+    if cluster_of(inputs).has_one_node:
+        return ""  # The operator has accepted the downtime.
     if group.holder == node and not group.successor:
         return f"{group.name} has no successor"
     others = [each for each in group.active or () if each != node]
@@ -315,6 +320,8 @@ def _await_turn(run: OperationAttempt, target: Pending, groups: Sequence[GroupNa
 
 def _move_away(run: OperationAttempt, target: Pending, group: GroupName) -> None:
     inputs = run.inputs()
+    if cluster_of(inputs).has_one_node:
+        return
     # A group cannot take one with a higher priority along, so move that one instead.
     spec = cluster_of(inputs).group(group)
     for other in cluster_of(inputs).colocation_targets(spec) if spec else ():
@@ -348,7 +355,8 @@ def _verify(run: OperationAttempt, target: Pending, groups: Sequence[GroupName])
         elapsed_s = time.monotonic() - restarted_at
         if elapsed_s < SETTLE_S:
             return f"{target} has just been restarted"
-        if summary_of(inputs, target.name):  # Another member may be waiting for its own restart.
+        if summary_of(inputs, target.name) and not needs_agent_restart(inputs, target):
+            # Another member may be waiting for its own restart.
             return RestartDatabase(target.name).obstacle(inputs, node)
         for each in build_status(inputs).met if target.name == ZOOKEEPER else ():
             if each.code is ProblemCode.ZOOKEEPER_SERVER_STOPPED and (each.age_s or 0) >= elapsed_s:

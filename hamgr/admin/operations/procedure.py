@@ -18,6 +18,8 @@ from hamgr.model.types import (
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.peers import reachable_peers
 
+ONE_NODE_DOWNTIME = "There is only one node, so users cannot work until this has finished."
+
 
 class Procedure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The steps of one kind of operation. The fields are its arguments, and must not be secret.
@@ -26,6 +28,15 @@ class Procedure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     name: ClassVar[str]
+    needs_other_nodes: ClassVar[bool] = False
+    """Whether users depend on other nodes meanwhile, so that a single node has a downtime."""
+
+    def warning(self, inputs: StatusInputs) -> str:
+        """Return the result of `check`, with the downtime that a single node has."""
+        text = self.check(inputs)
+        if text and self.needs_other_nodes and cluster_of(inputs).has_one_node:
+            return f"{text} {ONE_NODE_DOWNTIME}"
+        return text
 
     def check(self, inputs: StatusInputs) -> str:
         """Verify that the operation can begin. Return what the operator must confirm, or ""."""

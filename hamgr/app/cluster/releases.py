@@ -22,6 +22,7 @@ from hamgr.admin.operations.revision import (
 from hamgr.app import edits
 from hamgr.app.cluster import checks
 from hamgr.app.cluster.checks import reports, running_on
+from hamgr.app.cluster.downtime import Downtime
 from hamgr.app.cluster.setup import applied_application
 from hamgr.app.health import check_server
 from hamgr.app.restart import RestartApp
@@ -102,13 +103,65 @@ class ReleaseChange:
 
     def vacate_primary(self) -> None:
         """Move the schedulers and services away from the node of the database's primary."""
+        if self._has_one_node:
+            return
         with self.run.part("rehearsal"):
             for node in running_on(self.run.inputs(), self.app.group("db")):
                 self._vacate(node)
 
+    def follow_rehearsal(self) -> None:
+        """On one node, stop the application for as long as a rehearsal has replaced its software.
+
+        Call this repeatedly during the rehearsal. Users thus keep working while it restores the
+        backups, which takes most of its time.
+        """
+        if not self._has_one_node:
+            return
+        for report in reports(self.run.inputs(), self.name).values():
+            if report.is_outdated:
+                self.run.remember("pause", self._pause)
+            elif self.run.checkpoint.closed:
+                self._resume()
+
+    def end_rehearsal(self) -> None:
+        """Wait for the present version, and end a downtime that `follow_rehearsal` has begun."""
+        if not self._has_one_node:
+            self.await_software()
+            return
+        # After an interruption, the node must revert its software, and waits for this stop.
+        self.follow_rehearsal()
+        self.await_software()
+        if self.run.checkpoint.planned_until:
+            self._resume()
+
     def await_software(self) -> None:
         """Wait until each running node has installed the version that its configuration names."""
         self._await_software([*self.app.nodes])
+
+    @property
+    def _has_one_node(self) -> bool:
+        return len(self.app.nodes) == 1
+
+    def _pause(self) -> None:
+        """Stop the application. Its data stays consistent, so `hamgr app start` may start it."""
+        Downtime(self.run, self.name).begin("", keeps_backups=True)
+
+    def _resume(self) -> None:
+        Downtime(self.run, self.name).end()
+        # A later downtime of this operation gets its own time limit.
+        self.run.save(planned_until=0)
+
+    def _switch_in_place(self) -> None:
+        """Change the software of the only node, and let users in once it passes the check."""
+        downtime = Downtime(self.run, self.name)
+        self.run.remember("pause", self._pause)
+        self._spare([])
+        self.run.step("changing the software", self.await_software)
+        self._clear_failures()
+        downtime.start_services()
+        downtime.start_servers()
+        self.await_servers([*self.app.nodes])
+        self._resume()
 
     def _digest(self) -> str:
         return applied_record(self.run.run_dir).digest
@@ -123,6 +176,9 @@ class ReleaseChange:
 
     def _roll(self, nodes: Sequence[NodeName], *, is_return: bool) -> None:
         run = self.run
+        if self._has_one_node:
+            self._switch_in_place()
+            return
         for index, node in enumerate(nodes):
             with run.part(node):
                 run.step("changing the software", partial(self._switch, node, nodes[index + 1 :]))

@@ -159,7 +159,8 @@ class SetupActions:
         """Stop the new server after its test, if the profile allows only one server at a time.
 
         Such a server caches data. If it kept running until the users switch over, its caches would
-        miss the changes that the old installation makes meanwhile.
+        miss the changes that the old installation makes meanwhile. A server that has run beside the
+        old one stops too if it uses paths that the cutover replaces.
         """
         group = f"{self.name}-app"
 
@@ -167,7 +168,11 @@ class SetupActions:
             is_running = inputs.nodes_running(group) or inputs.group_plan(group).grants
             return f"{group} is stopping" if is_running else ""
 
-        if self._application().profile.single_server:
+        app = self._application()
+        has_old_paths = any(each.path for each in app.profile.directory.values()) or any(
+            not path.startswith(f"{app.directory}/") for path in app.templates
+        )
+        if app.profile.single_server or (app.is_tried_in_place and has_old_paths):
             self.enter_stage(TESTED)
             self.run.require(obstacle)
 

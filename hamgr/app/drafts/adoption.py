@@ -10,7 +10,7 @@ from hamgr.admin.provision import host
 from hamgr.app.drafts.changes import AppChanges, AppDraft
 from hamgr.app.node import old_installation as old
 from hamgr.app.secrets import AppError
-from hamgr.config.apps.application import DATABASE_PASSWORD
+from hamgr.config.apps.application import DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import (
     INITIALIZING,
     REMOVED,
@@ -36,8 +36,10 @@ class AppAdoption(AppChanges):
         _, config, _ = self.applied()
         state = config.stored.app.get(name) or StoredApp(adoption=adoption)
         app = self.draft(name, keys, alerts, state=state).app
-        if len(app.nodes) < 2 or adoption.node not in app.nodes:
-            raise AppError(f"{name} needs this node and at least one other", "correct its nodes")
+        if adoption.node not in app.nodes:
+            raise AppError(f"{name} needs this node", "correct its nodes")
+        if len(app.nodes) == 1:
+            _require_own_processes(app)
         if not adoption.product:
             app = replace(app, state=old.with_server(app))
         app = replace(app, state=old.with_facts(app, given))
@@ -63,6 +65,17 @@ class AppAdoption(AppChanges):
                 if any(path.glob("*")):
                     raise AppError(f"{path} has files, which the copy would replace", "move them")
         return draft
+
+
+def _require_own_processes(app: Application) -> None:
+    """Refuse a profile whose processes could not be tried beside those of the old installation."""
+    shared = [name for name, each in app.processes.items() if each.unit]
+    shared += (name for name, each in app.profile.server.items() if each.port)
+    if shared:
+        raise AppError(
+            f"{shared[0]} has a fixed unit or port, so one node cannot try it beside the old one",
+            "give it a `command` and no `port` in the profile, or adopt with three nodes",
+        )
 
 
 def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str, object]]:

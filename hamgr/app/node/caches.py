@@ -57,6 +57,8 @@ def _emptying_lines(app: Application) -> Iterator[str]:
         yield f"sleep {CACHE_S} &"
     yield from (f"rm -rf {local}.* || true", "wait")
     for name, path in app.cache_paths.items():
+        if app.is_tried_in_place and not path.is_relative_to(app.files):
+            continue  # The old installation still uses that directory.
         # Create the link to the cache again if necessary: a restore removes it, and the application
         # can replace it with a directory.
         create = f"rm -rf {path}; mkdir -p {path.parent}; ln -sT {local / name} {path}"

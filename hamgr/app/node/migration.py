@@ -68,6 +68,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
             if release.install:
                 show("draining this node, and installing the new version")
                 fcntl.flock(held.enter_context(lock_file(app).open("a")), fcntl.LOCK_EX)
+                if len(app.nodes) == 1:
+                    switch.state.required_version = agent.status(RUN_DIR).apps[app.name].version
                 switch.drain()
                 began = time.monotonic()
                 switch.switch_to(app.stored_releases | {"rehearsal": release})
@@ -82,6 +84,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
             if release.install:
                 switch.switch_to(app.stored_releases)
                 switch.verify()
+                # Release the lock, so that the node serves users again during the drill.
+                held.close()
             if request.migrates:
                 with old.created(unit):
                     drill(old)

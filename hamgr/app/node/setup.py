@@ -23,6 +23,7 @@ from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
 from hamgr.app.node import caches, generated, old_installation, shipped
+from hamgr.app.node.adoption_files import beside_old_installation
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.node.package_changes import changed_code
@@ -330,11 +331,10 @@ def _set_up_member(
     units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
-    is_free = node in app.server_nodes
+    is_free = not (app.is_adopting and node == app.old_server)
     if not is_free:  # The old installation still needs its files and units.
         links = {}
-        prefix = f"{app.directory}/"
-        wanted = {path: f for path, f in wanted.items() if f.is_copy or path.startswith(prefix)}
+        wanted = beside_old_installation(app, wanted, own.manifest.hashes)
         wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
         old_installation.keep_serving(app)
     elif node == app.old_server:

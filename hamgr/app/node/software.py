@@ -136,6 +136,11 @@ class SoftwareSwitch:
         problems = own.problems[1:] if own.has_failed else own.problems
         if problems:
             raise AppError(problems[0].cause, problems[0].remedy)
+        if (required := self.state.required_version) not in ("", own.version):
+            raise AppError(
+                f"--revert has left version {own.version}, but the data needs {required}",
+                f"install {required}, and run `hamgr app start`",
+            )
         versions = {
             report.version
             for peer in inputs.agents.values()
@@ -165,6 +170,7 @@ def main(name: str) -> None:
         switch.switch_to(app.stored_releases)
         switch.verify()
         state.is_ready = True
+        state.required_version = ""
         state.failure = None
     except (HamgrError, OSError) as error:
         found = explained("its software cannot be changed", error)

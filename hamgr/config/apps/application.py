@@ -156,9 +156,14 @@ class Application:
         return self.adoption.node
 
     @property
+    def is_tried_in_place(self) -> bool:
+        """Whether an adoption has no other node, and tries the new servers beside the old ones."""
+        return self.is_adopting and len(self.nodes) == 1
+
+    @property
     def server_nodes(self) -> dict[NodeName, tuple[Address, ...]]:
         """The nodes that run the servers. The old installation needs its ports and files."""
-        busy = self.old_server if self.is_adopting else ""
+        busy = self.old_server if self.is_adopting and not self.is_tried_in_place else ""
         return {name: addresses for name, addresses in self.nodes.items() if name != busy}
 
     @property

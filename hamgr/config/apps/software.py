@@ -24,6 +24,8 @@ class NodeSoftware(Struct, kw_only=True):
     """A command of the last one has begun, and has not succeeded."""
     is_ready: bool = True
     """The software has been verified, and nothing is about to change it."""
+    required_version: str = ""
+    """The version to which a rehearsal must return, if no other node could show a difference."""
     failure: Finding | None = None
 
     def save(self, app: Application) -> None:

@@ -56,7 +56,8 @@ class Adoption:
 
     def command(self, options: str = "", profile: str = "") -> str:
         """Return the command line, by default with the product's own profile."""
-        where = f"--address {self._app.vip}/24 --hostname {HOST} --certificate {PEM}"
+        address = f"--address {self._app.vip}/24" if self._app.vip else ""
+        where = f"{address} --hostname {HOST} --certificate {PEM}"
         return f"hamgr app adopt {profile or self._app.product.profile} --yes {where} {options}"
 
     def log_in(self) -> Session:

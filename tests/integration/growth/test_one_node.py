@@ -1,26 +1,133 @@
-"""One command makes a fresh machine a complete installation, which needs no more care than it."""
+"""One command makes a single machine a complete installation, which no fault leaves down."""
 
+import signal
+import time
 from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.app.harness import LOCAL_BACKUP, App, fresh_machines
-from tests.integration.app.products import PRODUCTS
+from tests.integration.app.adoption import Adoption
+from tests.integration.app.backups import last_drill, lose_attachment, restore_command
+from tests.integration.app.harness import INSTALL_S, LOCAL_BACKUP, App, fresh_machines
+from tests.integration.app.single_servers import SINGLE_SERVERS
+from tests.integration.install.cluster import problem_codes, status
+from tests.integration.install.nodes import Node, wait_for
+from tests.integration.upgrade.versions import Versions, assert_only_maintenance, upgrade
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
+INSTALLED = "notes-install"
+OTHERS = ("wordpress-adopt", "wordpress-install", "notes-adopt")
+STALL_S = 15
+"""Longer than a ZooKeeper session, any lease, and the agent's usual watchdog."""
+AGENT, ZOOKEEPER = "hamgr agent --config", "QuorumPeerMain"
+DATABASE = r"^\S*bin/(postgres|mariadbd) "
+only_notes = pytest.mark.parametrize("installed", [INSTALLED], indirect=True)
 
-@pytest.fixture(scope="module", params=["notes", "wordpress"])
-def app(request: pytest.FixtureRequest) -> Iterator[App]:
-    with fresh_machines(PRODUCTS[request.param]) as cluster:
-        cluster.app.install(LOCAL_BACKUP)
-        cluster.wait_healthy()
+
+@pytest.fixture(scope="module", params=[INSTALLED, *OTHERS])
+def installed(request: pytest.FixtureRequest) -> Iterator[App]:
+    name, command = request.param.split("-")
+    old = SINGLE_SERVERS[name]
+    with fresh_machines(old.product) as cluster:
+        if command == "install":
+            cluster.app.install(LOCAL_BACKUP)
+        else:
+            adoption = Adoption(cluster.app, old)
+            adoption.start_single_server()
+            with adoption.judged():
+                cluster.site.nodes[0].run(adoption.command(LOCAL_BACKUP), INSTALL_S)
         yield cluster.app
 
 
+@pytest.fixture
+def app(installed: App) -> App:
+    installed.cluster.site.heal()
+    installed.cluster.wait_healthy()
+    return installed
+
+
+@pytest.fixture
+def node(app: App) -> Node:
+    return app.cluster.site.nodes[0]
+
+
 @pytest.mark.parametrize(
-    "app", [pytest.param("notes", marks=pytest.mark.affected), "wordpress"], indirect=True
+    "installed", [pytest.param(INSTALLED, marks=pytest.mark.affected), *OTHERS], indirect=True
 )
-def test_power_cut_loses_nothing_and_needs_no_command(app: App):
+def test_power_cut_loses_no_commit_and_needs_no_command(app: App, node: Node):
+    assert any("backups" in note for note in status(node)["notes"])
+    session = app.log_in()
+    name = session.upload(b"flushed")
+    # As on any single server, a file is safe once the application or the kernel has flushed it.
+    node.run("hamgr app run find {{files}} -mmin -1 ! -type l -exec sync {} +")
+    session.write("last-commit")
+    node.power_off()
+    app.cluster.site.heal()
+    app.cluster.wait_healthy()
+    session = app.log_in()
+    assert "last-commit" in session.records()
+    assert session.download(name) == b"flushed"
+
+
+def test_stalled_agent_and_crashed_zookeeper_fail_no_request(app: App, node: Node):
+    agent, zookeeper, database = map(node.processes, (AGENT, ZOOKEEPER, DATABASE))
+    assert agent and zookeeper and database
+    with app.judged() as staff:
+        node.signal([*agent, *zookeeper], signal.SIGSTOP)
+        time.sleep(STALL_S)
+        node.signal(agent, signal.SIGCONT)
+        wait_for(lambda: "zookeeper_unavailable" in problem_codes(node), "the report")
+        node.signal(zookeeper, signal.SIGKILL)
+    staff.assert_no_failure()
+    assert {*database} & {*node.processes(DATABASE)}
+
+
+def test_application_returns_after_a_killed_agent(app: App, node: Node):
     with app.judged():
-        app.cluster.site.power_off()
+        old = node.processes(AGENT)
+        node.signal(old, signal.SIGKILL)
+        wait_for(lambda: {*node.processes(AGENT)} - {*old}, "the next agent")
+
+
+def test_reboot_loses_nothing(app: App, node: Node):
+    with app.judged():
+        node.reboot()
+
+
+@pytest.mark.parametrize("command", ["app restart", "group restart crm-db --database"])
+def test_restart_asks_and_loses_nothing(app: App, node: Node, command: str):
+    refusal = node.attempt(f"hamgr {command}")
+    assert refusal.returncode == 1 and "one node" in refusal.stdout
+    with app.judged():
+        node.run(f"hamgr {command} --yes")
+
+
+@only_notes
+def test_new_package_restarts_the_agent_only_on_request(app: App, node: Node):
+    agent = node.processes(AGENT)
+    with app.judged() as staff:
+        node.run("apt-get install -y --reinstall hamgr")
+        wait_for(lambda: "pending_restart" in problem_codes(node), "the pending restart")
+        staff.assert_no_failure()
+        assert node.processes(AGENT) == agent
+        node.run("hamgr cluster restart --yes", INSTALL_S)
+    assert node.processes(AGENT) != agent
+
+
+@only_notes
+@pytest.mark.parametrize("option", ["", "--no-migration"], ids=["migration", "plain"])
+def test_upgrade_shows_only_the_maintenance_page(app: App, node: Node, option: str):
+    versions = Versions(app, migrates=not option)
+    with app.judged() as staff:
+        upgrade(node, f"{option} {versions.by_commands}")
+    assert_only_maintenance(staff)
+    versions.assert_serving(versions.new)
+
+
+def test_restore_returns_records_and_files(app: App, node: Node):
+    wait_for(lambda: last_drill(app), "the first drill", INSTALL_S)
+    ledger, at = lose_attachment(app)
+    node.run(restore_command(at), INSTALL_S)
+    ledger.assert_state(app.log_in(), at)
+    app.cluster.wait_healthy()

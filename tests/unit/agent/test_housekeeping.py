@@ -38,6 +38,7 @@ class Harness:
         self.collected: list[Instant] = []
         self.notifications: list[str] = []
         self.line = "online"
+        self.has_one_node = False
         self.housekeeping = self.create(Recorder(Path()), DiskWorker())
         self.housekeeping.flush = lambda now: None  # type: ignore[method-assign]
 
@@ -48,6 +49,7 @@ class Harness:
             cast(Any, self),
             status_line=lambda now: self.line,
             max_stop_time=lambda: 300 * SECOND,
+            has_one_node=lambda: self.has_one_node,
         )
 
     def notify(self, message: str) -> None:
@@ -76,6 +78,20 @@ def test_garbage_is_collected_periodically_in_the_steady_state() -> None:
     ]
     assert len(gaps) >= 3
     assert set(gaps) == {GC_INTERVAL}
+
+
+def test_systemd_tolerates_a_stall_only_while_no_other_node_could_take_over() -> None:
+    harness = Harness(watchdog=5 * SECOND)
+
+    def limit_s() -> float:
+        harness.tick(2 * SECOND)
+        sent = dict(each.split("=", 1) for each in harness.notifications)
+        return int(sent["WATCHDOG_USEC"]) / 1e6
+
+    harness.has_one_node = True
+    assert limit_s() > 60
+    harness.has_one_node = False
+    assert limit_s() == 5
 
 
 def test_monitors_do_not_end_the_steady_state() -> None:

@@ -1,0 +1,43 @@
+"""Selects the generated files of a node on which the installation that is adopted still serves."""
+
+import os
+from collections.abc import Container, Mapping
+
+from hamgr.app.node import caches
+from hamgr.app.node.generated import UNITS, GeneratedFile
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import CUTOVER_STAGES
+
+
+def beside_old_installation(
+    app: Application, files: Mapping[str, GeneratedFile], own: Container[str]
+) -> dict[str, GeneratedFile]:
+    """Return those of `files` that replace nothing of the old installation.
+
+    Without another node, the new servers are tried here. Their units then see the new settings in
+    place of the old ones, and cannot change the old caches. `own` has the paths of the files that
+    hamgr has written before.
+    """
+    prefix = f"{app.directory}/"
+    kept = {path: file for path, file in files.items() if file.is_copy or path.startswith(prefix)}
+    if not app.is_tried_in_place:
+        return kept
+    settings = [f"ReadOnlyPaths=-{path}\n" for path in caches.outer_links(app)]
+    outer = sorted(files.keys() & app.templates.keys() - kept.keys())
+    # The database login that the settings name exists only from these stages on.
+    for number, path in enumerate(outer if app.state.stage in CUTOVER_STAGES else ()):
+        if path in own or not os.path.lexists(path):
+            kept[path] = files[path]
+        else:
+            kept[f"{prefix}trial.{number}"] = files[path]
+            settings.append(f"BindReadOnlyPaths={prefix}trial.{number}:{path}\n")
+    if app.profile.single_server:
+        path = f"{UNITS}/{caches.unit_name(app)}"
+        kept[path] = files[path]
+    for unit in app.units.values():
+        file = files[f"{UNITS}/{unit}"]
+        if outer or settings:
+            lines = (file.text, *settings, "[Unit]\nAssertPathExists=\n")
+            file = file._replace(text="".join(lines))
+        kept[f"{UNITS}/{unit}"] = file
+    return kept
