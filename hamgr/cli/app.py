@@ -137,7 +137,8 @@ def install(
 
     PROFILE is the name of a shipped profile, or the path of your own. The command first names all
     that the nodes lack. It then creates the database, secrets, files and units, and prints the URL
-    and the first login. On a terminal, it asks for what no option gives.
+    and the first login. On a terminal, it asks for what no option gives. A machine without a
+    cluster first becomes a cluster of one node.
 
     The cluster continues if the command is interrupted. A repeated command keeps existing data, and
     refuses other options for an installed application; use `hamgr app configure` for those.

@@ -100,9 +100,7 @@ def _fault(
     """Return the fault, and the group whose VIP shows its effect."""
     config, status, _ = observation
     if config.has_one_node:
-        raise DrillRefused(
-            "one node has no failover to drill", "`hamgr status` shows the drills of its backups"
-        )
+        raise DrillRefused("one node has no failover to drill", "run `hamgr drill restore`")
     group = _group(request.group, status)
     probed = next((name for name in _users(group.name, config) if config.group[name].vips), "")
     if not probed:

@@ -19,7 +19,7 @@ from tests.bench.app.applications import APPLICATIONS
 from tests.bench.app.bench import Bench, Options
 from tests.bench.app.data import SIZES, Size
 from tests.bench.app.results import Results, RowResult
-from tests.bench.app.rows import ROWS, WITH_DATA, WITHOUT_DATA, measure
+from tests.bench.app.rows import ON_ONE_NODE, ROWS, WITH_DATA, WITHOUT_DATA, measure
 from tests.bench.app.systems import Setup, log
 from tests.bench.batches import benchmark_lock
 from tests.integration.app.harness import TIMING
@@ -47,7 +47,7 @@ def _measure_fixed(setup: Setup, options: Options, results: Results, file: Path)
                 fixed = RowResult(row.application, row.row)
                 measure(ROWS[row.row], bench, fixed)
                 targets.add_fixed(row, fixed)
-                targets.judge(results.rows)
+                targets.judge(results.rows, setup.nodes)
                 results.write(file)
 
 
@@ -57,6 +57,7 @@ def _measure_fixed(setup: Setup, options: Options, results: Results, file: Path)
 @click.option("--size", "size_name", type=click.Choice([*SIZES]), default="small")
 @click.option("--files", type=click.IntRange(0), help="This many files, and no large one.")
 @click.option("--empty-files", is_flag=True, help="Give those files no content.")
+@click.option("--one-node", is_flag=True, help="Use one node, and omit the rows that need more.")
 @click.option("--commit", default="", help="Measure this commit, and not the checkout.")
 @click.option(
     "--baseline", default=VERSION_0_4, help="The commit that `idle` compares with, or ''."
@@ -73,6 +74,7 @@ def main(
     size_name: str,
     files: int | None,
     empty_files: bool,
+    one_node: bool,
     commit: str,
     baseline: str,
     without_plain: bool,
@@ -84,6 +86,10 @@ def main(
     """Run the rows, and print the table. Exit with status 1 if a row fails."""
     if not re.fullmatch(r"[a-z0-9]{0,12}", keep):
         raise click.BadParameter("use up to 12 lower-case letters and digits", param_hint="--keep")
+    nodes = 1 if one_node else 3
+    rows = [name for name in rows if name in ON_ONE_NODE or not one_node]
+    if not rows:
+        raise click.BadParameter(f"one node has {', '.join(ON_ONE_NODE)}", param_hint="--rows")
     size = SIZES[size_name]
     if files is not None:
         size = replace(size, files=files, large_file_bytes=0)
@@ -96,7 +102,9 @@ def main(
         baseline=baseline,
         period_s=seconds,
     )
-    results = Results({**asdict(size), "timing": TIMING, "baseline": baseline, "seconds": seconds})
+    results = Results(
+        {**asdict(size), "timing": TIMING, "baseline": baseline, "seconds": seconds, "nodes": nodes}
+    )
 
     def run(setup: Setup, names: Collection[str]) -> None:
         selected = [name for name in names if name in rows]
@@ -109,15 +117,18 @@ def main(
                 try:
                     measure(ROWS[name], bench, result)
                 finally:
-                    targets.judge(results.rows)
+                    targets.judge(results.rows, setup.nodes)
                     results.write(file)
 
     try:
         with benchmark_lock(_OTHERS_END_WITHIN_S, log):
             for name in apps:
                 application = APPLICATIONS[name]
-                run(Setup(application, Size(), has_backups=False, commit=commit), WITHOUT_DATA)
-                setup = Setup(application, size, has_backups=True, commit=commit)
+                run(
+                    Setup(application, Size(), has_backups=False, commit=commit, nodes=nodes),
+                    WITHOUT_DATA,
+                )
+                setup = Setup(application, size, has_backups=True, commit=commit, nodes=nodes)
                 run(setup, WITH_DATA)
                 if size.on_disk and size.files and not without_fixed:
                     _measure_fixed(setup, options, results, file)

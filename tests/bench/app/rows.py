@@ -32,6 +32,7 @@ WITH_DATA: dict[str, Row] = {
     "site-recovery": operations.site_recovery,
 }
 ROWS = WITHOUT_DATA | WITH_DATA
+ON_ONE_NODE = ("overload", "adoption", "latency", "throughput", "backup", "recoverable", "restore")
 
 
 def measure(row: Row, bench: Bench, result: RowResult) -> None:

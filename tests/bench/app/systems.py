@@ -49,6 +49,7 @@ class Setup:
     has_backups: bool
     commit: str = ""
     """The version of hamgr. The default is the checkout."""
+    nodes: int = 3
 
 
 @dataclass(frozen=True)
@@ -72,14 +73,15 @@ class Server:
     """An application on one node without hamgr. The methods raise LabError or `users.ERRORS`."""
 
     column: ClassVar[str] = "plain"
-    address: ClassVar[str] = "10.0.0.11"
+    address = "10.0.0.11"
 
     def __init__(self, prefix: str, setup: Setup) -> None:
         """Create nothing yet. Equal arguments lead to the same site."""
         self.setup = setup
         self.application = setup.application
         identity = (self.column, self.application.name, setup.size, setup.has_backups, setup.commit)
-        self.site = Site(prefix + hashlib.sha256(repr(identity).encode()).hexdigest()[:6])
+        digest = hashlib.sha256(repr((*identity, setup.nodes)).encode()).hexdigest()
+        self.site = Site(prefix + digest[:6])
         self.cleanup = ExitStack()
         self.volumes = {"/": _LARGE_DISK_MB} if setup.size.on_disk else {}
         self._facts_file = self.site.directory / "facts.json"
@@ -182,14 +184,15 @@ class Server:
 
 
 class Cluster(Server):
-    """The application on three nodes under hamgr."""
+    """The application on one or three nodes under hamgr."""
 
     column = "hamgr"
-    address = "10.0.0.100"
 
     def __init__(self, prefix: str, setup: Setup) -> None:
         super().__init__(prefix, setup)
         self.app = AppCluster(self.site, self.application.product, self.cleanup).app
+        self.app.vip = "10.0.0.100" if setup.nodes > 1 else ""
+        self.address = self.app.vip or Server.address
 
     @property
     def files(self) -> str:
@@ -241,14 +244,16 @@ class Cluster(Server):
         if not first.read("/etc/hamgr/hamgr.toml"):
             self._install_hamgr(first)
             first.flush()
-            for number in range(len(self.site.nodes) + 1, 4):
+            for number in range(len(self.site.nodes) + 1, self.setup.nodes + 1):
                 self.site.add(number, self.volumes)
-            self.site.each(self.prepare, self.site.nodes[1:])
+            if others := self.site.nodes[1:]:
+                self.site.each(self.prepare, others)
             self.run(f"{self.init_command()} --name acme")
         log(f"{application.name}: adopting the server")
         backups = f"--backup {REPOSITORY}" if self.setup.has_backups else ""
+        vip = f"--address {self.app.vip}/24" if self.app.vip else ""
         seconds = self.time(
-            f"hamgr app adopt {application.name} --yes --address {self.address}/24 "
+            f"hamgr app adopt {application.name} --yes {vip} "
             f"--hostname {HOST} --certificate {PEM} --timeout {COMMAND_S} {backups} "
             f"{application.product.options} {application.adoption_options}"
         )

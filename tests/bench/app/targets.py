@@ -38,13 +38,17 @@ TARGETS = {
     "Download, median": Target(1, margin=15),
     "Nobody is served": Target(1, "The database commits nothing", column="hamgr", margin=1),
 }
+_OF_ONE_NODE = TARGETS | {
+    title: Target(1.15) for title in TARGETS if title.startswith(("Page", "Save"))
+}
 
 
-def judge(rows: Sequence[RowResult]) -> None:
+def judge(rows: Sequence[RowResult], nodes: int = 3) -> None:
     """Set each limit whose reference has been measured. A missing fixed time counts as 0."""
+    targets = _OF_ONE_NODE if nodes == 1 else TARGETS
     for row in rows:
         related = [row, *(each for each in rows if each.application == row.application)]
-        row.figures = [_judged(figure, related) for figure in row.figures]
+        row.figures = [_judged(each, targets.get(each.title), related) for each in row.figures]
 
 
 def needs_fixed(row: RowResult) -> bool:
@@ -63,9 +67,8 @@ def add_fixed(row: RowResult, without_files: RowResult) -> None:
     row.error = row.error or without_files.error
 
 
-def _judged(figure: Figure, rows: Sequence[RowResult]) -> Figure:
+def _judged(figure: Figure, target: Target | None, rows: Sequence[RowResult]) -> Figure:
     """The first of `rows` is the figure's own."""
-    target = TARGETS.get(figure.title)
     if target is None or figure.column != "hamgr":
         return figure
     reference = _value(rows, target.column, target.reference or figure.title)

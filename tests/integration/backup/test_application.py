@@ -1,6 +1,7 @@
 """`hamgr app restore`, its copy, the drill and the loss of the site, judged by users.
 
-The tests of a product share one cluster, whose backups are on S3. The last replaces all its nodes.
+A product has one node, or three for the tests with a failover. Its backups are on S3. The last test
+replaces all nodes.
 """
 
 import itertools
@@ -56,13 +57,15 @@ BROKEN_START = {
 }
 """By profile, the commands that make a server fail at its next start, and that undo this."""
 FENCE = '[fence.old]\ncommand = "/bin/true"\nnodes = ["n1"]\nstatus = false\n'
+three_nodes = pytest.mark.parametrize("installed", ["creme-3", "wordpress-3"], indirect=True)
 
 
-@pytest.fixture(scope="module", params=["creme", "wordpress"])
+@pytest.fixture(scope="module", params=["creme-1", "wordpress-1"])
 def installed(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[App]:
-    with formed_cluster(PRODUCTS[request.param]) as cluster:
+    product, count = request.param.split("-")
+    with formed_cluster(PRODUCTS[product], int(count)) as cluster:
         directory = cluster.site.directory / "s3" if KEPT_SITE else tmp_path_factory.mktemp("s3")
         with s3_repository(cluster, directory) as options:
             keys = (f"files_interval={INTERVAL_S}s", f"archive_interval={INTERVAL_S // 2}s")
@@ -94,7 +97,7 @@ def front_page(browser: Browser) -> tuple[int, str | None]:
     return 0, None
 
 
-@pytest.mark.parametrize("installed", ["notes"], indirect=True)
+@pytest.mark.parametrize("installed", ["notes-3"], indirect=True)
 def test_data_of_another_version_is_refused(app: App) -> None:
     site, at = app.cluster.site, moment()
     script = """sed -i 's/"1.0"/"2.0"/' /usr/local/bin/notes; systemctl start hamgr-apps"""
@@ -132,7 +135,7 @@ def test_restore_returns_rows_and_files_soon_and_behind_a_maintenance_page(app: 
         pytest.xfail(f"benchmarks.md: hamgr added {excess_s:.1f} s to the restore")
 
 
-@pytest.mark.parametrize("installed", ["notes"], indirect=True)
+@pytest.mark.parametrize("installed", ["notes-3"], indirect=True)
 def test_first_work_after_a_restore_survives_the_loss_of_the_primary(app: App) -> None:
     (_, at), primary, ledger = lose_attachment(app), app.holder("db"), Ledger()
     primary.run(restore_command(at), RESTORE_S)
@@ -232,6 +235,7 @@ def test_impossible_time_wrong_key_and_damaged_backups_leave_production_alone(ap
 @pytest.mark.parametrize(
     "step", ["beside the present data", "replacing the files", "replacing the database"]
 )
+@three_nodes
 def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) -> None:
     (ledger, at), primary = lose_attachment(app), app.holder("db")
     node = app.cluster.others(primary)[0]
@@ -248,6 +252,7 @@ def test_restore_finishes_after_a_power_cut_of_the_primary(app: App, step: str) 
     ledger.assert_state(app.log_in(), at)
 
 
+@three_nodes
 def test_restores_after_random_faults_have_the_state_of_their_time(app: App) -> None:
     seed = int(os.environ.get("SEED", random.randrange(10**6)))
     print(f"SEED={seed}")  # noqa: T201
@@ -310,6 +315,7 @@ def inject(app: App, fault: faults.Fault) -> None:
     wait_for(has_recovered, "the recovery", 400)
 
 
+@three_nodes
 def test_one_command_recovers_the_application_after_the_loss_of_all_nodes(app: App) -> None:
     cluster, site, old = app.cluster, app.cluster.site, app.cluster.site.nodes
     ledger, session, file = Ledger(), app.log_in(), "/etc/hamgr/hamgr.toml"

@@ -90,6 +90,16 @@ def test_application_returns_after_a_killed_agent(app: App, node: Node):
         wait_for(lambda: {*node.processes(AGENT)} - {*old}, "the next agent")
 
 
+@only_notes
+@pytest.mark.xfail(
+    strict=True, raises=AssertionError, reason="L370: the cleanup demotes the primary"
+)
+def test_database_outlives_a_killed_agent(app: App, node: Node):
+    database = node.processes(DATABASE)
+    test_application_returns_after_a_killed_agent(app, node)
+    assert {*database} & {*node.processes(DATABASE)}
+
+
 def test_reboot_loses_nothing(app: App, node: Node):
     with app.judged():
         node.reboot()

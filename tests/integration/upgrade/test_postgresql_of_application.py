@@ -31,7 +31,7 @@ class TwoVersions(Notes):
 
 
 def test_users_lose_no_request_and_a_restore_brings_the_old_version_back() -> None:
-    with formed_cluster(TwoVersions()) as cluster:
+    with formed_cluster(TwoVersions(), count=1) as cluster:
         app, node = cluster.app, cluster.site.nodes[0]
         node.run(f"mkdir -p {STORAGE}/backups")
         app.install(f"--backup {STORAGE}/backups")

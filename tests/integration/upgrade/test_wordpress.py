@@ -47,11 +47,12 @@ DEFECTS = {
     "refused": r"""sed -i -E "s/(post_content_filtered\w*) longtext/\1 int default 'x'/" \
         $code/wp-admin/includes/schema.php""",
 }
+three_nodes = pytest.mark.parametrize("app", [3], indirect=True)
 
 
-@pytest.fixture(scope="module")
-def app() -> Iterator[App]:
-    with formed_cluster(PRODUCTS["wordpress"]) as cluster:
+@pytest.fixture(scope="module", params=[1])
+def app(request: pytest.FixtureRequest) -> Iterator[App]:
+    with formed_cluster(PRODUCTS["wordpress"], request.param) as cluster:
         for node in cluster.site.nodes:  # Flushing each of the package's files takes a minute.
             node.write("/etc/dpkg/dpkg.cfg.d/fast", "force-unsafe-io\n")
         cluster.site.nodes[0].run(f"mkdir -p {STORAGE}/backups")
@@ -79,7 +80,7 @@ class Packages:
     def upgrade(self, options: str = "", status: int = 0) -> str:
         install, revert = (f"dpkg -i {self.file(each)}" for each in (self.new, self.old))
         command = f"hamgr app upgrade --yes --install '{install}' --revert '{revert}' {options}"
-        result = self._nodes[1].attempt(command, UPGRADE_S)
+        result = self._nodes[-1].attempt(command, UPGRADE_S)
         print(output := result.stdout + result.stderr)  # noqa: T201 - shown only for a failed test
         assert result.returncode == status
         return output
@@ -94,6 +95,7 @@ def assert_only_maintenance(staff: Staff) -> None:
     assert errors and [each for each in errors if "status 503" not in each] == []
 
 
+@three_nodes
 def test_upgrade_without_a_migration_fails_no_request_and_keeps_edits(app: App) -> None:
     packages, site = Packages(app, f"echo '# A new line' >>.{CONFFILE}"), app.cluster.site
     site.each(lambda node: node.run(f'echo "{EDIT}" >>{CONFFILE}'))
@@ -104,6 +106,7 @@ def test_upgrade_without_a_migration_fails_no_request_and_keeps_edits(app: App) 
     assert all(EDIT in node.read(CONFFILE) for node in site.nodes)
 
 
+@three_nodes
 def test_refused_statement_ends_the_upgrade_in_the_rehearsal(app: App) -> None:
     packages = Packages(app, MIGRATION + DEFECTS["refused"])
     with app.judged() as staff:
