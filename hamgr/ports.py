@@ -537,6 +537,7 @@ class NodeConfig:
     web_token_file: str = ""
     """The file with the token that permits actions through `hamgr web`; empty if there is none."""
     web_allows_operations: bool = False
+    has_applications: bool = False
 
 
 class RefusalCode(StrEnum):

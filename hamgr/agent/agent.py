@@ -362,7 +362,7 @@ class Agent:
 
     def _serves_application_alone(self) -> bool:
         current = self._config.current
-        return current.merged_spec.has_one_node and bool(current.expected.applications)
+        return current.merged_spec.has_one_node and current.has_applications
 
     def _max_service_time(self) -> Duration:
         spec = self._config.current.merged_spec

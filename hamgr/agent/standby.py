@@ -39,7 +39,7 @@ async def checked_standby(
 
 def standby_refusal(status: AgentStatus, node: NodeName) -> str:
     """Return why the agent would refuse a standby of a node, or ""."""
-    if status.spec.has_one_node and status.expected.applications:
+    if status.spec.has_one_node and status.expected and status.expected.applications:
         return f"{node} is the only node, so users would not be served; run `hamgr app stop`"
     if risk := file_copy_risk(status, node):
         return risk
