@@ -30,8 +30,10 @@ from hamgr.model.spec import (
     GroupSpec,
     ServiceSpec,
 )
-from hamgr.model.types import DeviceName, GroupName, NodeName, OnFailure
+from hamgr.model.types import SECOND, DeviceName, GroupName, NodeName, OnFailure
 from hamgr.options.issues import KeyPath
+
+_ONE_NODE_MONITOR_TIMEOUT = 60 * SECOND
 
 
 def server_nodes(config: Config) -> tuple[NodeName, ...]:
@@ -57,8 +59,11 @@ def group_specs(config: Config) -> tuple[GroupSpec, ...]:
 def complete_group_spec(name: GroupName, config: Config) -> GroupSpec:
     """Return the engine's specification of a group, including what depends on other tables."""
     group = config.group[name]
+    spec = group_spec(name, group)
+    if config.has_one_node and config.app:
+        spec = replace(spec, services=tuple(map(_patient_service_spec, group.service)))
     return replace(
-        group_spec(name, group),
+        spec,
         stop_within=config.stop_within(name),
         rings=_vip_rings(group, config),
         checks=_check_specs(config, group),
@@ -282,6 +287,14 @@ def _backend_group(config: Config, service: Service) -> BackendGroup | None:
         role_port=role_port,
         is_sparse=len(config.node) > DENSE_NODES_MAX,
     )
+
+
+def _patient_service_spec(service: Service) -> ServiceSpec:
+    """Lengthen a default monitor, because on one node a restart only adds to a load spike."""
+    spec = _service_spec(service)
+    if service.monitor is not None:
+        return spec
+    return replace(spec, monitor_timeout=max(spec.monitor_timeout, _ONE_NODE_MONITOR_TIMEOUT))
 
 
 def _service_spec(service: Service) -> ServiceSpec:

@@ -274,12 +274,12 @@ def test_primary_with_logical_slots_is_restarted_in_place(hosts):
     assert hosts.restarted == [("n1", "db/sql", "n1")]
 
 
-def test_single_node_is_not_restarted(start, monkeypatch):
+def test_single_node_restarts_only_zookeeper_by_itself(start, monkeypatch):
     hosts = Hosts(start(**CRM, nodes="1"), monkeypatch)
     for name in ("db/sql", "lb/s", AGENT, ZOOKEEPER):
         hosts.replace(name, ["n1"])
     done(hosts.cluster, AUTOMATIC)
-    assert len(hosts.outdated) == 4
+    assert {name for _, name in hosts.outdated} == {"db/sql", "lb/s", AGENT}
 
 
 def test_file_that_changes_during_a_failed_attempt_causes_no_other(hosts):
