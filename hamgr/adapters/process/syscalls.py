@@ -20,14 +20,14 @@ def memfd_create(name: str) -> int:
     """Return a close-on-exec descriptor of a file in memory (memfd_create(2)). Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, _MFD_CLOEXEC)
-    return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+    return call("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to a process (pidfd_open(2)). Raises OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _call("syscall", _SYS_PIDFD_OPEN, pid, 0)
+    return call("syscall", _SYS_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
@@ -35,25 +35,26 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, number)
     else:
-        _call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+        call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
 def setns(descriptor: int) -> None:
     """Move the calling thread to the namespace of an open file in /proc/PID/ns."""
-    _call("setns", descriptor, 0)
+    call("setns", descriptor, 0)
 
 
 def set_file_system_user(uid: int) -> int:
     """Have only the calling thread access files as a user. Return the former ID (setfsuid(2))."""
-    return _call("setfsuid", uid)
+    return call("setfsuid", uid)
 
 
 def set_timer_slack(nanoseconds: int) -> None:
     """Set the timer slack of this thread and of its future children. 0 is the default."""
-    _call("prctl", _PR_SET_TIMERSLACK, nanoseconds, 0, 0, 0)
+    call("prctl", _PR_SET_TIMERSLACK, nanoseconds, 0, 0, 0)
 
 
-def _call(function: str, *arguments: int | bytes) -> int:
+def call(function: str, *arguments: int | bytes) -> int:
+    """Call a function of the C library. Raises OSError if its result is negative."""
     converted = (ctypes.c_long(value) if isinstance(value, int) else value for value in arguments)
     result: int = getattr(_libc, function)(*converted)
     if result < 0:

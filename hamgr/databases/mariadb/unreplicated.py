@@ -4,23 +4,18 @@ The server cannot prevent such rows safely. In a cluster, `enforce_storage_engin
 temporary tables, and lets a dump drop the tables of privileges without creating them again.
 """
 
-import ctypes
 import os
 import re
-import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from hamgr.adapters.process import inotify
 from hamgr.databases.bootstrap import transactions
 from hamgr.files import write_file
 
 _OTHER_ENGINE_FILE = re.compile(r"([^#]+)(#P#.*)?\.(MYD|MAD|CSV|ARZ)")
 """The rows of a MyISAM, Aria, CSV or ARCHIVE table. Temporary names begin with "#"."""
-_EVENT = struct.Struct("iIII")
-_MOVED_CREATED_OR_DELETED = 0x3C0
-"""See inotify(7), also for `_EVENT`."""
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class UnreplicatedTables:
@@ -53,9 +48,9 @@ class UnreplicatedTables:
         `writer` is the server's UUID if it is writable, or else "", which adds no mark.
         """
         if self._inotify is None:
-            self._inotify = _checked(_libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+            self._inotify = inotify.create()
         schemas = self._watch(self._inotify)
-        changed = list(_changed_files(self._inotify))
+        changed = [event.name for event in inotify.events(self._inotify)]
         self._is_due |= bool(self.table) or any(map(_OTHER_ENGINE_FILE.fullmatch, changed))
         if changed or schemas != self._schemas:
             self._schemas = schemas
@@ -68,17 +63,17 @@ class UnreplicatedTables:
             self.marks = marks
         self._is_due = False
 
-    def _watch(self, inotify: int) -> dict[int, Path]:
+    def _watch(self, queue: int) -> dict[int, Path]:
         schemas = {}
         for entry in list(os.scandir(self._data)):
             with suppress(FileNotFoundError, PermissionError):
                 is_users = entry.name not in ("mysql", "sys") and not entry.name.startswith(".")
                 if is_users and entry.is_dir():
                     path = Path(entry)
-                    watch = _libc.inotify_add_watch(inotify, bytes(path), _MOVED_CREATED_OR_DELETED)
-                    schemas[_checked(watch)] = path
+                    watch = inotify.add_watch(queue, path, inotify.MOVED_CREATED_OR_DELETED)
+                    schemas[watch] = path
         for watch in self._schemas.keys() - schemas.keys():  # The directory may have been kept.
-            _libc.inotify_rm_watch(inotify, watch)
+            inotify.remove_watch(queue, watch)
         return schemas
 
     def _tables(self) -> Iterator[str]:
@@ -86,20 +81,3 @@ class UnreplicatedTables:
             with suppress(FileNotFoundError):
                 matches = map(_OTHER_ENGINE_FILE.fullmatch, os.listdir(schema))
                 yield from (f"{schema.name}.{match[1]}" for match in matches if match)
-
-
-def _changed_files(inotify: int) -> Iterator[str]:
-    with suppress(BlockingIOError):
-        while events := os.read(inotify, 4096):
-            while events:
-                end = _EVENT.size + _EVENT.unpack_from(events)[-1]
-                yield os.fsdecode(events[_EVENT.size : end].rstrip(b"\0"))
-                events = events[end:]
-
-
-def _checked(result: int) -> int:
-    if result < 0:
-        number = ctypes.get_errno()
-        cause = os.strerror(number)
-        raise OSError(number, f"cannot watch the tables: {cause}; raise the limits in fs.inotify")
-    return result

@@ -266,14 +266,10 @@ class StagedTree:
                 os.link(handle, path, follow_symlinks=False)
             return False
         os.makedirs(os.path.dirname(handle), 0o700, exist_ok=True)
+        create_entry(path, entry)
         if stat.S_ISDIR(entry.mode):
-            os.mkdir(path)
             os.symlink(os.path.join(b"../..", _handle(parent_id), entry.name), handle)
         else:
-            if stat.S_ISLNK(entry.mode):
-                os.symlink(entry.link, path)
-            else:
-                os.mknod(path, entry.mode, entry.device)
             os.link(path, handle, follow_symlinks=False)
         self._unfinished.append((path, entry))
         return True
@@ -281,15 +277,29 @@ class StagedTree:
     def _finish(self, depth: int) -> None:
         """Set the metadata of the entries from `depth` on, whose content is complete."""
         while len(self._unfinished) > depth:
-            path, entry = self._unfinished.pop()
-            os.lchown(path, *entry.owner)
-            if not stat.S_ISLNK(entry.mode):
-                os.chmod(path, stat.S_IMODE(entry.mode))
-            for name, value in entry.attributes.items():
-                os.setxattr(path, name, value, follow_symlinks=False)
-            seconds, nanoseconds = entry.modified
-            modified_ns = seconds * 10**9 + nanoseconds
-            os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)
+            set_metadata(*self._unfinished.pop())
+
+
+def create_entry(path: bytes, entry: BrickEntry) -> None:
+    """Create an empty file of the entry's type."""
+    if stat.S_ISDIR(entry.mode):
+        os.mkdir(path)
+    elif stat.S_ISLNK(entry.mode):
+        os.symlink(entry.link, path)
+    else:
+        os.mknod(path, entry.mode, entry.device)
+
+
+def set_metadata(path: bytes, entry: BrickEntry) -> None:
+    """Give a file of the entry's type its owner, mode, attributes and time."""
+    os.lchown(path, *entry.owner)
+    if not stat.S_ISLNK(entry.mode):
+        os.chmod(path, stat.S_IMODE(entry.mode))
+    for name, value in entry.attributes.items():
+        os.setxattr(path, name, value, follow_symlinks=False)
+    seconds, nanoseconds = entry.modified
+    modified_ns = seconds * 10**9 + nanoseconds
+    os.utime(path, ns=(modified_ns, modified_ns), follow_symlinks=False)
 
 
 def handle_name(identity: uuid.UUID | str) -> str:

@@ -56,7 +56,7 @@ def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
     `items` has one entry of depth 0, with the name of `target`. That may be an empty directory.
     Any node can call this, but only one at a time.
     """
-    if wait_while(lambda: _lacks_copy(mount), _CONNECT_S):
+    if wait_while(lambda: lacks_copy(mount), _CONNECT_S):
         raise ConnectionError("a copy of the files is offline")
     with new_transfer(mount / FILL, TransferOrder()) as transfer:
         placed = transfer.directory / _PLACED
@@ -68,9 +68,13 @@ def fill(mount: Path, items: Iterable[TreeItem], target: Path) -> None:
             os.rename(placed / target.name, target.name, dst_dir_fd=parent)
 
 
-def _lacks_copy(mount: Path) -> bool:
+def lacks_copy(mount: Path) -> bool:
+    """Return whether a mount does not reach all bricks."""
     clients = (mount / ".meta/graphs/active").glob(f"{volumes.client_name('')}*")
-    return any("connected = 0" in (each / "private").read_text().splitlines() for each in clients)
+    with suppress(OSError):  # Without a quorum, the mount does not tell.
+        states = [(each / "private").read_text().splitlines() for each in clients]
+        return sum("connected = 1" in each for each in states) < COPIES
+    return True
 
 
 def stage_seed(volume: Volume, directory: Path, report: Callable[[int], None]) -> StagedTree:

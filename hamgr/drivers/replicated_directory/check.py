@@ -3,7 +3,8 @@
 Each host runs it as a unit. It lists its own brick, and for each entry:
 
 1. It looks the name up in a mount. GlusterFS then creates the entry on a copy that lacks it.
-2. It compares the content with that on the next host. The three hosts thus cover all pairs.
+2. It compares the content, mode and owner with those on the next host. The hosts thus cover all
+   copies. An arbiter does not run the program, and has no vote on contents.
 3. If they differ, it reads all copies twice, to tell damage from a write in progress.
 4. If two copies agree, it keeps the content of the third (see `outvoted`) and marks that copy as
    outdated. The heal process then replaces it.
@@ -63,6 +64,8 @@ class _EntryContent(NamedTuple):
     file_type: int = 0
     digest: bytes = b""
     is_readable: bool = True
+    permissions: int = 0
+    owner: tuple[int, int] = (0, 0)
 
 
 class _EntryReading(NamedTuple):
@@ -108,14 +111,14 @@ class _CopyComparison:
         # first lookup comes from a mount that sees the other copies.
         if not self._is_accessible(path):
             return True
-        return not _agree([self._read(node, path) for node in (self._volume.node, self._next)])
+        return not _agree([*self._read_all((self._volume.node, self._next), path).values()])
 
     def resolve(self, suspects: Sequence[Path]) -> list[Path]:
         """Take steps 3 and 4. Return the entries that still differ."""
         damaged = self._confirm(suspects)
         for node in self._volume.hosts:
             outvoted = [path for path in damaged if _is_outvoted(node, damaged[path])]
-            if kept := [path for path in outvoted if self._keep(node, path, damaged[path][node])]:
+            if kept := [path for path in outvoted if self._keep(node, path, damaged[path])]:
                 self._mark(node, kept)
         # A heal that takes longer is in the backlog, which the status reports.
         wait_while(lambda: any(map(self._has_marks, damaged)), _HEAL_S, _SETTLE_S)
@@ -132,7 +135,7 @@ class _CopyComparison:
         is_accessible = self._is_accessible(path)
         if self._has_marks(path):
             return None
-        readings = {node: self._read(node, path) for node in self._roots}
+        readings = self._read_all(self._roots, path)
         for node, root in self._roots.items():
             # The directory that a client leaves when it exits would look like an empty copy.
             if node != self._volume.node and not root.is_mount():
@@ -157,6 +160,19 @@ class _CopyComparison:
                     return True
         return False
 
+    def _read_all(self, nodes: Iterable[NodeName], path: Path) -> _Readings:
+        readings = {node: self._read(node, path) for node in nodes}
+        arbiter = self._volume.arbiter
+        if arbiter in readings and readings[arbiter].content.file_type == stat.S_IFREG:
+            # The arbiter's file is empty, which must not confirm a file that has lost its content.
+            # Let it agree with the servers' files, unless they contradict each other.
+            stored = (each.content for node, each in readings.items() if node != arbiter)
+            digests = {each.digest for each in stored if each.file_type == stat.S_IFREG}
+            digest = digests.pop() if len(digests) == 1 else b"undecided"
+            content = readings[arbiter].content._replace(digest=digest)
+            readings[arbiter] = readings[arbiter]._replace(content=content)
+        return readings
+
     def _read(self, node: NodeName, path: Path) -> _EntryReading:
         self._throttle.rest()
         try:
@@ -169,7 +185,14 @@ class _CopyComparison:
                     digest = os.readlink(b"", dir_fd=entry)
         except OSError as error:
             return _EntryReading(_content_after(error))
-        return _EntryReading(_EntryContent(stat.S_IFMT(status.st_mode), digest), status.st_ctime_ns)
+        content = _EntryContent(
+            file_type=stat.S_IFMT(status.st_mode),
+            digest=digest,
+            permissions=stat.S_IMODE(status.st_mode),
+            # Each node gives the top directory the user's group, whose ID can differ between them.
+            owner=(status.st_uid, status.st_gid if path.parts else 0),
+        )
+        return _EntryReading(content, status.st_ctime_ns)
 
     def _digest(self, entry: int) -> bytes:
         digest = hashlib.sha256()
@@ -181,10 +204,11 @@ class _CopyComparison:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         return digest.digest()
 
-    def _keep(self, node: NodeName, path: Path, reading: _EntryReading) -> bool:
-        """Save the content of a node's file, if it has any. Return whether it may be replaced."""
-        content = reading.content
-        if content.file_type != stat.S_IFREG or not content.digest:
+    def _keep(self, node: NodeName, path: Path, readings: _Readings) -> bool:
+        """Save the content of a node's file, if it differs. Return whether it may be replaced."""
+        content = readings[node].content
+        is_intact = all(each.content.digest == content.digest for each in readings.values())
+        if content.file_type != stat.S_IFREG or not content.digest or is_intact:
             return True
         try:
             with opened(self._roots[node], path) as entry:
@@ -208,9 +232,13 @@ class _CopyComparison:
             for path in paths:
                 # Ignore errors: a file that could not be marked still differs, and is reported.
                 with suppress(OSError), opened(mount, path) as entry:
-                    if stat.S_ISREG(os.fstat(entry).st_mode) and not self._has_marks(path):
-                        log.warning("repairing %a on %s; check that disk", str(path), node)
+                    if self._has_marks(path):
+                        continue
+                    log.warning("repairing %a on %s; check that disk", str(path), node)
+                    if stat.S_ISREG(os.fstat(entry).st_mode):
                         marking.mark_file(path_of(entry))
+                    else:
+                        os.chown(path_of(entry), -1, -1)
 
 
 def _agree(readings: Sequence[_EntryReading]) -> bool:
@@ -240,7 +268,8 @@ def _batches(
     suspects = []
     position = start
     save_at = time.monotonic() + SAVE_S
-    for path in itertools.islice(entries(brick, Path()), start, None):
+    paths = itertools.chain(entries(brick, Path()), [Path()])
+    for path in itertools.islice(paths, start, None):
         position += 1
         if comparison.is_suspect(path):
             suspects.append(path)
@@ -280,8 +309,8 @@ def main(file: Path) -> None:
     """Check the volume that a file describes. Exit with 1 if the pass is incomplete."""
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     volume = json.decode(file.read_bytes(), type=Volume)
-    if volume.node not in volume.hosts:
-        sys.exit(f"{volume.node} has no copy; start this unit on {', '.join(volume.hosts)}")
+    if volume.node not in volume.data_hosts:
+        sys.exit(f"{volume.node} has no copy; start this unit on {', '.join(volume.data_hosts)}")
     try:
         check(volume)
     except OSError as error:

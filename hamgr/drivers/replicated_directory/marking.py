@@ -109,14 +109,17 @@ def mark_file(path: Path) -> None:
 
 
 @contextmanager
-def mounted(volume: Volume, name: str, text: str) -> Iterator[Path]:
-    """Mount the volume file `text` for the block, and yield the mount point. Raises OSError."""
+def mounted(volume: Volume, name: str, text: str, *, marks: bool = True) -> Iterator[Path]:
+    """Mount the volume file `text` for the block, and yield the mount point. Raises OSError.
+
+    Without `marks`, it is an ordinary client, for which the bricks keep their reserve.
+    """
     volfile = volume.run_file(f"{name}.vol")
     mount = volume.run_file(name)
     volfile.write_text(text)
     mount.mkdir(exist_ok=True)
-    options = (f"--client-pid={_MARKING_CLIENT}", "--aux-gfid-mount", "--log-file=/dev/null")
-    run(volumes.CLIENT, f"--volfile={volfile}", *options, str(mount))
+    options = (f"--client-pid={_MARKING_CLIENT}", "--aux-gfid-mount") if marks else ()
+    run(volumes.CLIENT, f"--volfile={volfile}", "--log-file=/dev/null", *options, str(mount))
     try:
         yield mount
     finally:

@@ -69,7 +69,9 @@ def _unshared(flags: int) -> Iterator[None]:
 class LoopbackNode:
     """One node's processes, disk and network namespace."""
 
-    def __init__(self, root: Path, name: NodeName, addresses: dict[NodeName, str]) -> None:
+    def __init__(
+        self, root: Path, name: NodeName, addresses: dict[NodeName, str], arbiter: NodeName = ""
+    ) -> None:
         self.name = name
         self.address = addresses[name]
         self.home = root / name
@@ -82,6 +84,7 @@ class LoopbackNode:
             node=name,
             addresses=addresses,
             run_dir=str(self.home / "run"),
+            arbiter=arbiter,
         )
         self.directory = self.disk / self.volume.name
         self.brick = self.directory / "brick"
@@ -205,6 +208,7 @@ def running_volume(
     count: int = 3,
     disk_mib: int = 256,
     inodes: int = 16384,
+    arbiter: NodeName = "",
 ) -> Iterator[list[LoopbackNode]]:
     """Yield the nodes n1, n2 and so on, with `roles` started. Each has an ext4 disk in memory."""
     addresses = {NodeName(f"n{number}"): f"10.0.0.{number}" for number in range(1, count + 1)}
@@ -215,7 +219,7 @@ def running_volume(
         # Share the root, so that the test sees what a node mounts below it.
         shell(f"""mount --make-rprivate /; mount --make-shared -t tmpfs -o mode=755 none {root}
             ip link set lo up; ip link add switch up type bridge""")
-        nodes = [LoopbackNode(root, name, addresses) for name in addresses]
+        nodes = [LoopbackNode(root, name, addresses, arbiter) for name in addresses]
         for node in nodes:
             stack.callback(node.close)
             node.create(disk_mib, inodes)

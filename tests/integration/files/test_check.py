@@ -71,6 +71,24 @@ def test_damage_is_repaired_by_the_majority_or_reported(nodes: Nodes) -> None:
     assert not compare(n1).finding(n1.volume, time.time())
 
 
+def test_damaged_modes_and_owners_are_repaired(nodes: Nodes) -> None:
+    def access(node: LoopbackNode) -> list[tuple[int, int, int]]:
+        found = ((node.brick / name).lstat() for name in ("", "directory", "file", "link"))
+        return [(each.st_mode, each.st_uid, each.st_gid) for each in found]
+
+    n1, n2, _ = nodes
+    (n1.mount / "directory").mkdir()
+    (n1.mount / "file").write_text("content")
+    (n1.mount / "link").symlink_to("file")
+    expected = access(n1)
+    n1.brick.chmod(0o777)
+    (n1.brick / "file").chmod(0)
+    os.chown(n1.brick / "directory", 5, -1)
+    os.lchown(n2.brick / "link", -1, 5)
+    assert not compare(n1).finding(n1.volume, time.time())
+    assert [*map(access, nodes)] == [expected] * 3
+
+
 def test_only_good_content_survives_a_damaged_majority(nodes: Nodes) -> None:
     n1, n2, n3 = nodes
     (n1.mount / "file").write_text("right")

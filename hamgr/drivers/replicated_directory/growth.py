@@ -1,0 +1,160 @@
+"""The program that fills a new volume from the plain directory, and finally replaces that.
+
+The users work in the plain directory meanwhile, so no fault of the volume affects them. For the
+switch, the agent unmounts the directory and writes a request. The program copies the last changes,
+and discards the directory with one rename, which alone decides where the files are after a crash.
+tests/models/plain_directory.pml checks this.
+
+The argument names a file with the `Volume`. The program needs a mount namespace of its own.
+"""
+
+import fcntl
+import os
+import shutil
+import signal
+import sqlite3
+import sys
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+
+from msgspec import json
+
+from hamgr import files
+from hamgr.drivers.replicated_directory import brick_format, bulk, growth_state, marking, plain
+from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.brick_walk import entries
+from hamgr.drivers.replicated_directory.growth_state import GrowthPhase, GrowthProgress
+from hamgr.drivers.replicated_directory.tree_copy import TreeCopy
+from hamgr.drivers.replicated_directory.volume import PLAIN, SWITCH, SWITCH_LOCK, Volume
+from hamgr.waiting import wait_until, wait_while
+
+PASS_MAX_S = 5.0
+"""The longest pass after which a switch is offered."""
+SCAN_MAX_S = 1.0
+"""The last pass also scans the whole directory if that takes no longer."""
+_PAUSE_S = 1.0
+_CONNECT_S = 30.0
+_SPARE_PERCENT = volumes.RESERVE_PERCENT + 2
+
+
+class _Growth:
+    def __init__(self, volume: Volume) -> None:
+        self._volume = volume
+        self._source = volume.directory / PLAIN
+        self._activity = "files"
+        self._steps = 0
+        self._report_at = 0.0
+
+    def run(self) -> None:
+        volume = self._volume
+        records = volume.directory / volumes.GROWTH
+        files.make_directory(records)
+        brick_format.set_synchronous(records, is_set=False)
+        with (
+            marking.mounted(volume, "growth", volumes.mount_volfile(volume), marks=False) as mount,
+            closing(TreeCopy(self._source, mount, records / "entries", self._step)) as copy,
+        ):
+            if copy.is_empty:
+                self._fill(copy, mount)
+            self._activity = "files in the search for changes"
+            while not self._pass(copy):
+                wait_until(self._request, _PAUSE_S, 0.05)
+
+    def _fill(self, copy: TreeCopy, mount: Path) -> None:
+        if wait_while(lambda: bulk.lacks_copy(mount), _CONNECT_S):
+            raise ConnectionError("a new copy does not answer")
+        # The cleanup changes the stamp of each file, and frees space.
+        if wait_while(lambda: plain.needs_cleanup(self._volume.directory), _CONNECT_S):
+            raise OSError("the former copy is still being removed")
+        count = _require_room(self._source)
+        self._activity = f"of {count} files"
+        try:
+            brick_format.require_tested_version()
+        except OSError as error:
+            sys.stderr.write(f"copying the files one by one, which takes longer: {error}\n")
+            return
+        if count >= bulk.FILES_MIN:
+            copy.fill()
+
+    def _pass(self, copy: TreeCopy) -> bool:
+        """Copy the changes. Return whether the volume has replaced the plain directory."""
+        request = self._request()
+        began = time.monotonic()
+        self._steps = 0
+        self._report_at = began + PASS_MAX_S
+        copy.needs_scan |= bool(request) and copy.scan_s <= SCAN_MAX_S
+        copy.update()
+        if request:
+            return self._finish(request)
+        if (took_s := time.monotonic() - began) <= PASS_MAX_S:
+            self._report(GrowthPhase.READY, "")
+        else:
+            advice = "; raise the sysctl fs.inotify.max_user_watches" if copy.lacks_watches else ""
+            self._report(GrowthPhase.COPYING, f"the latest changes took {took_s:.0f} s{advice}")
+        return False
+
+    def _finish(self, request: bytes) -> bool:
+        # Write once more, because a pass without changes does not show that the volume works.
+        os.chown(self._volume.run_file("growth"), self._source.stat().st_uid, -1)
+        with self._volume.run_file(SWITCH_LOCK).open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if self._request() != request:
+                return False
+            plain.discard(self._volume, self._source)
+            self._volume.run_file(SWITCH).unlink()
+        return True
+
+    def _request(self) -> bytes:
+        with suppress(FileNotFoundError):
+            return self._volume.run_file(SWITCH).read_bytes()
+        return b""
+
+    def _step(self) -> None:
+        self._steps += 1
+        if time.monotonic() >= self._report_at:
+            self._report_at = time.monotonic() + PASS_MAX_S
+            self._report(GrowthPhase.COPYING, f"has read {self._steps} {self._activity}")
+
+    def _report(self, phase: GrowthPhase, detail: str) -> None:
+        if not self._request():  # The agent would take another phase for a failed switch.
+            growth_state.save(self._volume, GrowthProgress(phase, detail))
+
+
+def _require_room(source: Path) -> int:
+    """Return the number of entries. Raises OSError unless the disk can take them a second time."""
+    count = size = 0
+    for path in entries(source, Path(), ()):
+        count += 1
+        with suppress(OSError):
+            size += (source / path).lstat().st_blocks * 512
+    disk = shutil.disk_usage(source)
+    missing = disk.used + size - disk.total * (100 - _SPARE_PERCENT) // 100
+    if missing > 0:
+        raise OSError(
+            f"the disk of {volumes.DATA} must hold the files twice until the switch; free or add "
+            f"{(missing >> 20) + 1} MiB"
+        )
+    return count
+
+
+def grow(volume: Volume) -> None:
+    """Work until the volume has the files. Raises SystemExit after a failure, which it reports."""
+    result = GrowthProgress(detail="the copying was interrupted, and will continue")
+    try:
+        if plain.exists(volume):
+            _Growth(volume).run()
+        plain.discard(volume, volume.directory / volumes.GROWTH)
+    except (OSError, sqlite3.Error) as error:
+        # Leave out the file's name, which can be confidential.
+        cause = getattr(error, "strerror", None) or error
+        result = GrowthProgress(detail=f"the copying will be tried again: {cause}")
+        sys.exit(str(error))
+    finally:
+        done = GrowthProgress(GrowthPhase.DONE, "")
+        growth_state.save(volume, result if plain.exists(volume) else done)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    grow(json.decode(Path(sys.argv[1]).read_bytes(), type=Volume))
