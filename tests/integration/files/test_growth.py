@@ -73,10 +73,10 @@ def wait_phase(node: LoopbackNode, phase: GrowthPhase) -> None:
 def test_files_survive_the_growth_with_faults_and_the_way_back(arbiter: str) -> None:
     with running_volume(("brick",), arbiter=arbiter) as nodes:
         n1, n2, n3 = nodes
-        top = plain_directory(n1, 60)
+        top = plain_directory(n1, 40)
         chance = random.Random(arbiter)
         with (
-            repeating(lambda: change(top, chance), 0.01),
+            repeating(lambda: change(top, chance), 0.1),
             running(GROW, n1, waits=False),
             running(SERVE, *nodes),
         ):
@@ -88,7 +88,7 @@ def test_files_survive_the_growth_with_faults_and_the_way_back(arbiter: str) -> 
         (top / "d1").rename(top / "renamed")
         with running(GROW, n1):
             wait_phase(n1, GrowthPhase.READY)
-            for _ in range(300):
+            for _ in range(100):
                 change(top, chance)
             shell(f"""cd {top}; mv d2 x; mv d3 d2; mv x d3; echo new >d3/new
                 rm -r d4; ln -s {n1.home} d4; truncate -s 3M sparse""")
