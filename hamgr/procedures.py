@@ -21,6 +21,7 @@ from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.admin.operations.worker import execute
 from hamgr.app.adopt import AdoptApp
+from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
 from hamgr.app.restart import RestartApp, StopApp
@@ -38,6 +39,8 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     RestoreDatabase,
     UpgradeDatabase,
     DrillCleanup,
+    GrowCluster,
+    ReturnToOne,
     StopApp,
     RestartApp,
     InstallApp,

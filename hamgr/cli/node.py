@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from hamgr.admin.changes.configuration import ChangeRefused, StateUnknown
+from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.provision import bundle as bundles
 from hamgr.admin.provision.files import Changes, ProvisionError
 from hamgr.cli import completion, screen
@@ -18,6 +19,7 @@ from hamgr.cli.options import (
     EXIT_UNKNOWN,
     force_option,
     run_dir_option,
+    seconds_option,
     timeout_option,
     with_options,
     yes_option,
@@ -38,7 +40,27 @@ def _parse_addresses(_: click.Context, __: click.Parameter, texts: Sequence[str]
         raise click.BadParameter(f"{error}; write one address for each ring") from None
 
 
+def _parse_nodes(
+    context: click.Context, argument: click.Parameter, texts: Sequence[str]
+) -> dict[str, list[str]]:
+    """Return the addresses by node. A single node can also be written as NODE ADDRESS..."""
+    if "=" not in texts[0]:
+        texts = [f"{texts[0]}={','.join(texts[1:])}"]
+    nodes = {}
+    for text in texts:
+        name, _, addresses = text.partition("=")
+        if not addresses or name in nodes:
+            raise click.BadParameter(f"write {name} once, with its address, as in n2=10.0.0.12")
+        nodes[name] = _parse_addresses(context, argument, [addresses])
+    return nodes
+
+
 _options = with_options(yes_option, timeout_option, run_dir_option)
+_long_options = with_options(
+    yes_option,
+    seconds_option("How long a step may make no progress.", 300, 1, 3600),
+    run_dir_option,
+)
 _node_argument = click.argument("name", metavar="NODE", shell_complete=completion.nodes)
 _addresses_argument = click.argument(
     "addresses", metavar="ADDRESS...", nargs=-1, required=True, callback=_parse_addresses
@@ -62,9 +84,11 @@ def node() -> None:
     """
 
 
-@node.command(short_help="Add a node, and write its bundle.", epilog=_EXIT_HELP)
-@click.argument("name", metavar="NODE")
-@_addresses_argument
+@node.command(short_help="Add a node, or grow one node to three.", epilog=_EXIT_HELP)
+@click.argument("nodes", metavar="NODE=ADDRESS...", nargs=-1, required=True, callback=_parse_nodes)
+@click.option(
+    "--vip", default="", metavar="ADDRESS/PREFIX", help="With two nodes: a VIP for users."
+)
 @click.option(
     "--group",
     "groups",
@@ -73,14 +97,14 @@ def node() -> None:
     shell_complete=completion.groups,
     help="A group that the node may run. May be repeated. Default: those that run on every node.",
 )
-@click.option("--witness", is_flag=True, help="The node only votes.")
+@click.option("--witness", is_flag=True, help="The node, or the second of two, only votes.")
 @click.option("--no-vote", is_flag=True, help="The node neither votes nor runs ZooKeeper.")
 @ssh_options
 @bundle_option
-@_options
+@_long_options
 def add(
-    name: str,
-    addresses: list[str],
+    nodes: dict[str, list[str]],
+    vip: str,
     groups: Sequence[str],
     witness: bool,
     no_vote: bool,
@@ -89,18 +113,31 @@ def add(
     destination: Path,
     **options: Any,
 ) -> None:
-    """Add NODE, with one ADDRESS for each ring, and write its bundle for `hamgr join`.
+    """Add nodes. For several rings, separate a node's addresses with commas.
 
+    A cluster of one node takes two new nodes at once. The command joins them with ssh, and copies
+    the database and the files while users work. `hamgr node remove` with both names cancels that.
+
+    A larger cluster takes one node at a time, and the command writes its bundle for `hamgr join`.
     The node votes unless there are seven voters, and runs a ZooKeeper server unless there are five.
     Neither counts before the node has joined. An existing node gets the roles that it lacks.
     """
     if witness and (groups or no_vote):
         raise click.UsageError("--witness excludes --group and --no-vote")
-    with (
-        node_changes(**options) as changes,
-        _delivery(name, addresses, destination, ssh, ssh_user) as deliver,
-    ):
-        deliver(changes.add(name, addresses, groups, votes=not no_vote, is_witness=witness))
+    *further, (name, addresses) = nodes.items()
+    if further and (groups or no_vote):
+        raise click.UsageError("--group and --no-vote apply to a single new node")
+    if vip and not further:
+        raise click.UsageError("--vip needs two new nodes; use `hamgr app configure --address`")
+    with node_changes(**options) as changes:
+        if further or changes.has_one_node():
+            from hamgr.app.growth import GrowCluster
+            from hamgr.cli.growth import grow
+
+            grow(changes, nodes, GrowCluster(witness=name if witness else "", vip=vip), ssh_user)
+            return
+        with _delivery(name, addresses, destination, ssh, ssh_user) as deliver:
+            deliver(changes.add(name, addresses, groups, votes=not no_vote, is_witness=witness))
 
 
 @node.command(short_help="Take this node out of the cluster.", epilog=_EXIT_HELP)
@@ -125,13 +162,26 @@ def leave(check: bool, keep_units: bool, **options: Any) -> None:
     screen.echo("Next, run `hamgr node remove`, `replace` or `readdress` on another node.")
 
 
-@node.command(short_help="Remove a node that has left or is dead.", epilog=_EXIT_HELP)
-@_node_argument
+@node.command(short_help="Remove a node, or return to one node.", epilog=_EXIT_HELP)
+@click.argument(
+    "names", metavar="NODE...", nargs=-1, required=True, shell_complete=completion.nodes
+)
+@click.option("--ssh-user", metavar="USER", help="With two nodes: the user who stops hamgr there.")
 @force_option
-@_options
-def remove(name: str, **options: Any) -> None:
-    """Remove NODE, which has left or is dead, with its ZooKeeper server and database members."""
+@_long_options
+def remove(names: Sequence[str], ssh_user: str | None, **options: Any) -> None:
+    """Remove NODE, which has left or is dead, with its ZooKeeper server and database members.
+
+    To return from three nodes to this one, name both others while they still run. That also
+    cancels an unfinished `hamgr node add` of the two.
+    """
+    name, *further = names
     with node_changes(**options) as changes:
+        if further:
+            from hamgr.cli.growth import return_to_one
+
+            return_to_one(changes, names, ssh_user)
+            return
         changes.remove(name)
     screen.echo(f"{name} is removed. Erase its disks, which contain the cluster's secrets.")
 
@@ -192,7 +242,7 @@ def node_changes(
 
     try:
         yield NodeChanges(run_dir, timeout, lambda step: screen.echo(f"  {step}"), confirm, force)
-    except (ChangeRefused, ProvisionError, screen.Cancelled) as error:
+    except (ChangeRefused, OperationError, ProvisionError, screen.Cancelled) as error:
         screen.fail(f"refused: {error}", EXIT_REFUSED)
     except (StateUnknown, AgentError) as error:
         screen.fail(f"not finished: {error}; repeat this command to continue", EXIT_UNKNOWN)

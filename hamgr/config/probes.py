@@ -58,6 +58,7 @@ def probe_plan(config: Config) -> ProbePlan:
             unsaved_files=tuple(key for key, each in offers.items() if each.mount_point not in own),
             needs=_needs(config),
             applications=tuple(_applications(config)),
+            pinned_to=config.stored.pinned_to,
             needs_web=bool(
                 alerts or config.consul.url or config.datadog.address or config.web.probe_listen
             ),

@@ -8,6 +8,9 @@ from msgspec import Meta, Struct, field
 from hamgr.model.errors import Finding
 from hamgr.model.jobs import Run
 
+GROWTH = "node add"
+RETURN_TO_ONE = "node remove"
+"""The names of the operations that lead from one node to three, and back."""
 TIMEOUT_MAX_S = 86400
 Timeout = Annotated[float, Meta(ge=1, le=TIMEOUT_MAX_S)]
 

@@ -132,5 +132,7 @@ class Expectations(Struct, frozen=True, kw_only=True):
     needs: dict[GroupName, tuple[GroupName, ...]] = {}
     """The groups without which a group cannot serve, including those that they need in turn."""
     applications: tuple[ExpectedApplication, ...] = ()
+    pinned_to: str = ""
+    """The node that serves alone during a change between one node and three, or ""."""
     needs_web: bool = False
     """`hamgr web` must run on each node except witnesses."""

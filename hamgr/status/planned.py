@@ -13,7 +13,7 @@ from msgspec import MsgspecError, json
 from msgspec.structs import replace
 
 from hamgr.control import OutageCause
-from hamgr.model.operation import Operation, OperationState
+from hamgr.model.operation import GROWTH, RETURN_TO_ONE, Operation, OperationState
 from hamgr.model.probes import ProbeKind
 from hamgr.model.restarts import AGENT, OPERATION, TARGET_STEP, WEB, ZOOKEEPER
 from hamgr.model.types import SECOND, GroupName, InstanceState, MemberState, NodeName
@@ -166,6 +166,23 @@ def _operations(inputs: StatusInputs) -> Iterator[Work]:
         if not (operation.cancelled_by or operation.checkpoint.failure):
             yield from _installation(operation, inputs)
             yield from _restarts(operation, inputs)
+            yield from _change_of_size(operation, inputs)
+
+
+def _change_of_size(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:
+    """Yield the work between one node and three, which concerns all applications."""
+    assert inputs.agent is not None
+    if operation.name not in (GROWTH, RETURN_TO_ONE):
+        return
+    now = datetime.fromisoformat(inputs.agent.wall_clock).timestamp()
+    remedy = _RUNNING.format(operation.title)
+    if now < operation.checkpoint.setup_until:
+        yield Work(remedy=remedy, warnings=[(Code.CONFIG_INCOMPLETE, "")])
+        for node in inputs.agents.keys() - {inputs.expected.pinned_to}:
+            yield Work(remedy=remedy, node=node, units=[ZOOKEEPER])
+        for app in inputs.expected.applications:
+            is_restarting = now < operation.checkpoint.planned_until
+            yield _setup_work(inputs, app.name, app.groups if is_restarting else (), remedy)
 
 
 def _application_work(operation: Operation, inputs: StatusInputs) -> Iterator[Work]:

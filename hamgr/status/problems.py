@@ -278,6 +278,14 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
                 "",
                 f"{peer.node} uses a different configuration than {agent.node}",
             )
+    if agent.expected and agent.expected.pinned_to:
+        yield degraded(
+            ProblemCode.CONFIG_INCOMPLETE,
+            "",
+            f"only {agent.expected.pinned_to} can serve until the change of the nodes has finished",
+            "repeat `hamgr node add`, or name both other nodes to `hamgr node remove`",
+        )
+        return
     # Outside a change of voters, a plan that differs from the configuration means that
     # `hamgr config apply` was interrupted.
     if plan is None or plan.voters.outgoing or plan.voters.pending or plan.recovery:

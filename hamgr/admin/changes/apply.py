@@ -263,7 +263,8 @@ class _Rollout:
             self._progress(f"watching the result of revision {record.revision}")
             remarks.append(conclude(self._client, record.revision, self._progress))
         applied = self._wait_for_agents()
-        if {*voters(new)} != {*applied.plan.voters.names}:
+        # In a pinned cluster, the operation chooses the moment for the votes (rule 23.7).
+        if {*voters(new)} != {*applied.plan.voters.names} and not new.stored.pinned_to:
             self._request(RequestKind.VOTERS, "voters", voters=voters(new))
         if applied.plan.times != new.timing:
             self._request(RequestKind.TIMING, "timing settings", times=new.timing)

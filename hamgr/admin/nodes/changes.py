@@ -102,7 +102,12 @@ class NodeChanges:
         if zookeeper.server_id(config, name):
             editor.set_server(name, None)
         if config.node[name].voter and len(voters(config)) == 3:
-            self._refuse(["two voters have no majority after a failure; add another node first"])
+            self._refuse(
+                [
+                    "two voters have no majority after a failure; add another node first, name two "
+                    "nodes to return to one"
+                ]
+            )
         self._change(applied, editor, f"{name} will be removed.", ends_standby=name)
 
     def replace(self, name: NodeName, addresses: Sequence[str], *, keeps_data: bool) -> Bundle:
@@ -131,6 +136,8 @@ class NodeChanges:
         own_id = (Changes(_ROOT).read(files.MYID) or "").strip()
         if name not in config.node or (number and own_id != str(number)):
             raise ChangeRefused("the bundle is outdated", "use that of the latest `hamgr node`")
+        if config.stored.pinned_to:
+            return  # Both new nodes get their votes together, when they have the data (rule 23.7).
         if number and len(config.cluster.zookeeper) > 1:
             self.progress("waiting for the ZooKeeper server to join")
             ensemble.set_member(config, number, is_member=True, timeout_s=self.timeout_s)
@@ -138,6 +145,25 @@ class NodeChanges:
             applied, _, editor = self._read(self.timeout_s)
             editor.give_vote(name, is_witness=admission.is_witness)
             self._change(applied, editor, f"{name} becomes a voter.")
+
+    def read(self) -> tuple[AppliedConfig, Config]:
+        """Return the applied configuration. Wait for a cluster that is still starting."""
+        applied, config, _ = self._read(self.timeout_s)
+        return applied, config
+
+    def has_one_node(self) -> bool:
+        """Return whether the local node is the only one."""
+        return self._read()[1].has_one_node
+
+    def store(self, applied: AppliedConfig, text: str) -> None:
+        """Replace `applied` with a text that differs only in idle nodes and in the pin."""
+        if text == applied.parsed.text:
+            return
+        for name in {*applied.plan.standby} - {applied.node}:
+            _require_done(self._request(RequestKind.RESUME, name))
+        diff = self._compare(applied, text)
+        how = ApplyOptions(test=False, rollback=False, note="hamgr node")
+        _require_done(apply_diff(self._client(), diff, self.timeout_s, self.progress, how))
 
     def wait_for_nodes(self) -> None:
         """Wait until the agents of all nodes run, and the local one can use ZooKeeper."""
@@ -171,6 +197,12 @@ class NodeChanges:
 
     def leave(self) -> None:
         """Move the groups off the local node, then stop and disable its units."""
+        config = in_use(Changes(_ROOT))
+        if config.stored.pinned_to and host.local_node(config, None) not in voters(config):
+            # An idle node has nothing to hand over, and the cluster may have removed it already.
+            self.confirm("This node will stay out of the cluster.")
+            host.disable_units()
+            return
         name = self.check_leave()
         self.confirm(f"{name} will hand over its groups, and stay out of the cluster.")
         if host.is_active(host.AGENT_UNITS[-1]):
@@ -254,17 +286,19 @@ class NodeChanges:
         self, applied: AppliedConfig, editor: NodeEditor, effect: str, ends_standby: NodeName = ""
     ) -> None:
         """Check and apply an edit. The servers that it drops leave the ensemble first."""
-        diff = self._compare(applied, editor)
+        diff = self._compare(applied, editor.text)
         old = applied.parsed.config
         new = diff.proposed.config
         assert old is not None and new is not None
+        if old.stored.pinned_to:
+            raise ChangeRefused(risks.PINNED)
         self._refuse(risks.of_change(self.run_dir, diff.applied, old, new))
         if old.cluster.servers != new.cluster.servers:
             ensemble.check_change(old, new)
         known = {each.text for each in applied.parsed.warnings}
         warnings = [f"warning: {each.text}" for each in diff.warnings if each.text not in known]
         self.confirm("\n  ".join([effect, *(each.text for each in diff.consequences), *warnings]))
-        self._compare(applied, editor)  # The operator may have taken long to confirm.
+        self._compare(applied, editor.text)  # The operator may have taken long to confirm.
         if ends_standby in applied.plan.standby:
             _require_done(self._request(RequestKind.RESUME, ends_standby))
         for number in old.cluster.servers.keys() - new.cluster.servers.keys():
@@ -276,8 +310,8 @@ class NodeChanges:
             how = ApplyOptions(rollback=False, note="hamgr node")
             _require_done(apply_diff(self._client(), diff, self.timeout_s, self.progress, how))
 
-    def _compare(self, applied: AppliedConfig, editor: NodeEditor) -> ConfigDiff:
-        diff = compare(self._client(), Path("the new configuration"), parse(editor.text))
+    def _compare(self, applied: AppliedConfig, text: str) -> ConfigDiff:
+        diff = compare(self._client(), Path("the new configuration"), parse(text), has_state=True)
         if diff.applied.record.revision != applied.record.revision:
             raise ChangeRefused("the configuration has just changed", "repeat this command")
         if diff.applied.record.trial is not None:

@@ -35,9 +35,7 @@ class NodeEditor:
 
     def add(self, name: NodeName, addresses: Sequence[str]) -> None:
         """Add a node without a vote, so that the majority does not depend on it yet."""
-        for app, table in self._config.app.items():
-            if not table.nodes:  # The default would include a node that is to become a witness.
-                self._tree["app"][app]["nodes"] = [*self._config.application(app).nodes]
+        self._list_nodes_of_applications()
         nodes = self._tree["node"]
         comments = (
             _take_trailing_comments(list(nodes.values())[-1]) if isinstance(nodes, Table) else []
@@ -63,6 +61,20 @@ class NodeEditor:
             node["witness"] = True
         if not self._config.node[name].voter:
             del node["voter"]
+
+    def make_idle(self, name: NodeName) -> None:
+        """Leave a node as `add` does: without a vote, and in no group."""
+        self._list_nodes_of_applications()
+        self._tree["node"][name].pop("witness", None)
+        self._tree["node"][name]["voter"] = False
+        for kind in ("group", "app"):
+            for table in self._tree.get(kind, {}).values():
+                _remove_references(table, name)
+
+    def set_vip(self, app: str, vip: str) -> None:
+        """Give an application a VIP. Users who still have a node's address keep being served."""
+        if not self._config.app[app].address:
+            self._tree["app"][app].update(address=vip, all_addresses=True)
 
     def set_addresses(self, name: NodeName, addresses: Sequence[str]) -> None:
         """Replace a node's addresses."""
@@ -91,6 +103,12 @@ class NodeEditor:
             servers[new_id] = ZooKeeperAddress(host, port)
         self._tree["cluster"]["zookeeper"] = [str(server) for server in servers.values()]
         self._tree["cluster"]["zookeeper_ids"] = list(servers)
+
+    def _list_nodes_of_applications(self) -> None:
+        """Write the default of `nodes` out, because it would include a node without groups."""
+        for app, table in self._tree.get("app", {}).items():
+            if not table.get("nodes"):
+                table["nodes"] = [*self._config.application(app).nodes]
 
     def _unused_id(self, servers: Mapping[int, ZooKeeperAddress]) -> int:
         """Derive an ID from the revision, so that it also differs from those of removed servers."""

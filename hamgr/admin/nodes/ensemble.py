@@ -114,6 +114,27 @@ def set_member(config: Config, number: int, *, is_member: bool, timeout_s: float
     raise StateUnknown(f"the ZooKeeper server {server} has not {action}: {cause}")
 
 
+def try_members(config: Config, numbers: set[int]) -> str:
+    """Try to make these configured servers the only members, in one transaction (rule 23.7).
+
+    Return "" if they are, or else the reason to call again. Raises ChangeRefused.
+    """
+    from hamgr.client.zookeeper import ZooKeeperUnavailable, reconfigure
+
+    servers = config.cluster.servers
+    ensemble = read(config)
+    if ensemble.newest.hosts.keys() == numbers:
+        return ""
+    if absent := numbers - ensemble.answers.keys():
+        return f"the ZooKeeper server {servers[min(absent)]} does not follow the leader"
+    lines = [zookeeper.server_line(number, servers[number].host) for number in sorted(numbers)]
+    try:
+        reconfigure(config, lines, ensemble.newest.version)
+    except ZooKeeperUnavailable as error:
+        return str(error)
+    return "ZooKeeper is changing its members"
+
+
 def _require_reconfigurable(config: Config, ensemble: Ensemble) -> None:
     """Refuse a change that a server of an earlier hamgr would ignore. Its version remains 0."""
     servers = config.cluster.servers

@@ -23,6 +23,11 @@ from hamgr.control import database_summaries
 from hamgr.model.types import NodeName, majority
 from hamgr.status.what_if import database_risks, loses_majority
 
+PINNED = (
+    "the change between one node and three is unfinished; first repeat `hamgr node add`, or name "
+    "both other nodes to `hamgr node remove`"
+)
+
 
 def of_stopping_server(
     config: Config, node: NodeName, standby: Collection[NodeName]
@@ -75,6 +80,8 @@ def checked(run_dir: Path, diff: ConfigDiff, *, force: bool) -> ConfigDiff:
     new = diff.proposed.config
     if old is None or new is None or diff.errors:
         return diff
+    if old.stored.pinned_to and old.node != new.node:
+        return replace(diff, result="unusable", errors=(PINNED,))
     try:
         found = () if force else of_change(run_dir, diff.applied, old, new)
         errors = (*_server_errors(old, new), *(f"{risk}, or use --force" for risk in found))

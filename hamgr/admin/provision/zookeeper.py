@@ -127,7 +127,13 @@ def address_settings(servers: Mapping[int, ZooKeeperAddress], number: int) -> li
 
 def zoo_cfg(config: Config, number: int, existing: str | None) -> str:
     """Return the zoo.cfg of server `number`. In an existing file, only the addresses change."""
-    addresses = address_settings(config.cluster.servers, number)
+    servers = config.cluster.servers
+    if pinned := config.stored.pinned_to:
+        # Two new servers that knew each other would be a majority of three, and could elect a
+        # leader without the cluster's data (rule 23.7).
+        known = (number, server_id(config, pinned))
+        servers = {n: server for n, server in servers.items() if n in known}
+    addresses = address_settings(servers, number)
     lines = _general_settings(config) if existing is None else existing.splitlines()
     present = [line for line in lines if line.startswith(("server.", "secureClientPort"))]
     if existing is not None and sorted(present) == sorted(addresses):

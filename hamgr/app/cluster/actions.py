@@ -7,6 +7,7 @@ from hamgr.admin.operations.execution import OperationAttempt
 from hamgr.app.cluster.calls import NodeCalls
 from hamgr.app.cluster.database import DatabaseActions
 from hamgr.app.cluster.downtime import Downtime
+from hamgr.app.cluster.members import MemberActions
 from hamgr.app.cluster.releases import ReleaseChange
 from hamgr.app.cluster.setup import SetupActions
 
@@ -21,6 +22,7 @@ class AppCluster:
     label: str
     """The time of the operation's request, in a form that can be part of a file name."""
     setup: SetupActions
+    members: MemberActions
     downtime: Downtime
     database: DatabaseActions
     releases: ReleaseChange
@@ -32,6 +34,7 @@ class AppCluster:
         return cls(
             label=time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(run.submitted_at)),
             setup=SetupActions(run, app),
+            members=MemberActions(run),
             downtime=Downtime(run, app),
             database=DatabaseActions(run, app),
             releases=ReleaseChange(run, app),

@@ -87,7 +87,7 @@ class SetupActions:
         """Have each node verify that it has the software, ports and addresses for a stage."""
         record = applied_record(self.run.run_dir)
         text = edits.with_stage(split_header(record.document).document, self.name, stage)
-        client = _Client(self.run)
+        client = OperationClient(self.run)
         record, _ = propose(client, record, text, valid_config(text).node)
         client.amend(record, proposal=None)
 
@@ -235,7 +235,7 @@ class SetupActions:
                 raise OperationError(f"{node} has rejected the revision: {refusal}")
 
 
-class _Client(ConfigClient):
+class OperationClient(ConfigClient):
     """Changes the configuration for the running operation, while other writers are refused."""
 
     def __init__(self, run: OperationAttempt) -> None:
@@ -243,6 +243,7 @@ class _Client(ConfigClient):
         self._run = run
 
     def inputs(self) -> StatusInputs:
+        """Return the current status of all agents that answer."""
         # Store the unchanged checkpoint as a sign of life. The nodes' test of a revision can take
         # minutes, and the agent kills a worker that stays silent for so long.
         self._run.save()

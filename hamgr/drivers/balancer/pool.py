@@ -96,7 +96,9 @@ def role_of(backends: Backends, group: BackendGroup | None) -> BackendRole:
 
 def is_single_server(group: BackendGroup | None) -> bool:
     """Return whether the group is an application's server that runs on one node at a time."""
-    return group is not None and bool(group.checked_services) and not group.clone
+    if group is None or not group.checked_services:
+        return False
+    return not group.clone or len(group.addresses) == 1
 
 
 def candidates(backends: Backends, group: BackendGroup | None) -> Pool:

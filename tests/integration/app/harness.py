@@ -146,8 +146,10 @@ class AppCluster(Cluster):
 
     @property
     def members(self) -> list[Node]:
-        """The machines that have been set up as nodes."""
-        return [node for node in self.site.nodes if node.read("/etc/hamgr/hamgr.toml")]
+        """The machines that have been set up as nodes, and that the first of them still lists."""
+        texts = {node: node.read("/etc/hamgr/hamgr.toml") for node in self.site.nodes}
+        first = next(filter(None, texts.values()), "")
+        return [node for node, text in texts.items() if text and f"[node.{node}]" in first]
 
     def prepare_machines(self) -> None:
         """Install the software, but form no cluster. The first machine will serve without a VIP."""

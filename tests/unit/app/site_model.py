@@ -26,6 +26,7 @@ from hamgr.model.records import StopOrder
 TARGET = 2
 """The time of a requested restore. A write's time is its number."""
 QUERIES = (
+    *("is_pinned", "are_dropped"),
     *("stage", "has_backups", "announce", "settled_stage", "await_old_server", "order"),
     *("has_primary", "cancel", "version", "serving_nodes", "backup_s", "begin_backup"),
 )
@@ -65,6 +66,12 @@ class Site:
     replaced_files: set[int] | None = None
     installed: set[str] = field(default_factory=set)
     migrations: int = 0
+    is_pinned: bool = False
+    is_independent: bool = False
+    """The database commits without the other nodes."""
+    copies: str = "shared"
+    """What the other nodes have: "none", or "partial", "complete", "kept" or "shared" copies."""
+    voters: int = 3
     late_write: Callable[[], object] | None = None
     """A write of the configuration whose caller has got an error, but which can still arrive."""
 
@@ -305,7 +312,71 @@ class Nodes(_Part):
     _StageFiles = _DiscardStagedFiles = _SetPassword = _without_effect
 
 
+@dataclass
+class Members:
+    """See `MemberActions`."""
+
+    site: Site
+
+    def test_growth(self, witness: str, vip: str) -> None: ...
+
+    def verify(self) -> None: ...
+
+    def gather(self, node: str) -> None: ...
+
+    def await_independence(self) -> None:
+        self.site.is_independent = self.site.is_pinned
+
+    def add_members(self, witness: str) -> None:
+        require(self.site.is_independent, "a new member can stop the database")
+        self._advance("none", "partial")
+
+    def await_copies(self) -> None:
+        self._advance("partial", "complete")
+
+    def abandon_copies(self) -> None:
+        self._advance("partial", "none")
+        self._advance("complete", "none")
+
+    def keep_copies(self) -> None:
+        self._advance("complete", "kept")
+
+    def give_votes(self) -> None:
+        require(self.site.copies in ("kept", "shared"), "nodes without the data vote")
+        self.site.voters = 3
+
+    def share_files(self) -> None:
+        self._advance("kept", "shared")
+
+    def open_nodes(self, vip: str) -> None:
+        self.pin("")
+
+    def is_pinned(self) -> bool:
+        return self.site.is_pinned
+
+    def pin(self, node: str) -> None:
+        site = self.site
+        require(node or (site.copies, site.voters) == ("shared", 3), "an unready node may serve")
+        site.is_pinned = bool(node)
+        site.is_independent &= site.is_pinned
+
+    def drop_members(self) -> None:
+        require(self.site.is_independent, "the database loses members that it needs")
+        self.site.copies = "none"
+
+    def are_dropped(self) -> bool:
+        return self.site.copies == "none"
+
+    def take_votes(self) -> None:
+        self.site.voters = 1
+
+    def _advance(self, before: str, after: str) -> None:
+        if self.site.copies == before:
+            self.site.copies = after
+
+
 PARTS = {
+    "members": Members,
     "setup": Setup,
     "downtime": Downtime,
     "database": Database,

@@ -13,6 +13,7 @@ from hamgr.admin.operations import worker
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.app.adopt import AdoptApp
 from hamgr.app.cluster.actions import AppCluster
+from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
 from hamgr.app.restore import RestoreApp
@@ -33,6 +34,12 @@ SCENARIOS = {
     "restore": (RestoreApp("crm", TARGET), Site()),
     "restore when stopped": (RestoreApp("crm", TARGET), Site(order=StopOrder())),
     "restore without a primary": (RestoreApp("crm", TARGET), Site(has_primary=False)),
+    "grow": (GrowCluster(), Site(is_pinned=True, copies="none", voters=1)),
+    "return": (ReturnToOne(remaining="n1"), Site()),
+    "cancel growth": (
+        ReturnToOne(remaining="n1"),
+        Site(is_pinned=True, copies="partial", voters=1),
+    ),
     "upgrade": (UpgradeApp("crm", RELEASE), Site()),
     "rolling upgrade": (UpgradeApp("crm", RELEASE, migrates=False), Site(schema=None)),
     "downgrade": (DowngradeApp("crm", "2", TARGET), Site(schema=2, software=2)),
@@ -124,6 +131,10 @@ class Trial:
             # An action after the commit never works. `Site.work` has seen no mixture.
             return
         require(is_done or not is_committed, "a committed procedure has not finished")
+        goals = {GrowCluster: (False, "shared", 3), ReturnToOne: (True, "none", 1)}
+        former = (before.is_pinned, before.copies, before.voters)
+        size = goals.get(type(procedure), former) if is_done else former
+        require((site.is_pinned, site.copies, site.voters) == size, "the nodes are half changed")
         restores = isinstance(procedure, RestoreApp) or getattr(procedure, "restore_point", 0)
         if is_done:
             software = 2 if isinstance(procedure, UpgradeApp) else 1
