@@ -1,6 +1,7 @@
 """An application's MariaDB server. `LocalServer` describes the methods."""
 
 import os
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Self
 
@@ -10,6 +11,7 @@ from hamgr.app.databases.server import LocalServer, repeat_until_accepted
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import StoredAdoption, StoredApp
+from hamgr.databases.mariadb.schema_lock import schema_lock
 from hamgr.databases.mariadb.settings import MariadbSettings
 
 _READER = "hamgr_query"
@@ -66,6 +68,9 @@ class LocalMariadb(LocalServer):
     def of_copy(self, directory: Path, port: int) -> Self:
         settings = replace(self.settings, port=port, socket=f"{directory}/mysqld.sock")
         return type(self)(self._app, settings)
+
+    def changing_schema(self) -> AbstractContextManager[None]:
+        return schema_lock(Path(self.settings.data_directory))
 
     def required_directories(self) -> list[str]:
         directories = [self.settings.data_directory]

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
@@ -72,6 +73,10 @@ class LocalServer(ABC):
     @abstractmethod
     def required_directories(self) -> list[str]:
         """Return the directories that root must create for the server's user before a start."""
+
+    def changing_schema(self) -> AbstractContextManager[None]:
+        """Return a context in which no backup makes a schema change fail. Raises OSError."""
+        return nullcontext()
 
     @abstractmethod
     def sql(self, script: str) -> str:

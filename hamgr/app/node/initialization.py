@@ -28,7 +28,9 @@ def initialize_data(context: TaskContext) -> bool:
     if app.is_installed or app.is_adopting:
         raise AppError(f"{app.name} is not being installed", "see `hamgr status`")
     await_mount(app)
-    return initialize(app, managed_server(context.config, app), context.secret_values)
+    server = managed_server(context.config, app)
+    with server.changing_schema():
+        return initialize(app, server, context.secret_values)
 
 
 def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from msgspec import structs
 
 from hamgr import programs
-from hamgr.app import tasks
+from hamgr.app import databases, tasks
 from hamgr.app.health import check_health
 from hamgr.app.node import copy as copies
 from hamgr.app.node.applied import RUN_DIR, await_mount
@@ -157,7 +157,8 @@ def execute(request: tasks.RehearseUpgrade | tasks.MigrateData, context: TaskCon
     if isinstance(request, tasks.MigrateData):
         # Create files as the application's own units do, not with a job's umask of 077.
         os.umask(0o022)
-        migrate(app, context.secret_values)
+        with databases.managed_server(context.config, app).changing_schema():
+            migrate(app, context.secret_values)
         return None
     if refusal := copies.obstacle(app):
         if request.migrates:

@@ -33,6 +33,7 @@ from hamgr.databases.mariadb.backup.recovery import (
 )
 from hamgr.databases.mariadb.backup.rows import count_rows
 from hamgr.databases.mariadb.directory import DataDirectory
+from hamgr.databases.mariadb.schema_lock import with_schema_lock
 from hamgr.databases.mariadb.session import MariadbSession
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError
@@ -96,7 +97,8 @@ async def _store_backup(
     target = f"--target-dir={directory / DATA}"
 
     async def run(*arguments: str) -> None:
-        argv = (_PROGRAM, *arguments, target, "--open-files-limit=65535")
+        lock = with_schema_lock(archive.data) if "--backup" in arguments else ()
+        argv = (*lock, _PROGRAM, *arguments, target, "--open-files-limit=65535")
         await execute(*argv, timeout_s=None, on_line=lambda line: None, error=program_error)
 
     progress("copying the data")
