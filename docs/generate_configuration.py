@@ -66,6 +66,7 @@ SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Fence", "[fence.NAME]", schema.Fence),
     ("Application", "[app.NAME]", app.App),
     ("Application database", "database = { ... }", app.AppDatabase),
+    ("Application ACME", "acme = { ... }", app.AppAcme),
     ("Application files", "files = { ... }", app.AppFiles),
     ("Check", "[check.NAME]", Check),
     ("Group", "[group.NAME]", schema.Group),

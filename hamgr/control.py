@@ -408,6 +408,8 @@ class ActionCommand(_Command, frozen=True, kw_only=True, omit_defaults=True, tag
     node: NodeName = ""
     client: Annotated[str, Meta(pattern=r"^[0-9a-fA-F.:]{0,45}\Z")] = ""
     """The IP address of the HTTP client, for the history."""
+    user_id: int = 0
+    """The user of a client on this node, such as the end of an SSH tunnel. 0 is root or unknown."""
     within_s: float = 60.0
     procedure: _Key = ""
     """With `arguments` and `timeout_s`, the content of the kind `operation`."""

@@ -19,7 +19,7 @@ from hamgr.model.errors import HamgrError
 
 AUTHORITY_LIFETIME = timedelta(days=7300)
 NODE_LIFETIME = timedelta(days=1825)
-_BACKDATING = timedelta(days=2)
+BACKDATING = timedelta(days=2)
 """A new machine's clock may be wrong, for example by its time zone."""
 _COMMON_NAME_MAX = 64
 _PURPOSES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -39,6 +39,22 @@ class KeyPair(NamedTuple):
     def combined(self) -> str:
         """Both in one text, which is the form of a ZooKeeper key store."""
         return self.key + self.certificate
+
+
+class Validity(NamedTuple):
+    """The first and the last time at which a certificate is valid."""
+
+    start: datetime
+    end: datetime
+
+
+def validity(text: str) -> Validity:
+    """Return the validity of the first certificate in a text. Raises CertificateError."""
+    try:
+        parsed = x509.load_pem_x509_certificate(text.encode())
+    except ValueError:
+        raise CertificateError("a certificate is damaged", "run `hamgr doctor`") from None
+    return Validity(parsed.not_valid_before_utc, parsed.not_valid_after_utc)
 
 
 def new_key() -> str:
@@ -206,7 +222,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(valid_from or now - _BACKDATING)
+        .not_valid_before(valid_from or now - BACKDATING)
         .not_valid_after(now + lifetime)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )

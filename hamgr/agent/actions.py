@@ -59,12 +59,13 @@ class ActionSubmitter:
         """Return the completed request, or None after `within_s` seconds. Raises CommandError."""
         if not hmac.compare_digest(command.token.encode(), (await self._token()).encode()):
             raise CommandError(ErrorCode.PERMISSION_DENIED, "the token is wrong")
+        user = f"/uid={command.user_id}" if command.user_id else ""
         request = Request(
             id=command.id,
             kind=command.kind,
             group=command.group,
             node=command.node,
-            by=f"web:{command.client}@{self._node}",
+            by=f"web:{command.client}{user}@{self._node}",
         )
         if command.kind is RequestKind.OPERATION:
             self._authorize(command.procedure)

@@ -44,6 +44,8 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """The secret variables whose values come from the operator or an adopted installation."""
     certificate: str = ""
     """The TLS certificate chain that the proxies present to users, with its private key."""
+    acme_server: str = ""
+    """The URL of the ACME server that has issued `certificate`, or ""."""
     authority_key: str = ""
     authority: str = ""
     """The key and the certificate of the CA, if hamgr has ever issued `certificate`."""

@@ -42,20 +42,30 @@ from hamgr.cli.options import (
     with_options,
     yes_option,
 )
-from hamgr.client import agent
+from hamgr.client import agent, jobs
 from hamgr.config.apps import prerequisites
-from hamgr.config.apps.application import ADMIN_PASSWORD, UNIT, Application, backup_file
+from hamgr.config.apps.application import (
+    ADMIN_PASSWORD,
+    CERTIFICATE_JOB,
+    UNIT,
+    Application,
+    backup_file,
+)
 from hamgr.config.apps.profile import shipped_profiles
-from hamgr.config.apps.table import REMOVED
+from hamgr.config.apps.table import ACME, REMOVED
 from hamgr.config.schema import Config
 from hamgr.files import write_file
-from hamgr.model.jobs import job_unit_name
+from hamgr.model.jobs import RunState, job_unit_name
 from hamgr.status.inputs import StatusInputs
 
 DEFAULT_NAME = "crm"
 _FILE = click.Path(exists=True, dir_okay=False)
 _certificate_options = with_options(
-    click.option("--certificate", type=_FILE, help="Certificate chain (PEM) for users."),
+    click.option(
+        "--certificate",
+        metavar="FILE|acme",
+        help="Certificate chain (PEM) for users, or acme to obtain one from Let's Encrypt.",
+    ),
     click.option("--certificate-key", type=_FILE, help="Its private key, if in another file."),
 )
 _timeout_option = click.option(
@@ -86,6 +96,8 @@ def _table_keys(given: dict[str, str | None]) -> dict[str, object]:
     """Return the keys of the [app] table for the options that have a value."""
     keys = {key: value for key, value in given.items() if value}
     for key in ("certificate", "certificate_key", "profile"):
+        if key == "certificate" and keys.get(key) == ACME:
+            continue
         if key in keys and (key != "profile" or "/" in keys[key] or keys[key].endswith(".toml")):
             keys[key] = os.path.abspath(keys[key])
     renamed = {"backup": "backup.repository", "database": "database.product"}
@@ -172,6 +184,7 @@ def install(
             _have_passphrase_saved(draft, yes)
             procedure = InstallApp(name, enables_alerts=draft.enables_alerts)
             problems = complete_installation(cluster, draft, procedure)
+        problems = [*problems, *obtain_certificate(draft.app, run_dir)]
     screen.echo("\n".join(summary(draft, problems)))
 
 
@@ -428,7 +441,7 @@ def configure(
     --set options.NAME=VALUE sets an option of the application itself, and restarts its servers.
 
     --renew-certificate needs no restart. It reads the files that the options or the [app] table
-    name. If there are none, hamgr issues a certificate from the same authority as before.
+    name. If there are none, the same authority as before issues a certificate.
     """
     own = {each.name: given.pop(each.name) for each in fields(OptionChanges)}
     changes = OptionChanges(**own)
@@ -444,13 +457,17 @@ def configure(
         certificate = keys.get("certificate", found.table.certificate)
         if certificate != found.table.certificate and found.table.certificate_key:
             # The key file of the former certificate does not belong to the new one.
-            keys.setdefault("certificate_key", certificate)
+            keys.setdefault("certificate_key", "" if certificate == ACME else certificate)
         keys = changes.keys_for(found) | keys
         values = changes.secrets_for(found)
         draft = cluster.draft(found.name, keys, receivers, renew=renew_certificate, values=values)
         if renew_certificate:
             _confirm_differences(config, draft, yes=yes)
             cluster.update(draft)
+            if draft.app.uses_acme:
+                for problem in obtain_certificate(draft.app, run_dir):
+                    raise AppError(problem)
+                return
             until = expiry(draft.secrets)
             screen.echo(f"the certificate of {found.url} is valid until {until:%Y-%m-%d}")
             return
@@ -462,9 +479,25 @@ def configure(
         problems = cluster.configure(
             draft, names_backup="backup.repository" in keys, restarts=changes_options(config, draft)
         )
+        problems = [*problems, *obtain_certificate(draft.app, run_dir)]
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
     for line in _advice(draft, problems):
         screen.echo(line)
+
+
+def obtain_certificate(application: Application, run_dir: Path) -> list[str]:
+    """With ACME, run the job that obtains a certificate if one is due. Return any failure."""
+    if not application.uses_acme:
+        return []
+    screen.echo(f"checking the certificate from {application.table.acme.server}")
+    try:
+        run = jobs.run(run_dir, application.group("db"), CERTIFICATE_JOB)
+    except agent.AgentError as error:
+        return [f"the certificate will be obtained later: {error}"]
+    if run.state is not RunState.SUCCEEDED:
+        return [f"the present certificate stays in use: {run.message}"]
+    screen.echo(f"  {run.message}")
+    return []
 
 
 def _confirm_differences(applied: Config, draft: AppDraft, *, yes: bool) -> None:

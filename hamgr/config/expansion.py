@@ -356,6 +356,7 @@ def _proxy(app: Application) -> Table:
         "listen": f"{bracketed(app.only_address) or app.wildcard}:{app.table.https_port}",
         "redirect_port": app.table.http_port,
         "cert_file": app.certificate_file,
+        **({"acme_thumbprint_file": app.thumbprint_file} if app.uses_acme else {}),
         "algorithm": "least-connections",
         "access_log": True,
         "measure_requests": True,

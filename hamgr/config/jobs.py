@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.config.apps.application import FILES_JOB, TASK_JOB, Application
+from hamgr.config.apps.application import CERTIFICATE_JOB, FILES_JOB, TASK_JOB, Application
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
@@ -108,6 +108,14 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
             )
         if app in apps:
             yield _app_job(app, TASK_JOB, "hamgr.app.node.task_runner")
+        if app in apps and app.is_installed:
+            yield replace(
+                _app_job(app, CERTIFICATE_JOB, "hamgr.app.renewal"),
+                schedule="every 15m" if app.uses_acme else "every 6h",
+                timeout=1800 * SECOND,
+                catch_up=True,
+                retry_after=900 * SECOND,
+            )
 
 
 def _app_drill(app: Application, drill: JobConfig) -> JobConfig:

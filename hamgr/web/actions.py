@@ -17,6 +17,7 @@ from litestar.openapi import ResponseSpec
 from litestar.params import JSONBody
 from msgspec import Meta, Struct
 
+from hamgr.adapters.net.port_owner import loopback_client
 from hamgr.client import agent
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.client.operator_requests import GRACE_S, RESULT_STATES, OperationResult, new_request_id
@@ -93,6 +94,7 @@ def action_router(source: AgentSource) -> Router:
             # Only the agent knows whether a missing token matters, or actions are off anyway.
             token=token if scheme.lower() == "bearer" else "",
             client=request.client.host if request.client else "",
+            user_id=loopback_client(*request.client) if request.client else 0,
             **{"id": new_request_id(), "within_s": TIMEOUT_S, **fields},
         )
         async with queue.admitted():

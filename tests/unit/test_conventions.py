@@ -26,6 +26,7 @@ STARTED_BY_NAME = frozenset(
         "hamgr.deadman",
         "hamgr.admin.provision.initial_members",
         "hamgr.admin.provision.quorum_filter",
+        "hamgr.admin.provision.renewal",
     }
 )
 """Modules that are run as programs."""

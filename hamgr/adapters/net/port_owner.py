@@ -10,6 +10,7 @@ from pathlib import Path
 _PROC = Path("/proc")
 _ROW_BYTES = 150
 _LISTEN = "0A"
+_ESTABLISHED = "01"
 _FINISHED = (_LISTEN, "05", "06", "07")
 """Also FIN_WAIT2, TIME_WAIT and CLOSE, in which the peer has acknowledged all that was sent."""
 
@@ -52,6 +53,21 @@ def tcp_connections(ports: Container[int]) -> Iterator[str]:
                 if row[3] not in _FINISHED and int(number, 16) in ports:
                     address = _address(host)
                     yield str(getattr(address, "ipv4_mapped", None) or address)
+
+
+def loopback_client(address: str, port: int) -> int:
+    """Return the ID of the user who has a TCP connection from this loopback endpoint, or else 0."""
+    with contextlib.suppress(OSError, ValueError):
+        wanted = ip_address(address)
+        wanted = getattr(wanted, "ipv4_mapped", None) or wanted
+        if not wanted.is_loopback:
+            return 0
+        with open(_PROC / "net" / ("tcp" if wanted.version == 4 else "tcp6")) as file:
+            for row in map(str.split, islice(file, 1, None)):
+                host, _, number = row[1].partition(":")
+                if row[3] == _ESTABLISHED and int(number, 16) == port and _address(host) == wanted:
+                    return int(row[7])
+    return 0
 
 
 def _address(host: str) -> IPv4Address | IPv6Address:

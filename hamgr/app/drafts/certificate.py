@@ -1,4 +1,4 @@
-"""The certificate that users see: the operator's, or one that hamgr issues."""
+"""The certificate that users see: the operator's, an ACME server's, or one that hamgr issues."""
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -15,6 +15,8 @@ from hamgr.config.apps.application import Application
 
 LIFETIME = timedelta(days=820)
 """Apple's systems reject a server certificate that is valid for more than 825 days."""
+_RENEWAL_MARGIN = timedelta(days=30)
+_CLOCK_ERROR = timedelta(minutes=5)
 
 
 def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> AppSecrets:
@@ -22,14 +24,16 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
 
     The certificate is read from the file that the `[app]` table names; if it names none, hamgr
     issues a certificate. Without `renew`, a valid stored certificate is replaced only if such a
-    file exists on this node.
+    file exists on this node. With ACME, hamgr's certificate serves until the job has obtained one.
     """
     host = app.hostname.strip("[]")
     table = app.table
     is_usable = bool(secrets.certificate) and not _defect(secrets.certificate, host)
+    if app.uses_acme and is_usable:
+        return replace(secrets, acme_server="") if renew else secrets
     if is_usable and not renew and not (table.certificate and Path(table.certificate).exists()):
         return secrets
-    if not table.certificate:
+    if app.uses_acme or not table.certificate:
         return _with_issued(app, host, secrets)
     files = [name for name in (table.certificate, table.certificate_key) if name]
     try:
@@ -38,10 +42,41 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
         raise AppError(f"{error.filename}: {error.strerror}", "correct the path") from None
     if defect := _defect(text, host):
         raise AppError(f"{table.certificate}: {defect}")
-    return replace(secrets, certificate=text)
+    return replace(secrets, certificate=text, acme_server="")
 
 
-def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets:
+def is_due(app: Application, text: str, now: datetime) -> bool:
+    """Return whether a certificate from an ACME server is unusable, or should be renewed."""
+    if _defect(text, app.hostname):
+        return True
+    start, end = certificates.validity(text)
+    return end - now < _margin(end - start)
+
+
+def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> AppSecrets:
+    """Return the secrets with a new certificate if theirs is from hamgr, and is due."""
+    host = app.hostname.strip("[]")
+    issuer = certificates.KeyPair(secrets.authority_key, secrets.authority)
+    # Another host name needs a new CA, which only the operator can make browsers trust.
+    if not certificates.is_constrained_to(secrets.authority, host):
+        return secrets
+    if not certificates.is_issued_for(secrets.certificate, issuer, ()):
+        return secrets
+    start, end = certificates.validity(secrets.certificate)
+    lifetime = end - start - certificates.BACKDATING
+    if start <= now < end - _margin(lifetime):
+        return secrets
+    return _with_issued(app, host, secrets, lifetime)
+
+
+def _margin(lifetime: timedelta) -> timedelta:
+    """A third of 45 days would leave only one day before the status warns of the expiry."""
+    return min(lifetime / 2, _RENEWAL_MARGIN)
+
+
+def _with_issued(
+    app: Application, host: str, secrets: AppSecrets, lifetime: timedelta = LIFETIME
+) -> AppSecrets:
     """Return the secrets with a new certificate from the application's own CA.
 
     The CA may sign only for the host name and the VIP, so its key cannot forge other sites.
@@ -57,13 +92,15 @@ def _with_issued(app: Application, host: str, secrets: AppSecrets) -> AppSecrets
     # Use the application's name as the common name, because the host may be an IP address. OpenSSL
     # would compare such a common name with the host names for which the CA may sign, and reject the
     # certificate.
-    issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, LIFETIME)
-    return replace(secrets, certificate=issued.combined, authority_key=key, authority=authority)
+    issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, lifetime)
+    return replace(
+        secrets, certificate=issued.combined, authority_key=key, authority=authority, acme_server=""
+    )
 
 
 def expiry(secrets: AppSecrets) -> datetime:
     """Return the end of the certificate's validity."""
-    return x509.load_pem_x509_certificate(secrets.certificate.encode()).not_valid_after_utc
+    return certificates.validity(secrets.certificate).end
 
 
 def _defect(text: str, host: str) -> str:
@@ -77,7 +114,11 @@ def _defect(text: str, host: str) -> str:
         return "has no private key without a passphrase; add it, or give --certificate-key"
     if key.public_key() != first.public_key():
         return "the key does not belong to the first certificate; give the right key and order"
-    if not first.not_valid_before_utc <= datetime.now(UTC) < first.not_valid_after_utc:
+    if (
+        not first.not_valid_before_utc - _CLOCK_ERROR
+        <= datetime.now(UTC)
+        < first.not_valid_after_utc
+    ):
         return "has expired or is not valid yet; give a current certificate"
     names = []
     with suppress(x509.ExtensionNotFound):

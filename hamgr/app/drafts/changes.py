@@ -28,6 +28,7 @@ from hamgr.app.cluster.setup import SETTLE_S, failed_groups, missing_group, prob
 from hamgr.app.databases import newest_version
 from hamgr.app.drafts.certificate import with_certificate
 from hamgr.app.edits import ALERTS_FILE, with_alerts, with_keys, with_release, with_stage
+from hamgr.app.node import acme
 from hamgr.app.node.repository import AppRepository, database_key, prepare_directory
 from hamgr.app.restart import RestartApp
 from hamgr.app.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
@@ -318,6 +319,30 @@ class AppChanges:
         """Apply a draft that needs no restart, such as one with a renewed certificate."""
         self._apply(draft, draft.text)
 
+    def store_certificate(self, app: Application, before: AppSecrets, after: AppSecrets) -> bool:
+        """Replace the secrets `before`, unless another change interferes. Return whether it did."""
+        text, config, revision = self.applied()
+        key = secrets_key(config)
+        state = config.stored.app[app.name]
+        if config.app.get(app.name) != app.table or unseal(state.secrets, key, app.name) != before:
+            return False
+        state = structs.replace(state, secrets=seal(after, key, app.name))
+        stored = structs.replace(config.stored, app=config.stored.app | {app.name: state})
+        try:
+            self.require_no_operation()
+        except ChangeRefused:
+            return False
+        diff = self._compare(with_stored(text, stored), revision)
+        record = diff.applied.record
+        if record.trial is not None:  # A further revision would prevent its automatic rollback.
+            return False
+        # With a test, an unrelated fault of one node would let the certificate expire on all.
+        options = ApplyOptions(
+            test=False, rollback=False, is_external=record.is_external, note="certificate renewal"
+        )
+        self._commit(diff, options)
+        return True
+
     def remove(self, name: str) -> None:
         """Remove an application from the configuration, with the overrides of its groups.
 
@@ -444,6 +469,8 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
     # After a site recovery, keep all stored files: those of the lost site exist nowhere else.
     copies = secrets.copies if app.state.site else {}
     copies = copies | {ALERTS_FILE: alerts or known.get(ALERTS_FILE, "")}
+    if app.uses_acme:
+        copies |= acme.read_files(app, known)
     return {path: text for path, text in (copies | backup_copies(app, known)).items() if text}
 
 

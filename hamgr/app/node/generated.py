@@ -7,7 +7,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from hamgr.app import databases
-from hamgr.app.node import caches, scheduler_lock
+from hamgr.app.node import acme, caches, scheduler_lock
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import (
     ADMIN_PASSWORD,
@@ -72,9 +72,7 @@ def generated_files(
         # Strip the value: an adopted secret can begin with a space, and a job refuses a secret file
         # with leading space.
         files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
-    files[app.certificate_file] = GeneratedFile(secrets.certificate, 0o600, needs_restart=False)
-    if secrets.authority:
-        files[app.authority_file] = GeneratedFile(secrets.authority, 0o644, needs_restart=False)
+    files |= _certificate_files(app, secrets)
     variables = environment(app, values)
     lines = [_NOTICE, *(f"{name}={shlex.quote(value)}" for name, value in variables.items())]
     files[f"{app.directory}/environment"] = GeneratedFile(_joined(lines), 0o600)
@@ -103,6 +101,17 @@ def generated_files(
         files |= _cache_files(app)
     for name in (*(name for name, each in app.processes.items() if each.image), ""):
         files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name)), 0o700)
+    return files
+
+
+def _certificate_files(app: Application, secrets: AppSecrets) -> dict[str, GeneratedFile]:
+    files = {}
+    files[app.certificate_file] = GeneratedFile(secrets.certificate, 0o600, needs_restart=False)
+    if app.uses_acme:
+        thumbprint = acme.thumbprint(secrets)
+        files[app.thumbprint_file] = GeneratedFile(thumbprint, 0o644, needs_restart=False)
+    if secrets.authority:
+        files[app.authority_file] = GeneratedFile(secrets.authority, 0o644, needs_restart=False)
     return files
 
 

@@ -26,6 +26,7 @@ from hamgr.config.apps.profile import (
     is_inline,
 )
 from hamgr.config.apps.table import (
+    ACME,
     ADOPTING,
     MARIADB,
     PORTS,
@@ -57,6 +58,7 @@ RUN_ROOT = Path("/run/hamgr-apps")
 """Has a directory for each unit of an application while that unit runs."""
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
+CERTIFICATE_JOB = "certificate"
 TASK_JOB = "task"
 """The job of the group "db" in which the primary's node works for an operation."""
 
@@ -379,6 +381,16 @@ class Application:
     def has_own_files(self) -> bool:
         """Whether hamgr provides the file system of the shared directories."""
         return bool(self.profile.directory) and not self.table.files.mount
+
+    @property
+    def uses_acme(self) -> bool:
+        """Whether an ACME server issues the users' certificate."""
+        return self.table.certificate == ACME
+
+    @property
+    def thumbprint_file(self) -> str:
+        """The thumbprint of the ACME account, with which the proxy answers challenges."""
+        return f"{self.directory}/acme.thumbprint"
 
     @property
     def certificate_file(self) -> str:

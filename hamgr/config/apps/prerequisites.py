@@ -165,6 +165,8 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
         yield "pgbouncer", "pgbouncer"
     else:
         yield from (("mariadb-server", "mariadbd"), ("mariadb-backup", "mariadb-backup"))
+    if app.uses_acme:
+        yield "lego", "lego"
     if app.backup:
         yield "restic", "restic"
     if app.backup and app.product == POSTGRESQL:

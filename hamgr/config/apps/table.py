@@ -16,6 +16,8 @@ from hamgr.options.constraints import (
 )
 from hamgr.options.values import Scalar, TimeSpan
 
+ACME = "acme"
+"""The value of `App.certificate` that selects an ACME server."""
 POSTGRESQL = "postgresql"
 MARIADB = "mariadb"
 
@@ -69,6 +71,29 @@ class AppFiles(Struct, frozen=True, kw_only=True):
     creates a replicated directory at `/srv/hamgr/NAME`."""
 
 
+class AppAcme(Struct, frozen=True, kw_only=True):
+    """How hamgr obtains the certificate of an application with `certificate = "acme"`."""
+
+    email: Annotated[str, Pattern(r"[^\s/@]+@[^\s/@]+", "an email address")] = ""
+    """The contact for the account. Required. hamgr accepts the server's terms in its name."""
+    server: Annotated[str, Pattern(r"https://[^\s/@]+/\S*", "an https URL")] = (
+        "https://acme-v02.api.letsencrypt.org/directory"
+    )
+    """The server's directory."""
+    ca_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """The CA certificate by which a private server is verified."""
+    dns: str = ""
+    """A provider from `lego dnshelp`, which selects the DNS challenge instead of HTTP."""
+    environment_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """A file with lines `NAME=VALUE` for lego, such as the provider's credentials. `hamgr app
+    configure` copies it and `ca_file` to all nodes."""
+    resolver: str = ""
+    """A DNS server (`HOST:PORT`) that sees the public zone, if the nodes' own does not."""
+    check_propagation: bool = True
+    """Whether lego waits until the zone's name servers have the record. Turn it off if the nodes
+    cannot reach them."""
+
+
 class AppBackup(BackupSettings, frozen=True, kw_only=True):
     """The value of `App.backup`."""
 
@@ -96,9 +121,11 @@ class App(Struct, frozen=True, kw_only=True):
     """The port for users."""
     http_port: Annotated[int, Range(0, 65535)] = 80
     """A port that redirects to HTTPS, or 0 for none."""
-    certificate: Annotated[str, ABSOLUTE_PATH] = ""
+    certificate: Annotated[str, Pattern(r"acme|/[^\0]*", 'an absolute path or "acme"')] = ""
     """Certificate chain (PEM), which `hamgr app install` and `hamgr app configure` copy to all
-    nodes. Without it, hamgr issues a certificate."""
+    nodes. With `"acme"`, hamgr obtains one. Without the key, it issues one itself."""
+    acme: AppAcme = AppAcme()
+    """See [Application ACME](#application-acme)."""
     certificate_key: Annotated[str, ABSOLUTE_PATH] = ""
     """Private key of `certificate`, unless that file contains it."""
     trusted_proxies: Annotated[tuple[str, ...], Meta(examples=['["10.0.1.0/24"]'])] = ()

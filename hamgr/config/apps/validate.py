@@ -47,6 +47,7 @@ _RESERVED_PARTS = (DATABASE, POOLER, FILES, "users")
 _RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|root|hamgr.*")
 _RESERVED_FILES = re.compile(
     r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|(secret|option)\..*"
+    r"|acme\.thumbprint"
 )
 _APACHE_LIMIT = re.compile(r"(?im)^\s*(MaxRequestWorkers|MaxClients|ServerLimit)\b")
 _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
@@ -117,6 +118,8 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
             issues.error(
                 (*path, "database"), f"the adopted one has the {key} {value}; remove {key}"
             )
+    if app.uses_acme:
+        _check_acme(app, (*path, "certificate"), issues)
     if table.certificate_key and not table.certificate:
         issues.error((*path, "certificate_key"), "has no effect without certificate; add that key")
     for name in {app.database_name, app.database_user}:
@@ -125,6 +128,18 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
                 (*path, "database"),
                 f'the name "{name}" is reserved; write database = {{ name = "app", user = "app" }}',
             )
+
+
+def _check_acme(app: Application, path: KeyPath, issues: Issues) -> None:
+    table = app.table
+    if not re.search(r"[a-z]", table.hostname):
+        issues.error(path, "ACME needs a name in the DNS; give --hostname")
+    if not table.acme.email:
+        issues.error(path, "ACME needs a contact; give --set acme.email=ADDRESS")
+    if not (table.acme.dns or table.http_port):
+        issues.error(path, "the HTTP challenge needs http_port; set that key, or acme.dns")
+    if table.certificate_key:
+        issues.error(path, "ACME creates its own key; remove certificate_key")
 
 
 def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:

@@ -5,6 +5,8 @@ Source: HAProxy 2.6 Configuration Manual, and Management Guide, section 9.
 
 import csv
 import grp
+import logging
+import re
 import resource
 import signal
 import socket
@@ -17,6 +19,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from hamgr.adapters.net.port_owner import tcp_connections
+from hamgr.drivers.balancer import https
 from hamgr.drivers.balancer.body_buffer import BodyBuffer
 from hamgr.drivers.balancer.haproxy_queue import (
     BUFFER_SERVER,
@@ -32,6 +35,7 @@ from hamgr.drivers.balancer.provider import BackendHealth, BackendTraffic, Provi
 from hamgr.drivers.balancer.proxy import (
     ProxyProvider,
     accepts_connection,
+    read_text,
     wait_until,
 )
 from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings, PathRoute
@@ -41,7 +45,11 @@ from hamgr.files import write_file
 from hamgr.model.traffic import ProxyTraffic
 from hamgr.model.types import MILLISECOND, SECOND
 
+log = logging.getLogger(__name__)
+
 API_TIMEOUT_S = 10.0
+_CERTIFICATE = re.compile(r"/\S+/[0-9a-f]{16}\.pem")
+"""A result of `ProxyProvider.certificate`."""
 _ALL_PROXIES = "-1"
 _BACKENDS = 2
 _SERVERS = 4
@@ -154,6 +162,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         ]
         if self._queue:  # It fits the users' connections to a container's lower file limit.
             header.append("no strict-limits")
+        if settings.is_https:
+            header += https.HTTP2_TUNING
         if settings.is_local_proxy or self._holds_requests:
             header.append(f"lua-load {self._wait_script()}")
         sections = {"global": header} | self._sections(pool)
@@ -208,7 +218,9 @@ class Haproxy(ProxyProvider[HaproxySettings]):
 
     def _listener_lines(self) -> Iterator[str]:
         settings = self.settings
-        tls = f" ssl crt {self.certificate()} ssl-min-ver TLSv1.2" if settings.cert_file else ""
+        tls = ""
+        if settings.cert_file:
+            tls = f" {https.bind_options(self.certificate(), settings)}"
         yield f"{self._bind(settings.listen)}{tls}"
         yield from (f"mode {settings.protocol}", "log global")
         yield f"timeout client {settings.idle_time // MILLISECOND}ms"
@@ -230,6 +242,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"
             is_closing = f"{{ var({_CLOSING}) -m bool }} !{{ status 101 }}"
             yield f"http-after-response set-header Connection close if {is_closing}"
+        if settings.is_https:
+            yield from https.response_lines(self.certificate(), settings.ports[0])
 
     def _backend_lines(self) -> Iterator[str]:
         settings = self.settings
@@ -272,6 +286,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             "timeout client 10s",
             "timeout http-request 10s",
         )
+        if file := self.settings.acme_thumbprint_file:
+            yield from https.challenge_lines(read_text(Path(file)).strip())
         yield rf"http-request replace-header Host '^(.*?)(:[0-9]+)?$' '\1{self.https_port()}'"
         yield "http-request redirect scheme https code 308"
 
@@ -385,6 +401,32 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             # The machine is shutting down, and only a reload lets the drain close idle connections.
             self.run(*self._arguments(takes_over=True), in_unit=True)
         send_signal(self.old_processes(), self.graceful_signal)
+
+    def activate(self, former: str, wanted: str) -> None:
+        """Replace only the certificate if nothing else differs.
+
+        A reload closes idle connections, which fails a request that is already on its way.
+        """
+        if _CERTIFICATE.sub("", former) == _CERTIFICATE.sub("", wanted):
+            try:
+                self._replace_certificate()
+                return
+            except ProviderError as error:
+                log.info("the new certificate needs a reload: %s", error)
+        self.reload()
+
+    def _replace_certificate(self) -> None:
+        # The process knows the certificate by the name of the file with which it has started.
+        loaded = _CERTIFICATE.search(self._command("show ssl cert"))
+        if loaded is None:
+            raise ProviderError("HAProxy lists no certificate")
+        lines = self.certificate().read_text(errors="replace").splitlines()
+        payload = "".join(f"{line}\n" for line in lines if line.strip())  # An empty line ends it.
+        self._command(f"abort ssl cert {loaded[0]}")
+        self._command(f"set ssl cert {loaded[0]} <<\n{payload}")
+        answer = self._command(f"commit ssl cert {loaded[0]}")
+        if "Success!" not in answer:
+            raise ProviderError(answer)
 
     def old_processes(self) -> list[int]:
         """Return the processes from before a reload, unless the current one is unknown."""

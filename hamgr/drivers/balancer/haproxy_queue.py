@@ -127,6 +127,8 @@ class HaproxyQueue:
 
     def users_lines(self, route_conditions: Iterable[str]) -> Iterator[str]:
         """Yield the end of the users' listener, which follows the operator's directives."""
+        if self.settings.is_https:
+            yield from self._stream_lines()
         yield "http-request wait-for-body time 20s"
         yield f"http-response deny deny_status 503 if {{ res.hdr({_UNAVAILABLE_HEADER}) -m found }}"
         yield f"http-after-response set-var({SERVER_VARIABLE}) res.hdr({_SERVER_HEADER})"
@@ -150,6 +152,17 @@ class HaproxyQueue:
             endpoint = format_endpoint(address, self.settings.queue_port)
             yield f"server {node} {endpoint} send-proxy-v2 check inter 1s disabled"
         yield f"server {self.name(QueueStage.ENTRY)} {self._target(QueueStage.ENTRY)}"
+
+    def _stream_lines(self) -> Iterator[str]:
+        """Apply the limits for connections to requests, of which HTTP/2 has 100 in a connection."""
+        table = self.name(QueueStage.ADMISSION)
+        refusal = f"http-request return status 503 {_RETRY_REPLY} hdr {BUSY_HEADER} 1"
+        yield f"http-request track-sc1 src,ipmask(32,64) table {table}"
+        of_client = f"src,ipmask(32,64),table_conn_cur({table})"
+        yield f"{refusal} if {{ {of_client} gt {self.connections // 2} }}"
+        yield f"{refusal} if {{ be_conn({self.name(QueueStage.USERS)}) gt {self.connections} }}"
+        if self.settings.routes:
+            yield f"{refusal} if {{ be_conn({self.routes}) gt {self.connections} }}"
 
     def connection_lines(self) -> Iterator[str]:
         """Yield the beginning of that listener, which gives one client half of its connections."""
@@ -209,6 +222,7 @@ class HaproxyQueue:
 
     def _admission_lines(self) -> Iterator[str]:
         yield from self._listening_lines(QueueStage.ADMISSION)
+        yield self._table()
         yield from ("mode http", f"monitor-uri {_CHECK_PATH}")
         yield from self._forwarding_lines()
         # The PROXY protocol passes the source on only if the destination is an IP address too.

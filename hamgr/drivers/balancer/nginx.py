@@ -21,7 +21,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from hamgr.drivers.balancer import nginx_http
+from hamgr.drivers.balancer import https, nginx_http
 from hamgr.drivers.balancer.messages import POOL_FILE, BalancerSetup
 from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.provider import BackendTraffic, ProviderError
@@ -187,6 +187,8 @@ class Nginx(ProxyProvider[NginxSettings]):
             file = self.certificate()
             yield from (f"ssl_certificate {file};", f"ssl_certificate_key {file};")
             yield "ssl_protocols TLSv1.2 TLSv1.3;"
+            if all(each[0] != "ssl_ciphers" for each in nginx_http.statements(settings.directives)):
+                yield f"ssl_ciphers {https.CIPHERS};"
         if settings.sticky_sessions:
             name = "$hamgr_upstream"
             yield "add_header Set-Cookie $hamgr_cookie always;"

@@ -103,6 +103,10 @@ class ProxyProvider(Provider[SettingsT]):
     def reload(self) -> None:
         """Have the running proxy use `config_file`. After an error, it keeps its configuration."""
 
+    def activate(self, former: str, wanted: str) -> None:
+        """Like `reload`, given the running and the new configuration without their backends."""
+        self.reload()
+
     @property
     def unit(self) -> Unit:
         """The unit of a proxy that has `listen`."""
@@ -231,7 +235,7 @@ class ProxyProvider(Provider[SettingsT]):
                 former = read_text(self.config_file)
                 self._install(pool, lambda: self._reopen(pool, former))
             else:
-                self._install(pool, self.reload)
+                self._install(pool, lambda: self.activate(read_text(self._loaded), text))
         except ProviderError as failure:
             self._rejection = (text, str(failure), time.monotonic() + RETRY_S)
             raise

@@ -155,6 +155,11 @@ class ProxySettings(BalancerSettings, frozen=True, kw_only=True):
     """The user of the proxy's worker processes. The default is `haproxy` or `www-data`."""
 
     @property
+    def is_https(self) -> bool:
+        """Whether `listen` serves HTTP over TLS."""
+        return self.is_http and bool(self.cert_file)
+
+    @property
     def vip_drain_time(self) -> Duration:
         """`vip_drain_timeout` or its default, in nanoseconds."""
         if self.vip_drain_timeout is not None:
@@ -202,6 +207,11 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     trusted_proxies: tuple[str, ...] = ()
     """Addresses or subnets of load balancers in front. For their requests, the client is the last
     address in `X-Forwarded-For`."""
+    http2: bool = True
+    """Whether a listener with `cert_file` offers HTTP/2."""
+    acme_thumbprint_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """A file with the thumbprint of an ACME account. While it exists, `redirect_port` answers that
+    account's HTTP challenges."""
     measure_requests: bool = False
     """Whether hamgr measures HTTP requests even without `access_log`."""
     socket: Annotated[str, Meta(examples=['"/run/haproxy/admin.sock"']), ABSOLUTE_PATH] = ""

@@ -9,10 +9,11 @@ import pytest
 from click.testing import CliRunner, Result
 
 from hamgr.adapters import certificates
-from hamgr.app import edits
+from hamgr.app import edits, renewal
 from hamgr.app.drafts import changes as install
 from hamgr.app.drafts.changes import AppChanges, validated
 from hamgr.app.install import InstallApp
+from hamgr.app.node.generated import generated_files
 from hamgr.app.secrets import AppSecrets, secrets_key, unseal
 from hamgr.cli import app, screen
 from hamgr.cli.main import EX_USAGE, main
@@ -54,7 +55,9 @@ class Cluster:
     def compare(self, text: str, revision: int) -> Mock:
         assert revision == len(self.revisions)
         is_same = validated(text) == self.applied()[1]
-        return Mock(text=text, result="same" if is_same else "differs", is_stored=is_same)
+        diff = Mock(text=text, result="same" if is_same else "differs", is_stored=is_same)
+        diff.applied.record.trial = None
+        return diff
 
     def commit(self, diff: Mock, _: object) -> None:
         self.revisions.append(diff.text)
@@ -92,6 +95,7 @@ def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     for step in ("check", "problems", "_await_groups", "_poll"):
         monkeypatch.setattr(AppChanges, step, Mock(return_value=""))
     monkeypatch.setattr(install, "AppRepository", Mock())
+    monkeypatch.setattr(app, "ensure_cluster", Mock())
     monkeypatch.setattr(app, "await_earlier", Mock())
     monkeypatch.setattr(app, "complete_operation", cluster.operate)
     return cluster
@@ -132,6 +136,25 @@ def test_other_options_for_an_installed_application_are_refused(cluster, monkeyp
     assert "hamgr app configure" in message
     assert "--name" in message
     assert cluster.applied() == before
+
+
+def test_certificate_from_acme_is_stored_and_survives_a_failure(cluster, monkeypatch, tmp_path):
+    issuer = certificates.authority(certificates.new_key())
+    chain = certificates.issue(issuer, "crm", ["crm.example.com"]).combined
+    monkeypatch.setattr(renewal.acme, "obtain", Mock(side_effect=[chain, OSError("no route")]))
+    monkeypatch.setattr(renewal, "STATE_DIR", tmp_path)
+    monkeypatch.setattr(renewal, "read_application", lambda _: (None, cluster.app, cluster.secrets))
+    monkeypatch.setattr(
+        app.jobs, "run", lambda *_: Mock(message=renewal.renew("crm", at_once=True))
+    )
+    run("configure --certificate acme --set acme.email=a@example.com --yes")
+    files = generated_files(cluster.app, cluster.secrets)
+    proxy = cluster.applied()[1].group["crm-proxy"].service[0].settings
+    assert files[proxy.cert_file].text == chain
+    assert files[proxy.acme_thumbprint_file].text
+    run("configure --set settings.workers=8 --yes")
+    assert "no route" in run("configure --renew-certificate --yes", 1).stderr
+    assert cluster.secrets.certificate == chain
 
 
 def test_second_application_leaves_the_first_alone(cluster):

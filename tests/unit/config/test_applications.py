@@ -64,6 +64,7 @@ def test_every_part_names_a_generated_group_or_service(database: str, files: str
     assert len({*app.internal_ports}) == len(app.internal_ports)
     assert [(job.group, job.name) for job in job_configs(config)] == [
         ("crm-db", "task"),
+        ("crm-db", "certificate"),
         ("crm-jobs", "mail"),
     ]
 

@@ -72,6 +72,7 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
     "Fence": (("fence", "power"), 'agent = "fence_ipmilan"\nnodes = ["n1"]'),
     "Application": (("app", "crm"), 'profile = "tryton"\nhostname = "crm.example.com"'),
     "Application database": (("app", "crm", "database"), ""),
+    "Application ACME": (("app", "crm", "acme"), ""),
     "Application files": (("app", "crm", "files"), ""),
     "Check": (("check", "new"), 'http = "https://127.0.0.1/"'),
     "Group": (("group", "app"), ""),
@@ -121,6 +122,7 @@ PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
 """The path of each table in the file, and the keys that it needs."""
 PARENTS = {
     "Application database": "Application",
+    "Application ACME": "Application",
     "Application files": "Application",
     "Monitor": "hook",
     "Backends": "haproxy",
@@ -147,12 +149,17 @@ VALUES: dict[str, list[str]] = {
     "Datadog": ['address = "127.0.0.1:8125"\ntags = ["env:test"]'],
     "Node": ['attributes.site = "a"'],
     "Application": [
+        'acme.email = "a@example.com"',
         'nodes = ["n1", "n2"]\ncertificate = "/etc/cert.pem"\ncertificate_key = "/etc/key.pem"',
         'database = "postgresql"\nfiles.mount = "/srv/nfs"',
         'backup = { repository = "/srv/backups", encryption_key_file = "/etc/backup.key" }',
         "settings.workers = 4",
     ],
     "Application database": ['product = "postgresql"\nname = "sales"\nuser = "sales"'],
+    "Application ACME": [
+        'email = "a@example.com"\nca_file = "/etc/ca.pem"',
+        'dns = "exec"\nenvironment_file = "/etc/dns"\nresolver = "10.0.0.1:53"',
+    ],
     "Application files": ['mount = "/srv/nfs"'],
     "Fence": [
         'agent = false\ncommand = "/bin/true"',
@@ -242,6 +249,7 @@ VALUES: dict[str, list[str]] = {
         'config_file = "/etc/mongod.conf"',
     ],
     "haproxy": [
+        'acme_thumbprint_file = "/etc/thumbprint"',
         *PROXIES,
         'directives = ["option dontlognull"]',
         'routes = [{ path = "/websocket", port = 8072 }]\nresponse_timeout = "5m"',

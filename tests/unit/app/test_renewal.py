@@ -1,0 +1,66 @@
+"""Which certificates renew themselves, and when."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from hamgr.adapters import certificates
+from hamgr.admin.provision import files, zookeeper
+from hamgr.admin.provision.renewal import needs_restart, renew_if_due
+from hamgr.app.drafts.certificate import with_certificate, with_own_renewed
+from hamgr.app.secrets import AppSecrets
+from tests.support.named_application import ACME, DAY, HOST, application, parsed
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.mark.parametrize(("days", "is_due"), [(-9, True), (780, False), (795, True), (900, True)])
+def test_own_certificate_is_renewed_by_the_same_authority(days, is_due):
+    app = application()
+    before = with_certificate(app, AppSecrets(), renew=False)
+    after = with_own_renewed(app, before, datetime.now(UTC) + days * DAY)
+    assert (after != before) == is_due
+    assert after.authority == before.authority
+
+
+def test_operators_certificate_is_not_replaced_by_a_private_one():
+    app = application()
+    other = certificates.issue(certificates.authority(certificates.new_key()), "crm", [HOST], DAY)
+    secrets = replace(with_certificate(app, AppSecrets(), renew=False), certificate=other.combined)
+    assert with_own_renewed(app, secrets, datetime.now(UTC) + 2 * DAY) == secrets
+    switched = application(f'{ACME}certificate_key = ""')
+    assert with_certificate(switched, secrets, renew=True) == secrets
+
+
+@pytest.mark.parametrize(
+    "keys", ['certificate = "acme"', f"{ACME}http_port = 0", f'{ACME}certificate_key = "/k"']
+)
+def test_acme_that_cannot_work_is_refused(keys):
+    assert parsed(keys).errors
+
+
+@pytest.mark.parametrize(
+    ("days", "is_due", "restarting"),
+    [(700, False, []), (600, True, []), (55, True, [1]), (-1, True, [1, 2, 3])],
+)
+def test_node_renews_alone_and_restarts_zookeeper_only_late(tmp_path, days, is_due, restarting):
+    config, lifetime = parsed().config, certificates.NODE_LIFETIME
+    issuer = certificates.authority(certificates.new_key(), 1000 * DAY)
+    start = datetime(2020, 1, 1, tzinfo=UTC)
+    old = certificates.issue(issuer, "n1", ["10.0.0.11"], days * DAY, start).combined
+    node = files.Changes(tmp_path)
+    node.replace(files.CA_KEY, issuer.key, files.PRIVATE)
+    node.replace(files.CA_CERTIFICATE, issuer.certificate, files.PUBLIC)
+    for path in (files.NODE_IDENTITY, zookeeper.KEY_STORE):
+        node.replace(path, old, files.PRIVATE)
+    list(node.write())
+    renew_if_due(node, "n1", config, lifetime)
+    new = node.require(files.NODE_IDENTITY)
+    assert (new != old) == is_due
+    assert certificates.validity(new).start == start
+    assert certificates.is_issued_for(new, issuer, ["10.0.0.11"])
+    renewed = certificates.KeyPair(issuer.key, node.require(files.CA_CERTIFICATE))
+    assert renewed != issuer
+    assert certificates.is_issued_for(old, renewed, ["10.0.0.11"])
+    assert [n for n in (1, 2, 3) if needs_restart(node, config, n, lifetime)] == restarting
