@@ -52,6 +52,7 @@ nav:
       - how-to/troubleshoot.md
       - how-to/restore.md
       - how-to/customize.md
+      - how-to/leave.md
       - how-to/overload.md
       - how-to/disaster-recovery.md
       - how-to/recover-last-node.md

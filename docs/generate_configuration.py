@@ -95,6 +95,7 @@ PROFILE_SECTIONS: tuple[tuple[str, str, type[Struct]], ...] = (
     ("Directory", "[directory.NAME]", profile.ProfileDirectory),
     ("Cache", "[cache.NAME]", profile.ProfileCache),
     ("Options", "[options]", profile.ProfileOptions),
+    ("Modules", "[modules]", profile.ProfileModules),
     ("Commands", "[commands]", profile.ProfileCommands),
     ("Step", "initialize = [{ ... }]", profile.ProfileStep),
     ("Proxy", "[proxy]", profile.ProfileProxy),

@@ -736,8 +736,11 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     version: str = ""
     """Empty if it is not known."""
-    changed_code: str = ""
-    """With one active server: the files that differ from their packages. Empty if not compared."""
+    code_checksum: str = ""
+    """A hash of the application's code. Empty until this version has been examined."""
+    stray_data: tuple[str, ...] = ()
+    """Some places outside the declared directories to which the application has written."""
+    inspection_failure: Finding | None = None
     user_id: int | None = None
     """The ID of the application's user, if the nodes share files."""
     shipped: str = ""

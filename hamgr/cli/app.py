@@ -24,7 +24,7 @@ from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.old_installation import OldFacts, database_server
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.secrets import AppError
-from hamgr.cli import app_backup, app_restore, app_upgrade, completion, screen
+from hamgr.cli import app_backup, app_export, app_restore, app_upgrade, completion, screen
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.app_differences import changes_options, differences, require_same_options
 from hamgr.cli.app_options import OptionChanges, option_changes
@@ -87,6 +87,7 @@ def app() -> None:
 
 
 app.add_command(app_backup.backup)
+app.add_command(app_export.export)
 app.add_command(app_restore.restore)
 app.add_command(app_upgrade.upgrade)
 app.add_command(app_upgrade.downgrade)

@@ -50,15 +50,29 @@ def _common_problems(
     if listed := _differences({node: each.version for node, each in reports.items()}):
         remedy = "install the same version on all nodes, and run `systemctl start hamgr-apps` there"
         yield f"the nodes have different versions of {name}: {listed}", remedy
-    if listed := _differences({node: each.changed_code for node, each in reports.items()}):
-        remedy = (
-            "list them with `dpkg --verify`, reinstall their package or change them on all nodes, "
-            "and run `systemctl start hamgr-apps` there"
-        )
-        yield f"files of {name} differ from their packages: {listed}", remedy
     if outdated := [node for node, each in reports.items() if each.needs_restart]:
         text = f"{name} runs with its former settings on {', '.join(outdated)}"
         yield text, f"run `hamgr app restart {name}`"
+    yield from _file_problems(name, reports)
+
+
+def _file_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[tuple[str, str]]:
+    for node, report in reports.items():
+        if failure := report.inspection_failure:
+            remedy = "remove the cause, and run `systemctl start hamgr-apps` there"
+            yield f"{name} on {node}: {failure.cause}", failure.remedy or remedy
+        if places := ", ".join(report.stray_data):
+            remedy = (
+                "move it to a [directory] of the profile, or list dispensable files in "
+                "`local_paths` of the [app] table"
+            )
+            yield f"{name} has data that is only on {node}, and in no backup: {places}", remedy
+    if listed := _differences({node: each.code_checksum for node, each in reports.items()}):
+        remedy = (
+            f"compare the nodes' lists /var/lib/hamgr-apps/{name}.code, make the files equal, and "
+            "run `systemctl start hamgr-apps` there"
+        )
+        yield f"the code of {name} differs between the nodes: {listed}", remedy
 
 
 def _unfinished_remedy(inputs: StatusInputs, name: str) -> str:

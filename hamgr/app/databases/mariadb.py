@@ -1,6 +1,7 @@
 """An application's MariaDB server. `LocalServer` describes the methods."""
 
 import os
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Self
@@ -19,6 +20,10 @@ _DATABASES = (
     "SELECT schema_name FROM information_schema.schemata WHERE schema_name NOT IN "
     "('mysql', 'sys', 'information_schema', 'performance_schema', 'hamgr');"
 )
+_WITHOUT_DEFINERS = (
+    r"""mariadb-dump "$@" | sed -E '/^(\/\*!|CREATE )/s/DEFINER=`[^`]*`@`[^`]*`//'"""
+)
+"""The views and triggers of an adopted database name an account that the new server lacks."""
 _LOGINS = (
     "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
     "('', 'root', 'mysql', '{new}') "
@@ -30,6 +35,8 @@ class LocalMariadb(LocalServer):
     """Runs `mariadb` as the server's system user, who is a superuser without a password."""
 
     system_user = "mysql"
+    default_port = 3306
+    script_client = "mariadb"
     conflicting_unit = prerequisites.MARIADB_UNIT
 
     @staticmethod
@@ -45,6 +52,23 @@ class LocalMariadb(LocalServer):
             f"--user={app.database_user}",
             app.database_name,
         ]
+
+    @staticmethod
+    def dump_command(app: Application, host: str) -> list[str]:
+        login = (f"--host={host}", f"--port={app.database_port}", f"--user={app.database_user}")
+        contents = ("--single-transaction", "--routines", "--events", "--no-tablespaces")
+        encoding = ("--hex-blob", "--default-character-set=utf8mb4", "--max-allowed-packet=1G")
+        shell = ("bash", "-o", "pipefail", "-c", _WITHOUT_DEFINERS, "bash")
+        return [*shell, "--no-defaults", *login, *contents, *encoding, app.database_name]
+
+    @staticmethod
+    def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:
+        quoted = password.replace("'", "''").replace("\\", "\\\\")
+        name = f"`{app.database_name}`"
+        return (
+            f"CREATE DATABASE {name} COLLATE {query('SELECT @@collation_database;')};\n"
+            f"GRANT ALL ON {name}.* TO '{app.database_user}'@'%' IDENTIFIED BY '{quoted}';\n"
+        )
 
     @staticmethod
     def client_environment(app: Application, password: str) -> dict[str, str]:

@@ -1,5 +1,6 @@
 """An application's PostgreSQL server. `LocalServer` describes the methods."""
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
@@ -37,6 +38,15 @@ application's code, for example through a view. After SET ROLE, that code could 
 again with RESET ROLE, which a SECURITY DEFINER function forbids. The rollback discards anything
 that the code has left to run later, such as a trigger."""
 _DATABASES = "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';"
+_CREATION = r"""
+SELECT pg_catalog.format(
+    E'CREATE DATABASE %I OWNER %I TEMPLATE template0 '
+    'ENCODING %L LC_COLLATE %L LC_CTYPE %L;\n\\c %1$I',
+    datname, session_user, pg_catalog.pg_encoding_to_char(encoding), datcollate, datctype)
+FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database();
+SELECT pg_catalog.format('CREATE EXTENSION IF NOT EXISTS %I CASCADE;', extname)
+FROM pg_catalog.pg_extension WHERE extnamespace = pg_catalog.to_regnamespace('public');
+"""
 _LOGINS = (
     "SELECT rolname FROM pg_roles WHERE rolcanlogin AND oid >= 16384 AND (rolname = "
     "'{given}' OR '{given}' = '' AND oid = (SELECT datdba FROM pg_database "
@@ -62,6 +72,8 @@ class LocalPostgresql(LocalServer):
     """Runs psql as the server's system user, who is the superuser without a password."""
 
     system_user = "postgres"
+    default_port = 5432
+    script_client = "psql -Xq -o /dev/null -v ON_ERROR_STOP=1"
 
     @staticmethod
     def newest_version() -> int:
@@ -70,6 +82,18 @@ class LocalPostgresql(LocalServer):
     @staticmethod
     def client_command(app: Application) -> list[str]:
         return ["psql", "-XAt", "--set=ON_ERROR_STOP=1"]
+
+    @staticmethod
+    def dump_command(app: Application, host: str) -> list[str]:
+        # The new server lacks the other roles, and only its owner may comment on an extension.
+        portable = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
+        return ["pg_dump", "-w", f"--host={host}", f"--port={app.database_port}", *portable]
+
+    @staticmethod
+    def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:
+        quoted = password.replace("'", "''")
+        role = f"CREATE ROLE \"{app.database_user}\" LOGIN PASSWORD '{quoted}';"
+        return f"{role}\n{query(_CREATION)}\n"
 
     @staticmethod
     def client_environment(app: Application, password: str) -> dict[str, str]:

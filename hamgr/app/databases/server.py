@@ -22,6 +22,9 @@ class LocalServer(ABC):
 
     system_user: ClassVar[str]
     """The user that Debian's package creates for the server."""
+    default_port: ClassVar[int]
+    script_client: ClassVar[str]
+    """The command with which an administrator runs an SQL script up to its first error."""
     conflicting_unit: ClassVar[str] = ""
     """A unit of Debian's package that would start a second server on the adopted data."""
 
@@ -46,6 +49,19 @@ class LocalServer(ABC):
         """Return the command of an SQL client that reads statements from its standard input.
 
         The command must run with the variables from `client_environment`.
+        """
+
+    @staticmethod
+    @abstractmethod
+    def dump_command(app: Application, host: str) -> list[str]:
+        """Return the command that prints one snapshot as SQL. It needs `client_environment`."""
+
+    @staticmethod
+    @abstractmethod
+    def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:
+        """Return the superuser's SQL that lets the application's login load the dump elsewhere.
+
+        `query` returns the rows of a statement in the application's database.
         """
 
     @staticmethod

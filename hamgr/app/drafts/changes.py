@@ -24,6 +24,7 @@ from hamgr.admin.changes.proposal import absence
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.provision import files
+from hamgr.app.cluster.checks import running_on
 from hamgr.app.cluster.setup import SETTLE_S, failed_groups, missing_group, problems_of
 from hamgr.app.databases import newest_version
 from hamgr.app.drafts.certificate import with_certificate
@@ -291,12 +292,13 @@ class AppChanges:
                 AppRepository(app.backup, draft.secrets.copies, app).create()
             self.progress("updating the nodes")
             applied = self._apply(draft, draft.text, rollback=True)
+            # Restart before waiting for the health check, which the former options may be failing.
+            if restarts and running_on(self._client().inputs(), app.group("app")):
+                self._restart_servers(app)
             self._await_groups(app)
             restart = RestartDatabase(app.group("db"), pending=not draft.adds_backup)
             if draft.adds_backup or (names_backup and restart.has_pending(self._client().inputs())):
                 self._restart_database(restart)
-            if restarts and not self._client().inputs().group_plan(app.group("app")).stop:
-                self._restart_servers(app)
             self.progress("verifying the result")
             problems = self.problems(app, min(self.timeout_s, SETTLE_S))
             if draft.enables_alerts:

@@ -23,7 +23,7 @@ from hamgr.adapters.process.syscalls import setns
 from hamgr.admin import backups
 from hamgr.app import databases
 from hamgr.app.health import check_health
-from hamgr.app.node import caches, generated
+from hamgr.app.node import caches, generated, modules
 from hamgr.app.node import staged_files as restore
 from hamgr.app.node.applied import RUN_DIR
 from hamgr.app.node.database_client import await_pooler
@@ -243,6 +243,8 @@ class AppCopy:
         if refusal := obstacle(app):
             raise AppError(refusal.cause, refusal.remedy)
         self.progress("starting the application")
+        if app.modules and not os.path.isdir(app.modules):
+            modules.provide(app, app.modules_id)
         if profile.cache:
             emptying = self._step_command(["/bin/sh", caches.script_file(app)])
             programs.run(emptying, limit_s=programs.Unlimited.GROWS_WITH_DATA).check()
@@ -377,12 +379,7 @@ class AppCopy:
         yield f'http-response add-header Content-Security-Policy "{policy}"'
         yield from map(app.render, proxy.directives)
         yield from restriction_rules(app)
-        routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
-        # HAProxy uses the first rule that matches, so a path must precede its prefixes.
-        for path, name in sorted(routes, reverse=True):
-            yield f"use-server {name} if {{ path {path} }} || {{ path_beg {path}/ }}"
-        for name in app.profile.server:
-            yield f"server {name} 127.0.0.1:{app.ports[name]} weight {int(name == MAIN_SERVER)}"
+        yield from generated.local_server_lines(app)
 
     def _closed_port(self, name: str) -> Callable[[], str]:
         def error() -> str:

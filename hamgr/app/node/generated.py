@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from hamgr import systemctl
 from hamgr.app import databases
 from hamgr.app.node import acme, caches, scheduler_lock
 from hamgr.app.secrets import AppError, AppSecrets
@@ -20,7 +21,7 @@ from hamgr.config.apps.application import (
     Application,
 )
 from hamgr.config.apps.options import CODE, option_variables, rendered_templates
-from hamgr.config.apps.profile import SESSIONS
+from hamgr.config.apps.profile import MAIN_SERVER, SESSIONS
 from hamgr.config.apps.table import MARIADB
 from hamgr.config.expansion import STOP_WITHIN
 from hamgr.model.types import SECOND
@@ -44,7 +45,7 @@ _CLOSED_DIRECTORY = """<Directory "{path}">
 
 
 class GeneratedFile(NamedTuple):
-    """A file that belongs to root. With mode 0640, the application's group can read it."""
+    """A file that belongs to root. With mode 0640 or 0750, the application's group can read it."""
 
     text: str
     mode: int
@@ -72,7 +73,28 @@ def generated_files(
         # Strip the value: an adopted secret can begin with a space, and a job refuses a secret file
         # with leading space.
         files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
-    files |= _certificate_files(app, secrets)
+    files |= settings_files(app, secrets)
+    if app.templates:
+        # Watch the settings files, so that a deleted one is written again. A PHP application reads
+        # them at each request, and without them may offer its installer.
+        watches = (f"PathChanged={_host_path(app, path)}" for path in app.templates)
+        files[f"{UNITS}/hamgr-apps.path.d/{app.name}.conf"] = GeneratedFile(
+            _joined((_NOTICE, "[Path]", *watches)), 0o644, needs_restart=False
+        )
+    for name, unit in app.units.items():
+        path = f"{UNITS}/{unit}" + (".d/hamgr-app.conf" if app.processes[name].unit else "")
+        files[path] = GeneratedFile(_joined(_unit(app, name, unit in unprivileged)), 0o644)
+    if app.profile.single_server:
+        files |= _cache_files(app)
+    for name in (*(name for name, each in app.processes.items() if each.image), ""):
+        files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name)), 0o700)
+    return files
+
+
+def settings_files(app: Application, secrets: AppSecrets) -> dict[str, GeneratedFile]:
+    """Return the certificate, the environment and the settings of the application, by path."""
+    values = {name: secrets.value(name) for name in app.secret_names}
+    files = _certificate_files(app, secrets)
     variables = environment(app, values)
     lines = [_NOTICE, *(f"{name}={shlex.quote(value)}" for name, value in variables.items())]
     files[f"{app.directory}/environment"] = GeneratedFile(_joined(lines), 0o600)
@@ -83,24 +105,12 @@ def generated_files(
         client = f"[client]\nuser={app.database_user}\n[mysql]\ndatabase={app.database_name}\n"
         files[f"{app.directory}/my.cnf"] = GeneratedFile(client, 0o640, needs_restart=False)
     for path, text in rendered_templates(app, values, secrets.values.get(CODE, "")).items():
-        files[_host_path(app, path)] = GeneratedFile(text, 0o640)
-    if app.templates:
-        # Watch the settings files, so that a deleted one is written again. A PHP application reads
-        # them at each request, and without them may offer its installer.
-        watches = (f"PathChanged={_host_path(app, path)}" for path in app.templates)
-        files[f"{UNITS}/hamgr-apps.path.d/{app.name}.conf"] = GeneratedFile(
-            _joined((_NOTICE, "[Path]", *watches)), 0o644, needs_restart=False
+        files[_host_path(app, path)] = GeneratedFile(
+            text, 0o750 if text.startswith("#!") else 0o640
         )
     for name, server in app.profile.server.items():
         if server.document_root:
             files[_apache_file(app, name)] = GeneratedFile(_apache_settings(app, name), 0o640)
-    for name, unit in app.units.items():
-        path = f"{UNITS}/{unit}" + (".d/hamgr-app.conf" if app.processes[name].unit else "")
-        files[path] = GeneratedFile(_joined(_unit(app, name, unit in unprivileged)), 0o644)
-    if app.profile.single_server:
-        files |= _cache_files(app)
-    for name in (*(name for name, each in app.processes.items() if each.image), ""):
-        files[app.launcher(name)] = GeneratedFile(_joined(_launcher(app, name)), 0o700)
     return files
 
 
@@ -113,6 +123,16 @@ def _certificate_files(app: Application, secrets: AppSecrets) -> dict[str, Gener
     if secrets.authority:
         files[app.authority_file] = GeneratedFile(secrets.authority, 0o644, needs_restart=False)
     return files
+
+
+def local_server_lines(app: Application) -> Iterator[str]:
+    """Yield HAProxy's routes and servers for an application that runs on only this machine."""
+    routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
+    # HAProxy uses the first rule that matches, so a path must precede its prefixes.
+    for path, name in sorted(routes, reverse=True):
+        yield f"use-server {name} if {{ path {path} }} || {{ path_beg {path}/ }}"
+    for name in app.profile.server:
+        yield f"server {name} 127.0.0.1:{app.ports[name]} weight {int(name == MAIN_SERVER)}"
 
 
 def copied_files(secrets: AppSecrets) -> dict[str, GeneratedFile]:
@@ -222,6 +242,17 @@ def _script_start(app: Application, purpose: str) -> Iterator[str]:
 
 def _launcher(app: Application, process: str) -> Iterator[str]:
     yield from _script_start(app, "Runs a command as the application does.")
+    if app.modules:
+        # The modules arrive with the shared files, which are not mounted during the node's setup.
+        # A separate unit unpacks them, because the caller may be unable to write there.
+        argv = ("/opt/hamgr/bin/python3", "-I", "-m", "hamgr.app.node.modules", app.name)
+        unpack = shlex.join(systemctl.in_unit(argv, "--wait", "--pipe"))
+        yield from (f"[ -d {app.modules} ] || {unpack} </dev/null", f"[ -d {app.modules} ]")
+    yield from launching_lines(app, process)
+
+
+def launching_lines(app: Application, process: str) -> Iterator[str]:
+    """Yield the end of a script that runs its arguments as the IDs `$user` and `$group`."""
     if not (image := app.image(process)):
         yield f"cd {app.home}"
         # Read the environment only after dropping privileges: with a variable such as
@@ -235,6 +266,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     # Leave the caller's directory: Podman's monitor creates files as root where it is started.
     yield "cd /"
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
+    if app.modules:
+        volumes.append(f"{app.modules}:{app.modules}:ro")
     # Podman resolves a volume's source as root, so a link there could expose any directory. Mount
     # the shared directories one by one only if the whole application runs in containers, where it
     # cannot replace them with links. Otherwise, mount their parent.
@@ -291,8 +324,11 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         # stop on to its whole process group.
         yield "KillSignal=SIGWINCH"
     if process.before:
-        yield from (f"ExecStartPre={_exec(app.argv(process.before, name))}", "TimeoutStartSec=1h")
-    yield f"ExecStart={_exec(app.argv(command(app, name), name))}"
+        yield from (
+            f"ExecStartPre={unit_command(app.argv(process.before, name))}",
+            "TimeoutStartSec=1h",
+        )
+    yield f"ExecStart={unit_command(app.argv(command(app, name), name))}"
     yield from (f"SyslogIdentifier={app.name}-{name}", "KillMode=mixed", "SuccessExitStatus=143")
     if app.image(name):
         yield f"Environment=HAMGR_CONTAINER={app.container(name)}"
@@ -304,7 +340,7 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
             yield f"Environment={SCHEDULER_VARIABLE}=1"
 
 
-def _exec(argv: list[str]) -> str:
+def unit_command(argv: list[str]) -> str:
     """Quote a command line (systemd.service(5), "Command lines")."""
 
     def quoted(word: str) -> str:
@@ -336,9 +372,11 @@ def _apache_settings(app: Application, name: str) -> str:
 
 def _shared_directory_rules(app: Application) -> Iterator[str]:
     """Yield Apache's settings for the directories to which users can upload."""
+    code = {each.path for each in app.profile.directory.values() if each.code}
     # Apache compares the path before it resolves links, so each link needs its own rule.
     for path in (app.files, *links(app)) if app.profile.directory else links(app):
-        yield _UPLOAD_RULES.format(path=path)
+        if path not in code:
+            yield _UPLOAD_RULES.format(path=path)
     # Deny access to the directories that hamgr has renamed. They can contain passwords, and the
     # application's own rules no longer match their names.
     for path in links(app):

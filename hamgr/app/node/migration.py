@@ -75,7 +75,7 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
                 switch.switch_to(app.stored_releases | {"rehearsal": release})
             for problem in prerequisites.missing_software(new.app):
                 raise AppError(problem.cause, problem.remedy)
-            new.start(app.profile.commands.migrate)
+            new.start(new.app.migration_steps)
             seconds = math.ceil(time.monotonic() - began)
             if not request.migrates and _columns(new) != columns:
                 raise AppError("the new version changes the schema", "omit --no-migration")
@@ -112,7 +112,7 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
     empty_caches(app)
-    for step in app.profile.commands.migrate:
+    for step in app.migration_steps:
         run_step(app, step.run, step.stdin, secrets)
     if not app.profile.commands.migrate and app.profile.server[MAIN_SERVER].command:
         _serve_once(app)

@@ -118,7 +118,7 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         # A directory that an earlier run has found must be copied, even if it is absent for now.
         if path := path or app.adoption.directories.get(name, ""):
             yield name, path
-        elif name in known or not each.optional:
+        elif name in known or not (each.optional or each.code):
             raise AppError(
                 f"the old directory {name} was not found", f"give --directory {name}=PATH"
             )

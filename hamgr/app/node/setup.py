@@ -25,8 +25,8 @@ from hamgr.app import databases
 from hamgr.app.node import caches, generated, old_installation, shipped
 from hamgr.app.node.adoption_files import beside_old_installation
 from hamgr.app.node.applied import current_configuration
+from hamgr.app.node.code_inspection import last_inspection, start_inspection
 from hamgr.app.node.generated import GeneratedFile
-from hamgr.app.node.package_changes import changed_code
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
@@ -101,7 +101,7 @@ class NodeFiles:
                 write_file(path, content, file.mode)
                 self.changed.append(name)
             if not file.is_copy:
-                _set_access(path, group if file.mode == 0o640 else os.getegid(), file.mode)
+                _set_access(path, group if file.mode in (0o640, 0o750) else os.getegid(), file.mode)
             elif name not in self.manifest.copies:
                 self.manifest.copies.append(name)
             self.manifest.hashes[name] = _hash(content)
@@ -119,7 +119,7 @@ class NodeFiles:
             make_directory(path.parent, 0o755)
             with directory_of(path) as parent:
                 with suppress(OSError):
-                    os.rmdir(path.name, dir_fd=parent)
+                    _remove_if_empty(parent, path.name)
                 if not os.path.lexists(path):
                     os.symlink(target, path.name, dir_fd=parent)
                     sync_directory(path.parent)
@@ -175,6 +175,20 @@ class NodeFiles:
         with suppress(OSError):
             self._file.unlink()
             self._file.parent.rmdir()
+
+
+def _remove_if_empty(parent: int, name: str) -> None:
+    """Remove a directory that contains only directories. Raises OSError for anything else.
+
+    dpkg puts a package's directories in the place of a link whose target is not mounted.
+    """
+    directory = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
+    try:
+        for entry in os.listdir(directory):
+            _remove_if_empty(directory, entry)
+    finally:
+        os.close(directory)
+    os.rmdir(name, dir_fd=parent)
 
 
 def _set_aside(path: Path, suffix: str) -> None:
@@ -364,9 +378,14 @@ def _set_up_member(
         problems.append(explained("its version is unknown", error))
     user_id = user.pw_uid if app.profile.directory else None
     content = shipped.fingerprint(app) if app.state.stage == INITIALIZING else ""
+    inspection = last_inspection(app, version)
+    if app.is_installed:
+        start_inspection(app, version)
     return AppReport(
         version=version,
-        changed_code=changed_code(app),
+        code_checksum=inspection.checksum,
+        stray_data=inspection.strays,
+        inspection_failure=inspection.failure,
         user_id=user_id,
         shipped=content,
         problems=tuple(problems),
@@ -466,7 +485,8 @@ def _version(app: Application) -> str:
         parts.append(_run(*shlex.split(app.render(command)), user=app.user))
     else:
         parts += (prerequisites.package_version(app.render(p)) for p in app.profile.packages)
-    return " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
+    version = " ".join(" ".join(parts).split())[:_VERSION_CHARS_MAX]
+    return f"{version} with modules {app.modules_id}" if app.modules_id else version
 
 
 def _attempt(*argv: str, user: str | None = None) -> programs.ProgramResult:

@@ -16,12 +16,14 @@ from msgspec import structs
 from hamgr.config.apps.profile import (
     MAIN_FILE,
     MAIN_SERVER,
+    MODULES_ID,
     VARIABLE,
     WORKERS,
     AppProfile,
     ProfileDirectory,
     ProfileProcess,
     ProfileServer,
+    ProfileStep,
     ProfileWorkers,
     is_inline,
 )
@@ -59,6 +61,13 @@ RUN_ROOT = Path("/run/hamgr-apps")
 COPIES = Path("/var/lib/hamgr-copies")
 """Has a directory for each restored copy of an application, named like its unit."""
 CERTIFICATE_JOB = "certificate"
+MODULE_ARCHIVES = "module_archives"
+"""The shared directory that hamgr adds to a profile with modules; see `app.node.modules`."""
+MODULES_ID_CHARS = 32
+_COPY_MODULES = """cd "$2"; [ "$(cat .hamgr-modules 2>/dev/null)" != "$1" ] || exit 0
+for each in "$1"/*; do [ -e "$each" ] || continue; rm -rf "./${each##*/}"; cp -R "$each" .; done
+echo "$1" >.hamgr-modules"""
+"""Copies a set of modules only once, or each later upgrade would undo updates from the browser."""
 TASK_JOB = "task"
 """The job of the group "db" in which the primary's node works for an operation."""
 
@@ -112,6 +121,8 @@ def parse_profile(text: str) -> AppProfile:
     if profile.workers:
         default = {WORKERS: _ASSUMED_CORES * profile.workers.per_core}
         profile = structs.replace(profile, settings={**profile.settings, **default})
+    if profile.modules:
+        profile = structs.replace(profile, settings={**profile.settings, MODULES_ID: ""})
     return profile
 
 
@@ -135,7 +146,10 @@ class Application:
         declared = self.declared_directories.items()
         found = self.adoption.directories
         used = {name: each for name, each in declared if name in found or not each.optional}
-        return structs.replace(parse_profile(self.texts[MAIN_FILE]), directory=used)
+        parsed = parse_profile(self.texts[MAIN_FILE])
+        if parsed.modules:
+            used[MODULE_ARCHIVES] = ProfileDirectory()
+        return structs.replace(parsed, directory=used)
 
     @property
     def declared_directories(self) -> dict[str, ProfileDirectory]:
@@ -367,6 +381,31 @@ class Application:
         return self.table.files.mount or f"/srv/hamgr/{self.name}"
 
     @property
+    def module_store(self) -> str:
+        """The directory on each node's own disk with all sets of modules."""
+        return f"/var/lib/hamgr-modules/{self.name}"
+
+    @property
+    def modules_id(self) -> str:
+        """The hash of the present set of modules, or ""."""
+        return str(self.settings[MODULES_ID]) if self.profile.modules else ""
+
+    @property
+    def modules(self) -> str:
+        """The directory of the present set of modules, or ""."""
+        return self.modules_id and f"{self.module_store}/{self.modules_id}"
+
+    @property
+    def migration_steps(self) -> tuple[ProfileStep, ...]:
+        """The commands that adapt the data to new software and modules."""
+        declared = self.profile.modules
+        if not (self.modules and declared and declared.directory):
+            return self.profile.commands.migrate
+        target = f"{self.files}/{declared.directory}"
+        copy = shlex.join(("/bin/sh", "-ec", _COPY_MODULES, "sh", self.modules, target))
+        return (ProfileStep(run=copy), *self.profile.commands.migrate)
+
+    @property
     def has_scheduler_lock(self) -> bool:
         """Whether a starting server waits for the schedulers of its former node."""
         profile = self.profile
@@ -523,6 +562,7 @@ class Application:
             "directory": self.directory,
             "home": self.home,
             "files": self.files,
+            "modules": self.modules,
             "response_timeout": math.ceil(self.response_timeout / SECOND),
             "port": port,
             "listen": f"{self.wildcard}:{port}",

@@ -21,6 +21,8 @@ MAIN_FILE = "profile.toml"
 MAIN_SERVER = "web"
 WORKERS = "workers"
 """The setting for the number of a server's processes. Every profile that uses Apache has it."""
+MODULES_ID = "modules_id"
+"""The setting with the hash of the modules from `hamgr app upgrade --modules`, or ""."""
 SESSIONS = "sessions"
 """The shared directory in which PHP keeps its sessions, if the profile has it."""
 # The formats of an application's own options.
@@ -101,7 +103,7 @@ class ProfileServer(ProfileService, frozen=True, kw_only=True):
 
     document_root: str = ""
     """Instead of `command`: a directory of PHP files, which hamgr serves with Apache. It neither
-    runs nor sends PHP files in a shared directory or its `path`. Add `[directory.sessions]` if the
+    runs nor sends PHP files in a shared directory without `code`. Add `[directory.sessions]` if the
     application uses PHP's sessions."""
     directives: tuple[str, ...] = ()
     """Further lines for Apache's configuration."""
@@ -145,6 +147,9 @@ class ProfileDirectory(Struct, frozen=True, kw_only=True):
     its files."""
     backup: bool = True
     """Whether the files would be needed after a restore. Sessions and caches are not."""
+    code: bool = False
+    """The application installs plugins here, so Apache runs the PHP files below `path`. Never set
+    this for a directory with uploads."""
     old_paths: tuple[str, ...] = ()
     """Where `hamgr app adopt` looks for the files of an existing installation, before `path`."""
     sample: str = ""
@@ -190,6 +195,14 @@ class ProfileOptions(Struct, frozen=True, kw_only=True):
     """The INI section of the options that are not written as `SECTION.NAME`."""
     reserved: tuple[str, ...] = ()
     """Options that the administrator must not set. They can contain `*`."""
+
+
+class ProfileModules(Struct, frozen=True, kw_only=True):
+    """Permits `hamgr app upgrade --modules`. Each node has those files in `{{modules}}`."""
+
+    directory: str = ""
+    """A shared directory into which the migration copies them, if the application cannot be told
+    to read `{{modules}}`."""
 
 
 class ProfileStep(Struct, frozen=True, kw_only=True):
@@ -266,6 +279,13 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     templates: dict[str, str] = field(default_factory=dict)
     """Files to generate. A key is a name in `{{directory}}`, or an absolute path. A value is the
     name of a file beside the profile or, if it has several lines, the text itself."""
+    code: tuple[str, ...] = ()
+    """Paths, with `*`, that must be equal on all nodes, besides `document_root` and the modules.
+    The default is the files of `packages`, and those that a `command` names."""
+    local_paths: tuple[str, ...] = ()
+    """Paths, with `*`, among the code or in `{{home}}`, whose files each node generates itself."""
+    modules: ProfileModules | None = None
+    """See [Modules](#modules)."""
     options: ProfileOptions = ProfileOptions()
     """See [Options](#options)."""
     health: HttpEvidence

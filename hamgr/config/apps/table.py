@@ -153,6 +153,8 @@ class App(Struct, frozen=True, kw_only=True):
     """For the beginning of a path, the only networks that may request it. Others get status 403."""
     apache_directives: tuple[str, ...] = ()
     """Further lines for Apache, if the profile uses it, such as `"php_value memory_limit 512M"`."""
+    local_paths: tuple[str, ...] = ()
+    """Further paths, with `*`, whose files may differ between nodes and need no backup."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
     """The first of 20 ports for the database, the files and the servers. Only the nodes can reach
     them."""

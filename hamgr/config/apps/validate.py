@@ -13,6 +13,7 @@ from typing import Any
 from hamgr.config.apps.application import (
     DATABASE,
     FILES,
+    MODULES_ID_CHARS,
     POOLER,
     PROCESS_OFFSET,
     QUEUE_OFFSET,
@@ -24,6 +25,7 @@ from hamgr.config.apps.profile import (
     INI,
     MAIN_FILE,
     MAIN_SERVER,
+    MODULES_ID,
     VARIABLE,
     WORKERS,
     AppProfile,
@@ -161,6 +163,9 @@ def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:
     profile = app.profile
+    if not re.fullmatch(f"([0-9a-f]{{{MODULES_ID_CHARS}}})?", app.modules_id):
+        remedy = "set it with `hamgr app upgrade --modules`"
+        issues.error((*path, "settings", MODULES_ID), f"is not a hash; {remedy}")
     # An older file or revision would start the former software on the migrated data.
     upgraded = {k: v for each in app.stored_releases.values() for k, v in each.settings.items()}
     for name, value in upgraded.items():
@@ -202,6 +207,7 @@ def _check_profile(app: Application, outer: Issues) -> bool:
         _check_files(app, issues)
         _check_caches(app, issues)
         _check_closed_paths(app.profile, issues)
+        _check_code_directories(app.profile, issues)
         if not issues.errors:
             _check_options_file(app, issues)
         for path, value in _strings(tree, ()):
@@ -219,6 +225,14 @@ def _check_apache_directives(app: Application, path: KeyPath, issues: Issues) ->
         issues.error(path, "has no effect, because the profile does not use Apache; remove it")
     if any(map(_APACHE_LIMIT.search, lines)):
         issues.error(path, "sets a number of workers; use settings.workers")
+
+
+def _check_code_directories(profile: AppProfile, issues: Issues) -> None:
+    for name, directory in profile.directory.items():
+        if directory.code and not directory.path:
+            issues.error(("directory", name, "code"), "has no effect without path; add that key")
+    if profile.modules and profile.modules.directory not in ("", *profile.directory):
+        issues.error(("modules", "directory"), "is unknown; write the name of a [directory]")
 
 
 def _check_closed_paths(profile: AppProfile, issues: Issues) -> None:

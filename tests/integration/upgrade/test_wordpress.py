@@ -17,7 +17,7 @@ VERSION = "dpkg-query --show --showformat='${Version}' wordpress"
 CONFFILE, EDIT = "/etc/wordpress/htaccess", "# The administrator's line"
 REPACK = f"""
 cd $(mktemp -d -p /var/tmp); trap 'rm -rf $PWD' EXIT; chmod 755 .; mkdir DEBIAN
-dpkg -L wordpress | grep -v -e '/uploads$' -e '^/.$' |
+dpkg -L wordpress | grep -v -e '^/var/lib/wordpress/wp-content/' -e '^/.$' |
     tar -c --no-recursion --ignore-failed-read -T - 2>/dev/null | tar -x
 install -d -o www-data -g www-data var/lib/wordpress/wp-content/uploads
 sed -i "/{EDIT}/d" .{CONFFILE}

@@ -186,8 +186,9 @@ def test_files_follow_the_revision_unless_they_were_edited(tmp_path: Path) -> No
 
 
 def test_link_replaces_only_an_empty_directory(tmp_path: Path) -> None:
-    for name in ("empty", "used/file"):
+    for name in ("empty/from-package", "used"):
         (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "used/file").touch()
     problems = list(NodeFiles("crm", tmp_path).link({"/empty": "/srv/a", "/used": "/srv/b"}))
     assert len(problems) == 1 and (tmp_path / "used/file").exists()
     assert os.readlink(tmp_path / "empty") == "/srv/a"

@@ -44,7 +44,8 @@ def test_shipped_profile_expands_without_a_warning(name: str) -> None:
 
 def test_example_in_the_manual_is_a_valid_profile() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/profiles.md").read_text()
-    valid(stored_text(TABLE + NFS, re.findall(r"```ini\n(.*?)```", page, re.S)[0]))
+    for example in re.findall(r"```ini\n(.*?)```", page, re.S):
+        valid(stored_text(TABLE + NFS, example))
 
 
 @pytest.mark.parametrize("database", ["postgresql", "mariadb"])

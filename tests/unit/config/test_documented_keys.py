@@ -154,6 +154,9 @@ VALUES: dict[str, list[str]] = {
         'database = "postgresql"\nfiles.mount = "/srv/nfs"',
         'backup = { repository = "/srv/backups", encryption_key_file = "/etc/backup.key" }',
         "settings.workers = 4",
+        'options."email.from" = "a@example.com"\nsecret_options = ["email.uri"]',
+        'restrict."/rpc" = ["10.0.0.0/24"]\nlocal_paths = ["/var/cache/crm"]',
+        'profile = "wordpress"\napache_directives = ["php_value memory_limit 512M"]',
     ],
     "Application database": ['product = "postgresql"\nname = "sales"\nuser = "sales"'],
     "Application ACME": [

@@ -24,10 +24,13 @@ define('NONCE_SALT', '{{secret.nonce_salt}}');
 // hamgr starts one run at a time, so the lock would only delay the run after a power cut.
 define('DISABLE_WP_CRON', true);
 define('WP_CRON_LOCK_TIMEOUT', 1);
-// A plugin that was installed through the browser would exist on only one node.
-define('DISALLOW_FILE_MODS', true);
+// PHP resolves links in __FILE__, from which a plugin derives its name and its URLs.
+define('WP_PLUGIN_DIR', '{{files}}/plugins');
+define('WPMU_PLUGIN_DIR', '{{files}}/mu_plugins');
 {{options}}
 if (file_exists('/etc/wordpress/local.php')) {
     require '/etc/wordpress/local.php';
 }
 defined('DB_CHARSET') || define('DB_CHARSET', 'utf8mb4');
+// WordPress would otherwise ask for an FTP account, because its own code belongs to root.
+defined('FS_METHOD') || define('FS_METHOD', 'direct');

@@ -1,0 +1,226 @@
+"""Computes checksums of an application's code, and finds data outside its declared directories.
+
+Usage: python -m hamgr.app.node.code_inspection NAME VERSION
+
+An idle node runs no server, so no health check would notice damaged code there. The status compares
+the nodes' checksums, so a file that is patched on all nodes is not reported. The setup starts
+this program in the background, because a revision must not wait for it. It reads a file again only
+after the file's inode has changed.
+"""
+
+import fnmatch
+import glob
+import hashlib
+import os
+import pwd
+import re
+import shlex
+import stat
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from msgspec import DecodeError, Struct, json
+
+from hamgr import programs, systemctl
+from hamgr.app.node import generated, modules
+from hamgr.app.node.applied import read_application
+from hamgr.app.node.mirror import as_user
+from hamgr.app.secrets import explained
+from hamgr.config.apps.application import ADOPTED_SUFFIX, SHIPPED_SUFFIX, UNIT, Application
+from hamgr.files import is_mount_point, write_file
+from hamgr.model.errors import Finding, HamgrError
+
+_LISTING_S = 60.0
+_STRAYS_MAX = 3
+_SETTLED_S = 60
+"""A younger file in the home directory may be the temporary file of a request."""
+_NOT_CODE = ("/etc/", *(f"/usr/share/{name}/" for name in ("doc", "info", "locale", "man")))
+"""Packages' files here may differ: they are settings, or minimal installations omit them."""
+_GENERATED = ("*/__pycache__", "*/.git", "*.dist-info", "*.dpkg-*", "*.log")
+_HOME_CACHES = (".hamgr-*", ".cache", ".config", ".fontconfig", ".*_history", ".lesshst", ".rnd")
+_BULKY = (".po", ".pot", ".mo", ".png", ".jpg", ".gif", ".svg", ".webp", ".pdf", ".ttf", ".woff2")
+"""Only the sizes of translations, pictures and fonts are compared."""
+_PHP_EXTENSIONS = "/etc/php/*/apache2/conf.d/[0-9][0-9]-*"
+
+
+class CodeInspection(Struct, kw_only=True):
+    """The result of the last inspection on this node."""
+
+    version: str = ""
+    since: float = 0
+    """The Unix time of this version's first inspection. Older files belong to the software."""
+    checksum: str = ""
+    strays: tuple[str, ...] = ()
+    """Some directories in which the application has written files that no other node gets."""
+    failure: Finding | None = None
+
+
+def last_inspection(app: Application, version: str) -> CodeInspection:
+    """Return the stored result for this version of the software, or else an empty one."""
+    with suppress(OSError, DecodeError):
+        found = json.decode(Path(f"{app.home}.inspection").read_bytes(), type=CodeInspection)
+        if found.version == version:
+            return found
+    return CodeInspection(version=version, since=time.time())
+
+
+def start_inspection(app: Application, version: str) -> None:
+    """Run this module in the background, unless it runs already."""
+    argv = (sys.executable, "-I", "-m", "hamgr.app.node.code_inspection", app.name, version)
+    properties = ("Nice=19", "CPUWeight=20", "RuntimeMaxSec=1h", "LogLevelMax=notice")
+    options = ("--no-block", f"--unit=hamgr-inspection.{app.name}.service")
+    programs.attempt(systemctl.in_unit(argv, *options, properties=properties), limit_s=_LISTING_S)
+
+
+class _Scan:
+    """One pass over the files. It must run as the application's user, who controls some of them."""
+
+    def __init__(self, app: Application, known: dict[str, str]) -> None:
+        self._known = known
+        self.hashes: dict[str, str] = {}
+        """The checksum of each file's content, by its inode and the time of its last change."""
+        self._visited = set[str]()
+        suffixes = ("", ADOPTED_SUFFIX, SHIPPED_SUFFIX)
+        own = (*generated.links(app), *app.templates, app.files, app.directory)
+        patterns = [*_GENERATED, *(path + suffix for path in own for suffix in suffixes)]
+        patterns += (f"{app.home}/{name}" for name in _HOME_CACHES)
+        patterns += map(app.render, (*app.profile.local_paths, *app.table.local_paths))
+        expressions = (fnmatch.translate(each.rstrip("/")) for each in patterns)
+        self._ignored = re.compile("|".join(expressions))
+
+    def covers(self, path: Path) -> bool:
+        return not any(self._ignored.match(str(each)) for each in (path, *path.parents))
+
+    def files(self, path: str) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the files and links at or below a path, except those that were yielded before."""
+        if path in self._visited or self._ignored.match(path):
+            return
+        self._visited.add(path)
+        # What the application cannot reach is omitted, and so differs from the other nodes.
+        with suppress(OSError):
+            status = os.lstat(path)
+            if stat.S_ISDIR(status.st_mode):
+                for name in sorted(os.listdir(path)):
+                    yield from self.files(f"{path}/{name}")
+            elif stat.S_ISREG(status.st_mode):
+                yield path, status
+            elif stat.S_ISLNK(status.st_mode):
+                yield path, status
+                # Debian replaces the libraries that an application bundles with links.
+                if (target := os.path.realpath(path)).startswith("/usr/share/"):
+                    yield from self.files(target)
+
+    def checksum(self, path: str, status: os.stat_result) -> str:
+        key = f"{status.st_dev}:{status.st_ino}:{status.st_ctime_ns}:{status.st_size}"
+        try:
+            if stat.S_ISLNK(status.st_mode):
+                return os.readlink(path)
+            if path.endswith(_BULKY):
+                return str(status.st_size)
+            if key not in self._known:
+                with open(os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as reader:
+                    self._known[key] = hashlib.file_digest(reader, "sha256").hexdigest()[:16]
+        except OSError:
+            return "unreadable"
+        self.hashes[key] = self._known[key]
+        return self.hashes[key]
+
+
+def _code_roots(app: Application) -> Iterator[str]:
+    patterns = [*app.profile.code, app.modules]
+    for server in app.profile.server.values():
+        if server.document_root:
+            patterns.append(server.document_root)
+            yield from filter(os.path.islink, glob.glob(_PHP_EXTENSIONS))
+    for pattern in filter(None, patterns):
+        yield from map(os.path.realpath, sorted(glob.glob(app.render(pattern))))
+
+
+def _single_files(app: Application) -> Iterator[str]:
+    """Yield the files of the packages and of the commands, unless the profile names its code."""
+    if app.profile.code or app.image():
+        return
+    paths = [
+        os.path.realpath(word)
+        for process in app.processes.values()
+        for word in shlex.split(app.render(process.command))
+        if word.startswith("/") and not word.startswith(("/bin/", "/usr/bin/", "/run/", "/tmp/"))
+    ]
+    if packages := [*map(app.render, app.profile.packages)]:
+        argv = ("dpkg-query", "--listfiles", *packages)
+        listed = programs.run(argv, limit_s=_LISTING_S, environment=programs.CLEAN_ENVIRONMENT)
+        paths += listed.stdout.splitlines()
+    yield from (each for each in paths if each.startswith("/") and not each.startswith(_NOT_CODE))
+
+
+def inspect(app: Application, version: str) -> CodeInspection:
+    """Examine this node, and list the checksums in `HOME.code`. Raises HamgrError and OSError."""
+    owner = pwd.getpwnam(app.user)
+    since = last_inspection(app, version).since
+    cache = Path(f"{app.home}.hashes")
+    known = {}
+    with suppress(OSError, DecodeError):
+        known = json.decode(cache.read_bytes(), type=dict[str, str])
+    scan = _Scan(app, dict(known))
+    named = [each for each in _single_files(app) if scan.covers(Path(each))]
+    lines = []
+    strays = set[str]()
+    with as_user(owner):
+        for root in (*_code_roots(app), *filter(os.path.isfile, named)):
+            for path, status in scan.files(root):
+                lines.append(f"{path} {scan.checksum(path, status)}\n")
+                if status.st_uid == owner.pw_uid != 0 and status.st_mtime > since:
+                    strays.add(_place(root, path))
+        settled_at = time.time() - _SETTLED_S
+        kept = (path for path, status in scan.files(app.home) if status.st_mtime < settled_at)
+        strays.update(_place(app.home, path) for path in islice(kept, _STRAYS_MAX))
+    listing = os.fsencode("".join(sorted(lines)))
+    _update(Path(f"{app.home}.code"), listing)
+    _update(cache, json.encode(scan.hashes))
+    return CodeInspection(
+        version=version,
+        since=since,
+        checksum=hashlib.sha256(listing).hexdigest()[:12],
+        strays=tuple(sorted(strays)[:_STRAYS_MAX]),
+    )
+
+
+def _place(root: str, path: str) -> str:
+    """Name the directory of a file, because the status is public and a file's name may not be."""
+    parent = os.path.dirname(path)
+    return ascii(path if root in (parent, path) else parent)[1:-1][:200]
+
+
+def _update(file: Path, content: bytes) -> bool:
+    """Write a file unless it has this content, and return whether it has changed."""
+    if file.exists() and file.read_bytes() == content:
+        return False
+    write_file(file, content)
+    return True
+
+
+def main(name: str, version: str) -> None:
+    """Store the result, and have the node's setup report it if it is new."""
+    _, app, _ = read_application(name)
+    result = last_inspection(app, version)
+    try:
+        if app.modules_id and is_mount_point(app.files):
+            modules.provide(app, app.modules_id)
+        # A node in standby gets new modules only when it mounts the shared files again.
+        if not app.modules or os.path.isdir(app.modules):
+            result = inspect(app, version)
+    except (HamgrError, OSError) as error:
+        result.failure = explained("its code cannot be examined", error)
+    if _update(Path(f"{app.home}.inspection"), json.encode(result)):
+        # A start joins a run that may have read the former result, so a second one must follow.
+        if systemctl.show(UNIT, "ActiveState")["ActiveState"] == "activating":
+            systemctl.attempt("start", UNIT)
+        systemctl.attempt("start", "--no-block", UNIT)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

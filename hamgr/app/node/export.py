@@ -1,0 +1,141 @@
+"""Writes an application's database, files and settings in forms that need no hamgr.
+
+The functions raise HamgrError or OSError.
+"""
+
+import io
+import os
+import shlex
+import tarfile
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+from hamgr import programs
+from hamgr.app import databases
+from hamgr.app.node import generated, modules
+from hamgr.app.node.database_client import query_as_owner
+from hamgr.app.node.standalone import StandaloneApp, standalone_files
+from hamgr.app.secrets import AppError, AppSecrets
+from hamgr.config.apps.application import DATABASE_PASSWORD, MODULE_ARCHIVES, Application
+from hamgr.databases.backup.scratch import copy_reserve
+from hamgr.drivers.replicated_directory.local_copy import current_files
+from hamgr.files import write_file
+from hamgr.options.permissions import unsafe_path
+from hamgr.programs import Unlimited
+
+_CATCH_UP_S = 30
+_TAR_FILES_CHANGED = 1
+
+
+def create_directory(directory: Path) -> None:
+    """Create the directory of an export, which only root can read."""
+    if os.path.lexists(directory):
+        raise AppError(f"{directory} exists", "remove it, or name another directory")
+    directory.mkdir(0o700)
+    if problem := unsafe_path(str(directory)):
+        directory.rmdir()
+        raise AppError(f"another user could replace the export: {problem.cause}", problem.remedy)
+
+
+def write_database(app: Application, secrets: AppSecrets, primary: str, directory: Path) -> None:
+    """Write `database.sql` from one snapshot of the server at the address `primary`.
+
+    The dump bypasses the pooler, which would pass the session's settings on to the application.
+    """
+    product = databases.product(app)
+    password = secrets.value(DATABASE_PASSWORD)
+    environment = product.client_environment(app, password)
+    _write_output(
+        app, product.dump_command(app, primary), directory / "database.sql", environment
+    ).check()
+    script = product.creation_script(app, password, partial(query_as_owner, app, password))
+    write_file(directory / "create.sql", script.encode())
+
+
+def write_files(app: Application, directory: Path, *, is_live: bool) -> None:
+    """Write the shared directories, without caches, to `files.tar`."""
+    argv = ["tar", "--create", "--hard-dereference", "--files-from=/dev/null", "--anchored"]
+    file = directory / "files.tar"
+    if not app.profile.directory:
+        _write_output(app, argv, file, {}).check()
+        return
+    source = current_files(app.files, _CATCH_UP_S)
+    argv += (f"--exclude={path}" for path in app.shared_caches)
+    argv += (name for name in app.profile.directory if name != MODULE_ARCHIVES)
+    result = _write_output(app, argv, file, {}, source.directory)
+    if not (is_live and result.status == _TAR_FILES_CHANGED):
+        result.check()
+    source.verify()
+
+
+def write_settings(app: Application, secrets: AppSecrets, directory: Path) -> None:
+    """Write `settings.tar`, which an ordinary server unpacks in /, and the shell's `variables`."""
+    alone = StandaloneApp.of(app)
+    links = {
+        each.path: f"{alone.files}/{n}" for n, each in app.profile.directory.items() if each.path
+    }
+    files = standalone_files(alone, secrets)
+    modules.provide(app, app.modules_id)
+    (directory / "settings.tar").touch(0o600)
+    with tarfile.open(directory / "settings.tar", "w") as archive:
+        for path, file in files.items():
+            content = file.text.encode()
+            member = _member(path, file.mode, app.user if file.mode in (0o640, 0o750) else "root")
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+        for path, target in () if app.image() else links.items():
+            member = _member(path, 0o777, "root")
+            member.type = tarfile.SYMTYPE
+            member.linkname = target
+            archive.addfile(member)
+        if app.modules:
+            archive.add(app.modules, alone.modules.lstrip("/"))
+    variables = {
+        "NAME": app.name,
+        "APP_USER": app.user,
+        "LINKS": "" if app.image() else " ".join(generated.links(alone)),
+        "DIRECTORIES": " ".join((alone.home, alone.files, *map(str, alone.cache_paths.values()))),
+        "REPLACED": " ".join(app.profile.replaces),
+        "UNITS": " ".join((*alone.units.values(), alone.proxy_unit)),
+        "SERVER": databases.product(app).system_user,
+        "CLIENT": databases.product(app).script_client,
+    }
+    lines = (f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    write_file(directory / "variables", "".join(lines).encode())
+
+
+def _member(path: str, mode: int, group: str) -> tarfile.TarInfo:
+    member = tarfile.TarInfo(path.lstrip("/"))
+    member.mode = mode
+    member.gname = group
+    member.mtime = int(time.time())
+    return member
+
+
+def _write_output(
+    app: Application,
+    argv: Sequence[str],
+    file: Path,
+    environment: Mapping[str, str],
+    cwd: Path = Path("/"),
+) -> programs.ProgramResult:
+    """Run a program as the application's user, whose links then lead to no file of root's."""
+    # The disk may be that of the database, which an export must not fill.
+    space = os.statvfs(file.parent)
+    room = max(0, space.f_bavail * space.f_frsize - copy_reserve(file.parent, avoids_alert=False))
+    file.touch(0o600)
+    with file.open("wb") as output:
+        result = programs.run(
+            ("prlimit", f"--fsize={room}", "--core=0", "--", *argv),
+            limit_s=Unlimited.GROWS_WITH_DATA,
+            stdout=output,
+            environment={"PATH": programs.PATH, **environment},
+            user=app.user,
+            new_session=True,
+            cwd=cwd,
+        )
+    if file.stat().st_size >= room:
+        raise AppError(f"{file.name} does not fit on this disk", "name a directory on another one")
+    return result

@@ -1,0 +1,114 @@
+"""The distribution of modules, and the comparison of the nodes' code."""
+
+import os
+import pwd
+import shlex
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+import pytest
+from msgspec import json
+
+from hamgr.app.node import modules
+from hamgr.app.node.code_inspection import inspect
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.application import Application
+from hamgr.ports import AppReport
+from hamgr.status.app_setup import _common_problems
+from tests.unit.config.applications import MINIMAL, shipped_app, stored_text, valid
+
+pytestmark = pytest.mark.quick
+USER = pwd.getpwuid(os.geteuid() or 65534).pw_name
+
+
+@pytest.fixture
+def top(monkeypatch):
+    with tempfile.TemporaryDirectory() as name:
+        os.chmod(name, 0o755)
+        for key in ("home", "files", "module_store"):
+            monkeypatch.setattr(Application, key, f"{name}/{key}")
+        monkeypatch.setattr(Application, "user", USER)
+        for key in ("home", "files", "code", "code/own"):
+            os.mkdir(f"{name}/{key}")
+            shutil.chown(f"{name}/{key}", USER)
+        Path(name, "code/own/a.py").write_text("one")
+        yield Path(name)
+
+
+def test_new_node_gets_equal_files_and_refuses_a_forged_archive(top):
+    app = shipped_app("odoo", {})
+    first = modules.pack(app, [top / "code"])
+    modules.provide(app, first)
+    file = top / "module_store" / first / "own/a.py"
+    modified = file.stat().st_mtime
+    [shared] = top.glob("files/*/*.tar")
+    shared.unlink()
+    modules.provide(app, first)
+    shutil.rmtree(app.module_store)
+    modules.provide(app, first)
+    assert (file.read_text(), file.stat().st_mtime) == ("one", modified)
+    shutil.rmtree(app.module_store)
+    shared.write_bytes(shared.read_bytes().replace(b"one", b"bad"))
+    with pytest.raises(AppError):
+        modules.provide(app, first)
+    assert not file.exists()
+
+
+def test_id_depends_only_on_the_contents(top):
+    app = shipped_app("odoo", {})
+    first = modules.pack(app, [top / "code"])
+    os.utime(top / "code/own/a.py", (1, 1))
+    (top / "code/own/__pycache__").mkdir()
+    (top / "home/own").symlink_to(top / "code/own")
+    assert modules.pack(app, [top / "home", top / "code"]) == first
+    (top / "code/own/a.py").write_text("two")
+    assert modules.pack(app, [top / "code"]) != first
+    (top / "code/own/key").symlink_to("/etc/shadow")
+    with pytest.raises(AppError):
+        modules.pack(app, [top / "code"])
+
+
+def test_later_upgrade_keeps_a_plugin_that_was_updated_in_the_browser(top):
+    first = modules.pack(shipped_app("wordpress", {}), [top / "code"])
+    app = shipped_app("wordpress", {"settings.modules_id": first})
+    modules.provide(app, first)
+    (top / "files/plugins").mkdir()
+    for expected in ("one", "updated"):
+        subprocess.run(shlex.split(app.migration_steps[0].run), check=True)
+        assert (top / "files/plugins/own/a.py").read_text() == expected
+        (top / "files/plugins/own/a.py").write_text("updated")
+
+
+def _app(top):
+    profile = f'code = ["{top}/code"]\nlocal_paths = ["*/accepted"]\n{MINIMAL}'
+    return valid(stored_text(profile=profile)).application("crm")
+
+
+def _is_reported(*found):
+    reports = (AppReport(code_checksum=each.checksum, stray_data=each.strays) for each in found)
+    return any(_common_problems(None, "crm", dict(zip("ab", reports, strict=False))))
+
+
+@pytest.mark.parametrize("damage", ["printf two >a.py", "rm a.py", "touch b.py", "chmod 0 a.py"])
+def test_damaged_code_of_an_idle_node_is_reported(top, damage):
+    app = _app(top)
+    intact = inspect(app, "1")
+    os.utime(top / "code/own/a.py", (1, 1))
+    assert not _is_reported(intact, inspect(app, "1"))
+    subprocess.run(["sh", "-c", damage], cwd=top / "code/own", check=True)
+    assert _is_reported(intact, inspect(app, "1"))
+    assert not _is_reported(inspect(app, "1"), inspect(app, "1"))
+
+
+@pytest.mark.parametrize(("place", "age_s"), [("home", 100), ("code", -5)])
+@pytest.mark.parametrize("name", ["orders", "accepted"])
+def test_stray_data_is_reported(top, place, age_s, name):
+    app = _app(top)
+    (top / "home.inspection").write_bytes(json.encode(inspect(app, "1")))
+    (file := top / place / name).touch()
+    shutil.chown(file, USER)
+    os.utime(file, (0, time.time() - age_s))
+    assert _is_reported(inspect(app, "1")) == (name == "orders")
