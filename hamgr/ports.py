@@ -818,6 +818,8 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     """The result of the last rehearsal of this node's start."""
     full_file_systems: tuple[str, ...] = ()
     """Those of the run directory, /tmp and /var/log that have no free space."""
+    filling_disks: dict[str, int] = {}
+    """The whole days left for each disk that will be full within a week, by mount point."""
     restarts: RestartFacts | None = None
     """None if the agent does not run as hamgr.service."""
 

@@ -6,6 +6,7 @@ import click
 
 from hamgr.admin import backups
 from hamgr.app.node.backup import CREATE
+from hamgr.app.node.point_list import ListedPoint, list_points
 from hamgr.app.node.repository import AppRepository
 from hamgr.app.secrets import AppError
 from hamgr.cli import screen
@@ -23,7 +24,8 @@ from hamgr.config.schema import Config
 from hamgr.model.database.backups import BACKUP_JOB, REPEATED, Period, TaskKind
 from hamgr.model.jobs import RunState
 from hamgr.model.retention import ACCEPT_DELETION
-from hamgr.options.times import format_period
+from hamgr.options.times import format_period, format_time
+from hamgr.status.formatting import format_size
 
 
 def _database_with_backups(run_dir: Path, config: Config, found: Application) -> DatabaseClient:
@@ -85,14 +87,33 @@ def _list_periods(name: str, run_dir: Path, *, as_json: bool) -> None:
         found = installed(config, name)
         database = _database_with_backups(run_dir, config, found)
         task = backups.new_task(TaskKind.LIST)
-        rows = backups.complete(database, backups.acting_member(database), task)[0].periods
-        files = AppRepository.open(config, found).periods() if found.saved_directories else None
-    both = (Period(max(a.start, b.start), min(a.end, b.end)) for a in rows for b in files or rows)
-    periods = [each for each in both if each.start <= each.end and files != []]
+        result = backups.complete(database, backups.acting_member(database), task)[0]
+        rows = result.periods
+        repository = AppRepository.open(config, found)
+        files = repository.periods() if found.saved_directories else None
+        both = (
+            Period(max(a.start, b.start), min(a.end, b.end)) for a in rows for b in files or rows
+        )
+        periods = [each for each in both if each.start <= each.end and files != []]
+        points = list_points(repository, periods, result.backups)
     if as_json:
-        screen.echo_json(periods=periods, database=rows, files=files)
+        screen.echo_json(periods=periods, database=rows, files=files, points=points)
         return
     for title, listed in (("database:", rows), ("files:", files), ("recoverable:", periods)):
         texts = [format_period(each.start, each.end) for each in listed or ()] or ["nothing"]
         for text in texts if listed is not None else ():
             screen.echo(f"{title:<12} {text}")
+    _show_points(points)
+
+
+def _show_points(points: list[ListedPoint]) -> None:
+    """Show the packages of the oldest point, and of the others only those that have changed."""
+    shown: dict[str, str] = {}
+    for point in points:
+        screen.echo(
+            f"point:       {format_time(point.time)}, version {point.version or 'unknown'}, "
+            f"database {format_size(point.database_bytes)}, files {format_size(point.file_bytes)}"
+        )
+        if changed := sorted(point.packages.items() - shown.items()):
+            screen.echo(f"             with {', '.join(map(' '.join, changed))}")
+        shown = point.packages

@@ -51,6 +51,7 @@ def restore(
     replaced data is kept. The cluster continues if the command is interrupted.
 
     A copy has no network and runs no scheduler, so it reaches neither production nor a mail server.
+    It migrates the data of another version, unless --accept-version is given.
 
     --to is required, except with --remove-copy.
     """
@@ -134,16 +135,22 @@ def _start_copy(
             listener=(str(app.nodes[node][0]), port),
             hostname=hostname.lower(),
         )
+        saved = AppRepository.open(config, app).version(request.target) if app.backup else ""
+        report = agent.status(run_dir).apps.get(app.name)
+        is_outdated = bool(saved and report and saved != report.version)
+        migrates = is_outdated and not request.accepts_version
         with copy.created():
-            missing = copy.restore_files(request.target, accepts_version=request.accepts_version)
+            missing = copy.restore_files(request.target, accepts_version=True)
             copy.restore_database(request.target, request.backup)
-            copy.start()
+            copy.start(app.profile.commands.migrate if migrates else ())
     if as_json:
         screen.echo_json(url=copy.app.url, warning=missing)
         return
     screen.echo(
         f"a copy of {app.name} is at {copy.app.url}, with the certificate of {app.hostname}"
     )
+    if migrates:
+        screen.echo(f"  its data is from version {saved}, and has been migrated")
     if missing:
         screen.echo(f"  warning: {missing}")
     screen.echo(f"  to remove it: hamgr app restore --remove-copy {app.name}")

@@ -97,5 +97,7 @@ def _omissions(lost: LostSite, draft: AppDraft) -> Iterator[str]:
     if names := lost.omitted(hosts_of(draft.config)):
         yield f"  not taken over: {', '.join(names)}"
         yield f"    copy what applies here from {OLD_CONFIGURATION} with `hamgr config edit`"
+    if lost.config.application(draft.name).table.backup.get("second_repository"):
+        yield "  second repository: none; set backup.second_repository with `hamgr app configure`"
     if lost.config.fence:
         yield "  fencing: disabled; before you copy a device, verify that it controls a new node"

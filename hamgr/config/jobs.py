@@ -6,7 +6,14 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from hamgr.config.apps.application import CERTIFICATE_JOB, FILES_JOB, TASK_JOB, Application
+from hamgr.config.apps.application import (
+    CERTIFICATE_JOB,
+    FILES_JOB,
+    PROTECTION_JOB,
+    SECOND_REPOSITORY_JOB,
+    TASK_JOB,
+    Application,
+)
 from hamgr.config.schema import Config, Job
 from hamgr.config.specs import service_config
 from hamgr.drivers import escapes
@@ -106,6 +113,7 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 retry_after=60 * SECOND,
                 is_from_driver=True,
             )
+            yield from _repository_jobs(app)
         if app in apps:
             yield _app_job(app, TASK_JOB, "hamgr.app.node.task_runner")
         if app in apps and app.is_installed:
@@ -116,6 +124,27 @@ def _implicit(config: Config, group: GroupName) -> Iterator[JobConfig]:
                 catch_up=True,
                 retry_after=900 * SECOND,
             )
+
+
+def _repository_jobs(app: Application) -> Iterator[JobConfig]:
+    """Yield the jobs that protect the backups. Until the installation ends, there are none."""
+    if not (app.backup and app.is_installed):
+        return
+    modules = {PROTECTION_JOB: "hamgr.app.node.history_protection"}
+    if app.backup.second:
+        modules[SECOND_REPOSITORY_JOB] = "hamgr.app.node.second_repository"
+    for name, module in modules.items():
+        yield JobConfig(
+            group=app.group("backup"),
+            name=name,
+            command=(sys.executable, "-I", "-m", module, app.name),
+            schedule="every 3600s",
+            timeout=int(app.backup.timeout),
+            catch_up=True,
+            runs_at_once=True,
+            retry_after=60 * SECOND,
+            is_from_driver=True,
+        )
 
 
 def _app_drill(app: Application, drill: JobConfig) -> JobConfig:

@@ -39,6 +39,9 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     """Time after which a backup or a drill is ended and counts as failed."""
     retention: Annotated[LongTimeSpan, Range(LongTimeSpan(DAY))] = LongTimeSpan(14 * DAY)
     """How far back a restore must be possible, in whole days that have backups."""
+    point_retention: LongTimeSpan = LongTimeSpan(0)
+    """How far back [weekly and monthly points](../how-to/backups.md#weekly-and-monthly-points)
+    reach, or 0 for none. An application's default is `"90d"`."""
     full_interval: LongTimeSpan = LongTimeSpan(7 * DAY)
     """Time between PostgreSQL's full backups. The others have the changes since the last one."""
     archive_interval: Annotated[TimeSpan, Range(TimeSpan(SECOND), TimeSpan(3600 * SECOND))] = (
@@ -86,6 +89,11 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
         """The retention in whole days."""
         return math.ceil(self.retention / DAY)
 
+    @property
+    def point_days(self) -> int:
+        """The retention of the weekly and monthly points in whole days."""
+        return math.ceil(self.point_retention / DAY)
+
     def stanza_name(self, cluster: str, service: str) -> str:
         """Return the stanza of the service that is named "GROUP.SERVICE"."""
         return self.stanza or re.sub(r"[^\w-]", "-", f"{cluster}-{service}")
@@ -106,6 +114,8 @@ def validate(backup: BackupSettings, path: KeyPath, issues: Issues) -> None:
     for key, (is_valid, remedy) in checks.items():
         if not is_valid:
             issues.error((*path, key), f"is not valid; {remedy}")
+    if backup.point_retention and backup.url.scheme == "tls":
+        issues.error((*path, "point_retention"), "does not work with a repository host; remove it")
     _validate_access(backup, path, issues)
 
 

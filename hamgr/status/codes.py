@@ -68,6 +68,7 @@ class ProblemCode(StrEnum):
     JOURNAL_STALLED = auto()
     FILE_SYSTEM_FULL = auto()
     DISK_NEARLY_FULL = auto()
+    DISK_FILLING = auto()
     FILES_UNVERIFIED = auto()
     WEB_UNAVAILABLE = auto()
     ALERTS_FAILING = auto()
@@ -264,6 +265,11 @@ DESCRIPTIONS = {
         "Each disk with shared files has a fifth of its space and inodes free.",
         "enlarge that disk or delete files, but never inside a copy; `df -h` and `df -i` show what "
         "is used",
+        Trait.UNRELATED_TO_FAILOVER,
+    ),
+    ProblemCode.DISK_FILLING: Description(
+        "No local disk will be full within a week, at the growth of the last days.",
+        "enlarge that disk, or delete the replaced data that `hamgr doctor` lists on that node",
         Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.FILES_UNVERIFIED: Description(

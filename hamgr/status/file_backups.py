@@ -8,8 +8,11 @@ from msgspec.structs import replace
 from hamgr.model.database.backups import (
     BACKUP_ERROR,
     FILES_INTERVAL_S,
+    PROTECTION,
     RECOVERABLE_FROM,
     RECOVERABLE_UNTIL,
+    SECOND_PROTECTION,
+    HistoryProtection,
 )
 from hamgr.model.jobs import JobStatus, RunState
 from hamgr.model.probes import ExpectedApplication
@@ -101,11 +104,27 @@ def file_backup_notes(inputs: StatusInputs) -> Iterator[str]:
         interval_s = _interval_s(application, job)
         if application.backup_interval_s < interval_s <= GROWTH_MAX * application.backup_interval_s:
             yield f"backups of the files of {application.name}: {_possible_loss(interval_s)}"
+    yield from _protection_notes(inputs)
     for group, service in inputs.expected.unsaved_files:
         yield (
             f"hamgr takes no backups of the files of {group}/{service}; back them up yourself, or "
             "run `hamgr app adopt --backup`"
         )
+
+
+def _protection_notes(inputs: StatusInputs) -> Iterator[str]:
+    """Yield for each repository whether it would survive root on a node."""
+    owners = {each.backup_group: each.name for each in inputs.expected.applications}
+    for job in job_rows(inputs):
+        details = job.last_success.details if job.last_success and job.group in owners else {}
+        for key, title in ((PROTECTION, "repository"), (SECOND_PROTECTION, "second repository")):
+            if key not in details:
+                continue
+            state = HistoryProtection.UNVERIFIED if job.failure else details[key]
+            text = f"the backups in the {title} of {owners[job.group]} are {state}"
+            if state != HistoryProtection.PROTECTED:
+                text += f"; `hamgr job run {job.subject}` says why"
+            yield text
 
 
 def with_common_periods(inputs: StatusInputs, groups: Sequence[GroupRow]) -> tuple[GroupRow, ...]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from hamgr.ports import AGENT_SUBJECT, Rehearsal
+from hamgr.status.formatting import plural
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import GroupRow, Problem, ProblemCode, degraded
 
@@ -15,6 +16,10 @@ def rehearsal_problems(inputs: StatusInputs, groups: Sequence[GroupRow]) -> Iter
         if full := inputs.agents[node].full_file_systems:
             text = f"{node} has no free space for {' and '.join(full)}"
             yield degraded(ProblemCode.FILE_SYSTEM_FULL, node, text)
+        if filling := inputs.agents[node].filling_disks:
+            days = plural(min(filling.values()) + 1, "day")
+            text = f"at the recent growth, {node} fills {' and '.join(filling)} within {days}"
+            yield degraded(ProblemCode.DISK_FILLING, node, text)
         for name, error in result.start_errors.items():
             subject = node if name == AGENT_SUBJECT else f"{name}/{node}"
             text = f"the next start of {name} on {node} would fail: {error}"

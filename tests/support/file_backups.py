@@ -40,6 +40,8 @@ class SavedApplication:
     interval: str = "5m"
     retention: str = "14d"
     profile: str = _PROFILE
+    point_retention: str = "0d"
+    """With points, what expires would depend on the day of the week."""
     secrets = AppSecrets(copies={"/key": os.urandom(16).hex()})
 
     @property
@@ -50,6 +52,7 @@ class SavedApplication:
     def app(self) -> Application:
         backup = {"repository": str(self.storage), "encryption_key_file": "/key"}
         backup["retention"] = self.retention
+        backup["point_retention"] = self.point_retention
         table = App(profile="own", files=AppFiles(mount=str(self.mount)))
         return Application(
             name="crm",

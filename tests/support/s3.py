@@ -11,6 +11,15 @@ from tests.support import certificates, conda
 
 PROGRAM = Path("/opt/hamgr-test/seaweedfs/bin/weed")
 KEY, SECRET, BUCKET, PORT = "test-access-key", "test-secret-key", "backups", 8443
+NODES_KEY, NODES_SECRET = "nodes-access-key", "nodes-secret-key"
+"""The keys of the user to whom `protect` applies the shipped policy."""
+_POLICY = Path(__file__).parents[2] / "etc/examples/s3/bucket-policy.json"
+VERSIONING = b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
+OBJECT_LOCK = (
+    b"<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule>"
+    b"<DefaultRetention><Mode>COMPLIANCE</Mode><Days>30</Days></DefaultRetention>"
+    b"</Rule></ObjectLockConfiguration>"
+)
 _MOUNTS = 'mount --bind . /mnt && cd /mnt && mount -t tmpfs tmpfs /tmp && exec "$@"'
 _OWN_TMP = ("unshare", "--mount", "sh", "-c", _MOUNTS, "sh")
 """The server has sockets with fixed names in /tmp, so that two servers would mix their data."""
@@ -26,6 +35,21 @@ def request(address: str, prefix: Sequence[str], path: str, body: bytes | None =
     return subprocess.run(argv, input=body or b"", capture_output=True, check=True).stdout
 
 
+def shipped_policy(bucket: str) -> bytes:
+    text = _POLICY.read_text().replace("BUCKET", bucket)
+    # SeaweedFS accepts a principal only as a plain string.
+    return text.replace('{"AWS": "NODES_USER_ARN"}', '"arn:aws:iam::*:user/nodes"').encode()
+
+
+def protect(address: str, prefix: Sequence[str], bucket: str) -> None:
+    """Create a bucket as the manual says: with versioning, object lock and the shipped policy."""
+    with suppress(subprocess.CalledProcessError):  # A kept site has it already.
+        request(address, prefix, bucket, b"")
+    request(address, prefix, f"{bucket}?versioning=", VERSIONING)
+    request(address, prefix, f"{bucket}?object-lock=", OBJECT_LOCK)
+    request(address, prefix, f"{bucket}?policy=", shipped_policy(bucket))
+
+
 @contextmanager
 def s3_server(
     directory: Path, name: str, address: str, prefix: Sequence[str] = ()
@@ -38,9 +62,11 @@ def s3_server(
         certificates.make_ca(directory)
         certificates.sign(directory, name, [name])  # restic ignores the common name.
     user = {"name": "test", "credentials": [{"accessKey": KEY, "secretKey": SECRET}]}
-    (directory / "s3.json").write_text(json.dumps({"identities": [user | {"actions": ["Admin"]}]}))
+    nodes = {"name": "nodes", "credentials": [{"accessKey": NODES_KEY, "secretKey": NODES_SECRET}]}
+    identities = [each | {"actions": ["Admin"]} for each in (user, nodes)]
+    (directory / "s3.json").write_text(json.dumps({"identities": identities}))
     options = (
-        f"server -dir=data -ip={address} -master.volumeSizeLimitMB=256 -volume.max=30 "
+        f"server -dir=data -ip={address} -master.volumeSizeLimitMB=256 -volume.max=99 "
         f"-volume.preStopSeconds=0 -master.telemetry=false -s3 -s3.config=s3.json "
         f"-s3.port.https={PORT} -s3.cert.file={name}.pem -s3.key.file={name}.key"
     )

@@ -30,9 +30,9 @@ EXEMPT = frozenset(
 )
 NOT_YET_MOVED = frozenset(
     {
-        "backup/test_mariadb_history.py",
+        "backup/mariadb_server.py",
         "backup/test_mariadb_replay.py",
-        "backup/test_single_server.py",
+        "backup/postgresql_server.py",
         "backup/test_user_code.py",
         "balancers/test_cluster.py",
         "balancers/test_proxies.py",

@@ -262,3 +262,4 @@ class Facts(Struct, frozen=True, kw_only=True):
     home: AgentUnit | Missing
     disk: Disk | Missing
     watchdog: WatchdogDevice | Missing
+    kept_files: tuple[str, ...] | Missing = ()

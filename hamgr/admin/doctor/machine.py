@@ -183,6 +183,18 @@ def units_enabled(units: Units) -> Iterator[DoctorFinding]:
         )
 
 
+def replaced_files(kept_files: tuple[str, ...]) -> Iterator[DoctorFinding]:
+    """List the files that restores and repairs have set aside, which use space until deleted."""
+    for path in kept_files:
+        yield warning(
+            path,
+            "has files that a restore or a repair has replaced",
+            "once no restore runs, recover what you need from it, and then remove it",
+        )
+    if not kept_files:
+        yield ok("here", "no replaced files use space")
+
+
 def state_directory(disk: Disk) -> Iterator[DoctorFinding]:
     """Check that the state directory is writable. Starting and maintenance mode both need it."""
     if disk.read_only:

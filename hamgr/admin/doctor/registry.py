@@ -55,6 +55,7 @@ CHECKS: tuple[Check, ...] = (
     services.services,
     fencing.fence_device_settings,
     machine.state_directory,
+    machine.replaced_files,
     watchdog.watchdog,
     assumptions.virtual_machine,
     assumptions.machine_identity,

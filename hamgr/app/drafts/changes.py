@@ -63,6 +63,7 @@ FIRST_USER_ID = 60800
 NODES_WAIT_S = 120.0
 POLL_S = 1.0
 BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
+_COPIED_KEYS = (*BACKUP_FILE_KEYS, "second_s3_key_file", "second_s3_secret_file", "second_ca_file")
 PASSPHRASE_CHARS_MIN = 20
 """The key of the database's backups is a hash of the passphrase. The database's system user can
 read this key, and could find a short passphrase by trying candidates."""
@@ -465,7 +466,7 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
     """
     generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value('backup')}\n"}
     known = generated | secrets.copies
-    for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
+    for path in (str(app.table.backup[k]) for k in _COPIED_KEYS if k in app.table.backup):
         with suppress(OSError, UnicodeError):
             known[path] = Path(path).read_text()
     # After a site recovery, keep all stored files: those of the lost site exist nowhere else.
@@ -483,7 +484,7 @@ def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
     the database's backups, which is derived from the passphrase.
     """
     copies = {}
-    for path in (str(app.table.backup[k]) for k in BACKUP_FILE_KEYS if k in app.table.backup):
+    for path in (str(app.table.backup[k]) for k in _COPIED_KEYS if k in app.table.backup):
         if not texts.get(path, "").strip():
             raise AppError(f"{path} is empty or cannot be read", "create it on this node")
         copies[path] = texts[path]

@@ -27,7 +27,7 @@ from hamgr.app.node.repository import AppRepository, SavedConfiguration
 from hamgr.app.secrets import AppError, seal, sealed_key, secrets_key, unseal
 from hamgr.config.apps.application import backup_file
 from hamgr.config.apps.stored import with_stored, without_stored
-from hamgr.config.apps.table import REMOVED, AppBackup, StoredAdoption, StoredApp
+from hamgr.config.apps.table import REMOVED, SECOND_PREFIX, AppBackup, StoredAdoption, StoredApp
 from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
@@ -89,7 +89,7 @@ class LostSite:
         policy = {
             key: value
             for key, value in own["backup"].items()
-            if key not in BACKUP_FILE_KEYS and not key.startswith("s3_")
+            if key not in BACKUP_FILE_KEYS and not key.startswith(("s3_", SECOND_PREFIX))
         }
         paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
         own |= {"nodes": hosts, "backup": {**policy, **self.access, **paths}}

@@ -72,6 +72,7 @@ from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, REC
 from hamgr.model.errors import HamgrError
 from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
 from hamgr.model.types import SECOND
+from hamgr.options import restore_points
 from hamgr.options.times import format_time
 from hamgr.ports import AppReport
 
@@ -362,10 +363,10 @@ class AppBackupRun:
         yield result
 
     def _period_values(self) -> Iterator[str]:
-        saved = self._repository.part(FILES)
-        last = saved[-1]
-        if since := last.value("since"):
-            first = next(each for each in saved if each.value("since") == since)
+        series = self._repository.series()[-1]
+        first = series[0]
+        last = series[-1]
+        if last.value("since"):
             yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(first.began))}"
             yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(last.began))}"
         # A file that this scan has just missed is saved only when the next scan ends, so it can
@@ -523,17 +524,33 @@ class AppBackupRun:
             write_file(self._growth_file, json.encode(self._growth), durable=False)
 
     def _expired(self, now: float, days: int) -> list[ResticSnapshot]:
-        """Return the snapshots that no restore within a retention of `days` needs."""
+        """Return the snapshots that neither a retention of `days` nor a weekly point needs."""
         repository = self._repository
         start = retention.retention_start((each.began for each in repository.snapshots), now, days)
+        files = repository.part(FILES)
+        times = [each.began for each in files]
+        points = restore_points.kept_points(times, start, self._settings.point_days)
+        starts = dict.fromkeys((FILES, CONFIGURATION, COUNTS), start)
+        if self._settings.point_days:
+            # Without files, only the database knows the points, so all configurations stay.
+            starts[CONFIGURATION] = min(start, *points) if points else -math.inf
+            # Remove a day or nothing after a point, or `is_expired_between` would miss the gap.
+            starts[FILES] = min([start, *(at for at in points if at > start - retention.DAY_S)])
+        # A restore uses two snapshots before its target and one after it. One further snapshot is
+        # needed if a scan has begun in the very second of the point.
+        kept = {
+            each.id
+            for index in restore_points.last_before(times, points)
+            for each in files[max(0, index - 1) : index + 3]
+        }
         expired = []
-        for name in (FILES, CONFIGURATION, COUNTS):
+        for name, since in starts.items():
             part = repository.part(name)
-            count = retention.expired_count([each.began for each in part], start, now)
+            count = retention.expired_count([each.began for each in part], since, now)
             # Keep one more: a restore to the start of the retention needs two earlier snapshots.
             if name != COUNTS:
                 count = max(0, count - 1)
-            expired += part[:count]
+            expired += [each for each in part[:count] if each.id not in kept]
         return expired
 
     def remove_obsolete(
@@ -558,6 +575,7 @@ class AppBackupRun:
             if each.id[:8] in self._growth.redundant
             and before.value("since") == after.value("since")
             and before.began // HOUR_S == each.began // HOUR_S
+            and not stored.is_expired_between(each, after)
         ]
         if (is_due and expired) or len(redundant) > REDUNDANT_MAX:
             removed = {each.id for each in (*expired, *redundant)}

@@ -17,18 +17,20 @@ from pathlib import Path
 
 from hamgr.adapters.restic import MissingRepository
 from hamgr.app.node import copy as copies
-from hamgr.app.node.applied import read_application
+from hamgr.app.node.applied import RUN_DIR, read_application
 from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.database_client import query_as_owner
 from hamgr.app.node.file_walk import walk_files
 from hamgr.app.node.mirror import as_user
 from hamgr.app.node.progress import show
 from hamgr.app.node.repository import FILES, AppRepository
+from hamgr.app.node.second_repository import PROVE
 from hamgr.app.secrets import AppError
-from hamgr.config.apps.application import DATABASE_PASSWORD, Application
+from hamgr.client import jobs
+from hamgr.config.apps.application import DATABASE_PASSWORD, SECOND_REPOSITORY_JOB, Application
 from hamgr.config.schema import Config
 from hamgr.model.errors import HamgrError
-from hamgr.model.jobs import job_unit_name
+from hamgr.model.jobs import RunState, job_unit_name
 from hamgr.options.times import format_time
 from hamgr.status.formatting import format_duration
 from hamgr.waiting import wait_while
@@ -117,6 +119,13 @@ def _await_first_backup(config: Config, app: Application) -> None:
         wait_while(is_missing, FIRST_BACKUP_S, interval_s=10)
 
 
+def _prove_second_repository(app: Application) -> None:
+    show("comparing the second repository")
+    run = jobs.run(RUN_DIR, app.group("backup"), SECOND_REPOSITORY_JOB, (PROVE,))
+    if run.state is not RunState.SUCCEEDED:
+        raise AppError(f"the restore works, but the second repository is unproven: {run.message}")
+
+
 def _duration(action: Callable[[], object]) -> float:
     began = time.monotonic()
     action()
@@ -133,6 +142,9 @@ def main(name: str) -> None:
         copies.remove(app, copy.kind)
         with copy.created(job_unit_name(os.environ["HAMGR_GROUP"], os.environ["HAMGR_JOB"])):
             result = drill(copy)
+        if app.backup and app.backup.second:
+            _prove_second_repository(app)
+            result += "; the second repository has the same contents"
         show(result)
     except (HamgrError, OSError) as error:
         sys.exit(str(error))

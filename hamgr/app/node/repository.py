@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, partial
-from itertools import groupby, pairwise
+from itertools import pairwise
 from pathlib import Path
 
 from msgspec import Struct
@@ -63,6 +63,8 @@ RETURNED = "returned"
 OPERATION_PREFIX = "operation-"
 """The name prefix of an empty file in a restore's working directory. The rest of the name is the ID
 of the operation that has replaced the files."""
+_THINNED_MAX_S = 3 * 3600
+"""Of the redundant snapshots, one in each hour stays. Only expiry removes a longer series."""
 _INCLUDES_MAX = 5000
 """The most --include patterns for one restore. restic compares each file with each pattern, so
 beyond this number it is faster to restore whole directories."""
@@ -294,18 +296,35 @@ class AppRepository:
             prepare_directory(self.app)
             self.restic.create()
 
-    def configuration(self) -> SavedConfiguration:
-        """Return the latest configuration of the site that owns the repository."""
+    def configuration(self, at: float = math.inf) -> SavedConfiguration:
+        """Return the configuration of the site that owned the repository at a Unix time, or now."""
         if not (saved := self.part(CONFIGURATION)):
             raise AppError(f"{self.restic.location} has no configuration", "check the address")
+        if not (saved := [each for each in saved if each.began <= at]):
+            first = format_time(math.ceil(self.configured_at))
+            raise AppError("no backup has the configuration of that time", f"the first is {first}")
         last = max(reversed(saved), key=lambda each: int(each.value("site") or 0))
         text = self.restic.run("dump", "--no-lock", last.id, f"/{CONFIGURATION_FILE}")
         return decoded(text, SavedConfiguration)
 
+    @property
+    def configured_at(self) -> float:
+        """The Unix time of the oldest saved configuration, or 0 without one."""
+        return min((each.began for each in self.part(CONFIGURATION)), default=0)
+
+    def series(self) -> list[list[ResticSnapshot]]:
+        """Return the files' snapshots in order of writing, divided at pauses and expired times."""
+        files = self.part(FILES)
+        found = [files[:1]] if files else []
+        for before, each in pairwise(files):
+            if before.value("since") != each.value("since") or is_expired_between(before, each):
+                found.append([])
+            found[-1].append(each)
+        return found
+
     def periods(self) -> list[Period]:
         """Return the periods in which the files were saved without a pause."""
-        groups = groupby(self.part(FILES), lambda each: each.value("since"))
-        runs = [[*run] for since, run in groups if since]
+        runs = [run for run in self.series() if run[0].value("since")]
         return sorted(Period(int(run[0].began), int(run[-1].began)) for run in runs)
 
     def version(self, target: float | None) -> str:
@@ -329,13 +348,17 @@ class AppRepository:
         count = len(files)
         if target is not None:
             count = _written_until(files, target, self.app.backup.files_interval / SECOND)
-        if not count:
+        older, base, newer = [None, None, *files, None][count : count + 3]
+        if base and newer and is_expired_between(base, newer):
+            base = base if int(at) == int(base.began) else None
+            newer = base
+        if base is None:
             known = ", ".join(format_period(each.start, each.end) for each in self.periods())
             raise AppError(
                 "no backup has the files of that time", f"recoverable: {known or 'none'}"
             )
-        older, base, newer = [None, *files, None][count - 1 : count + 2]
-        assert base is not None
+        if older and is_expired_between(older, base):
+            older = None
         warning = ""
         is_late = _interval_s(files[count : count + 2]) > self.app.backup.files_interval / SECOND
         since = base.value("since")
@@ -352,6 +375,13 @@ class AppRepository:
             return 0, 0
         size = decoded(self.restic.run("stats", "--no-lock", "--json", point.base.id), _Size)
         return size.total_file_count, size.total_size
+
+    def stored_bytes(self, point: RestorePoint) -> int:
+        """Return the space that a point's files use in the repository, including shared data."""
+        if point.base is None:
+            return 0
+        text = self.restic.run("stats", "--no-lock", "--json", "--mode=raw-data", point.base.id)
+        return decoded(text, _Size).total_size
 
     def entries(self, snapshot: str, *paths: str) -> Iterator[SavedEntry]:
         """Yield all entries of a snapshot, or only the entries below the absolute `paths`."""
@@ -448,6 +478,17 @@ class AppRepository:
         return [*map(_pattern, paths)]
 
 
+def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
+    """Return whether snapshots have expired between two that are now neighbours.
+
+    The tag `step` has the seconds since the snapshot that was the previous one when it was written.
+    """
+    if 0 <= later.began - earlier.began <= _THINNED_MAX_S:
+        return False
+    step = later.value("step")
+    return bool(step) and abs(later.began - float(step) - earlier.began) > _THINNED_MAX_S
+
+
 def covering_paths(paths: Iterable[str]) -> list[str]:
     """Return a list of relative paths that covers `paths` and is short enough for restic.
 
@@ -511,6 +552,8 @@ def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) ->
 
     def rank(index: int) -> tuple[float, float]:
         base = files[index]
+        if any(is_expired_between(base, each) for each in files[index + 1 : index + 2]):
+            return -1, base.began
         since = base.value("since")
         period = [each.began for each in files if since and each.value("since") == since]
         period = period or [base.began]

@@ -42,6 +42,7 @@ from hamgr.config.apps.table import (
     release_order,
 )
 from hamgr.model.types import SECOND, GroupName, NodeName
+from hamgr.options.backup import BackupSettings
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
 from hamgr.options.values import Address, Scalar, TimeSpan
@@ -79,6 +80,8 @@ FILES = "files"
 GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
+PROTECTION_JOB = "protection"
+SECOND_REPOSITORY_JOB = "second-repository"
 ALLOW_EMPTY = "allow-empty"
 """With this argument, that job saves a directory that has become empty, as after a restore."""
 DATABASE_PASSWORD = "database.password"
@@ -202,11 +205,13 @@ class Application:
         """The `backup` table of the generated database; empty without backups."""
         if self.backup is None:
             return {}
-        shared = {key: value for key, value in self.table.backup.items() if key != "files_interval"}
+        known = BackupSettings.__struct_fields__
+        shared = {key: value for key, value in self.table.backup.items() if key in known}
         if place := self.backup.drill_directory:  # That belongs to root, for the copies.
             shared["drill_directory"] = f"{place.rstrip('/')}/hamgr-{self.name}-database"
         return {
             "stanza": self.name,
+            "point_retention": f"{self.backup.point_days}d",
             **shared,
             "repository": f"{self.backup.repository.rstrip('/')}/database",
             "encryption_key_file": backup_file(self.name, "database_key"),

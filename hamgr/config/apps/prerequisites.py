@@ -169,6 +169,8 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
         yield "lego", "lego"
     if app.backup:
         yield "restic", "restic"
+    if app.backup and app.backup.second:
+        yield "rclone", "rclone"
     if app.backup and app.product == POSTGRESQL:
         yield from (("pgbackrest", "pgbackrest"), ("zstd", "zstd"))
     if app.has_replicated_files:

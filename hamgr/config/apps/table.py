@@ -3,9 +3,10 @@
 from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
 from hamgr.model.types import SECOND, NodeName
-from hamgr.options.backup import BackupSettings
+from hamgr.options.backup import DAY, BackupSettings
 from hamgr.options.constraints import (
     ABSOLUTE_PATH,
     PORT,
@@ -14,7 +15,7 @@ from hamgr.options.constraints import (
     Pattern,
     Range,
 )
-from hamgr.options.values import Scalar, TimeSpan
+from hamgr.options.values import LongTimeSpan, Scalar, TimeSpan
 
 ACME = "acme"
 """The value of `App.certificate` that selects an ACME server."""
@@ -94,10 +95,28 @@ class AppAcme(Struct, frozen=True, kw_only=True):
     cannot reach them."""
 
 
+SECOND_PREFIX = "second_"
+"""Begins the keys that locate the second repository."""
+
+
 class AppBackup(BackupSettings, frozen=True, kw_only=True):
     """The value of `App.backup`."""
 
     files_interval: Annotated[TimeSpan, Range(TimeSpan(10 * SECOND))] = TimeSpan(300 * SECOND)
+    point_retention: LongTimeSpan = LongTimeSpan(90 * DAY)
+    second_repository: str = ""
+    second_s3_endpoint: str = ""
+    second_s3_region: str = "us-east-1"
+    second_s3_key_file: Annotated[str, ABSOLUTE_PATH] = ""
+    second_s3_secret_file: Annotated[str, ABSOLUTE_PATH] = ""
+    second_ca_file: Annotated[str, ABSOLUTE_PATH] = ""
+
+    @property
+    def second(self) -> "AppBackup | None":
+        """The settings by which the second repository is read, if there is one."""
+        keys = (key for key in self.__struct_fields__ if key.startswith(SECOND_PREFIX))
+        access = {key.removeprefix(SECOND_PREFIX): getattr(self, key) for key in keys}
+        return replace(self, **access, second_repository="") if self.second_repository else None
 
 
 class App(Struct, frozen=True, kw_only=True):
@@ -142,6 +161,8 @@ class App(Struct, frozen=True, kw_only=True):
     """[Backs up](../how-to/backups.md) the database, the directories and the configuration. It has
     the keys of a [database's table](#driver-postgresql), and `files_interval` (default `"5m"`).
     The directories are saved twice in that time, so a file that exists for as long is in a backup.
+    `second_repository` gets [copies](../how-to/backups.md#keep-a-second-repository); its S3 keys
+    and `ca_file` also have the prefix `second_`.
     Change the table with `hamgr app configure`, which copies the named files to all nodes."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Values for the `[settings]` of the profile."""

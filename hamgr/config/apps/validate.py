@@ -34,7 +34,7 @@ from hamgr.config.apps.profile import (
     profile_path,
 )
 from hamgr.config.apps.restrictions import check_restrictions, is_valid_path
-from hamgr.config.apps.table import MARIADB, PLAIN_PATH, POSTGRESQL, AppBackup
+from hamgr.config.apps.table import MARIADB, PLAIN_PATH, POSTGRESQL, SECOND_PREFIX, AppBackup
 from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
@@ -157,8 +157,25 @@ def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
         )
         return
     validate_backup(backup, path, issues)
+    _check_second_repository(backup, path, issues)
     if not backup.encryption_key_file:
         issues.error(path, "has no encryption_key_file; `hamgr app configure --backup` creates one")
+
+
+def _check_second_repository(first: AppBackup, path: KeyPath, issues: Issues) -> None:
+    if (second := first.second) is None:
+        return
+    here = (*path, "second_repository")
+    if second.repository.startswith("tls://"):
+        issues.error(here, 'cannot be a repository host; write "/PATH" or "s3://BUCKET/PATH"')
+        return
+    found = Issues({})
+    validate_backup(second, (), found)
+    for error in found.errors:
+        issues.error((*path, f"{SECOND_PREFIX}{error.key}"), error.text)
+    outer, inner = sorted(Path(each.s3_endpoint, each.repository) for each in (first, second))
+    if inner.is_relative_to(outer):
+        issues.error(here, "overlaps with backup.repository; choose other storage")
 
 
 def _check_settings(app: Application, path: KeyPath, issues: Issues) -> None:

@@ -32,6 +32,18 @@ REPEATED = "repeated"
 DISCARD_FUTURE = "discard-future"
 """An argument of the backup job: the operator confirms that the primary's clock is right."""
 
+# The details of the job that tests an application's repositories. Each is a `HistoryProtection`.
+PROTECTION = "protection"
+SECOND_PROTECTION = "second_protection"
+
+
+class HistoryProtection(StrEnum):
+    """Whether the earlier states of a repository would survive root on a node."""
+
+    PROTECTED = "protected"
+    DELETABLE = "deletable"
+    UNVERIFIED = "unverified"
+
 
 class Backup(Struct, frozen=True, kw_only=True):
     """One base backup."""

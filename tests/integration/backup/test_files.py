@@ -4,8 +4,7 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path
 from unittest.mock import Mock
@@ -13,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 from msgspec import structs
 
-from hamgr.adapters.restic import Restic
 from hamgr.app.node import backup, progress, repository
 from hamgr.app.node.backup import CREATE
 from hamgr.app.node.file_changes import EntryChange
@@ -23,43 +21,12 @@ from hamgr.config.apps.application import ALLOW_EMPTY
 from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_UNTIL
 from hamgr.model.operation import StepProgress
 from hamgr.model.retention import ACCEPT_DELETION, DAY_S
+from tests.integration.backup import saved_files
+from tests.integration.backup.saved_files import clock_ahead, contents, restored, write
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
-
-
-@pytest.fixture
-def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SavedApplication]:
-    monkeypatch.setattr(repository, "CACHE", tmp_path / "cache")
-    saved = SavedApplication(tmp_path / "mount", tmp_path / "storage")
-    saved.mount.mkdir()
-    saved.storage.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", saved.mount], check=True)
-    try:
-        saved.uploads.mkdir()
-        yield saved
-    finally:
-        subprocess.run(["umount", "--quiet", saved.mount], check=False)
-
-
-def contents(directory: Path) -> dict[str, str]:
-    files = (path for path in directory.rglob("*") if path.is_file() and not path.is_symlink())
-    return {str(path.relative_to(directory)): path.read_text() for path in files}
-
-
-def restored(own: SavedApplication, at: float | None) -> dict[str, str]:
-    source, target = own.repository(), own.mount / "restored"
-    source.restore(source.point(at), target)
-    assert {path.lstat().st_uid for path in (target, *target.rglob("*"))} == {USER.pw_uid}
-    assert os.listdir(target) == ["uploads"]
-    found = contents(target / "uploads")
-    shutil.rmtree(target)
-    return found
-
-
-def write(own: SavedApplication, **files: str) -> None:
-    for name, text in files.items():
-        (own.uploads / name).write_text(text)
+own = saved_files.own
 
 
 def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplication) -> None:
@@ -209,22 +176,6 @@ def test_only_the_latest_site_of_the_installation_writes(own: SavedApplication) 
     with pytest.raises(AppError, match="another installation"):
         own.back_up(CREATE)
     assert sorted(own.storage.rglob("*")) == before
-
-
-@contextmanager
-def clock_ahead(days: int) -> Iterator[None]:
-    """libfaketime has no effect on a Go program, so restic is told the time."""
-    true_time = time.time
-    command = Restic.command
-
-    def dated(restic: Restic, name: str, *arguments: object) -> list[str]:
-        option = time.strftime("--time=%F %T", time.gmtime(time.time()))
-        return command(restic, name, *([option] if name == "backup" else []), *arguments)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(time, "time", lambda: true_time() + days * DAY_S)
-        patch.setattr(Restic, "command", dated)
-        yield
 
 
 def upload_many(own: SavedApplication) -> list[Path]:

@@ -10,6 +10,8 @@ from click.testing import CliRunner
 
 from hamgr.app.drafts.changes import AppChanges
 from hamgr.cli import app, app_backup, lost_site, screen
+from hamgr.config.jobs import job_configs
+from hamgr.config.load import parse
 from hamgr.model.database.backups import Period, TaskResult
 from hamgr.model.jobs import RunState
 from hamgr.model.retention import ACCEPT_DELETION
@@ -77,3 +79,18 @@ def test_deletion_is_accepted_for_files_and_database_only_on_request(monkeypatch
     monkeypatch.setattr(app_backup, "jobs", jobs)
     CliRunner().invoke(app.app, ["backup", *options], catch_exceptions=False)
     assert [ACCEPT_DELETION in call.args[-2] for call in jobs.method_calls] == [bool(options)] * 4
+
+
+def test_second_repository_has_its_own_keys_and_a_job():
+    second = ', second_repository = "s3://c/acme", second_s3_endpoint = "other" }'
+    config = valid(stored_text(TABLE + BACKUP.replace(" }", second), COMPLETE))
+    settings = config.application("crm").backup.second
+    assert (settings.repository, settings.s3_endpoint) == ("s3://c/acme", "other")
+    assert {"protection", "second-repository"} <= {each.name for each in job_configs(config)}
+
+
+@pytest.mark.parametrize("place", ["s3://b/acme/copy", "s3://b", "tls://host/a", "relative"])
+def test_unusable_second_repository_is_refused(place):
+    table = BACKUP.replace(" }", f', second_repository = "{place}" }}')
+    errors = parse(stored_text(TABLE + table, COMPLETE), placeholders=True).errors
+    assert [each.key for each in errors] == ["app.crm.backup.second_repository"]

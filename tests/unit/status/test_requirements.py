@@ -410,6 +410,11 @@ def test_failed_rehearsal_is_a_problem(rehearsal, key):
     assert (problem.key, problem.is_outage) == (key, False)
 
 
+def test_filling_disk_is_a_problem():
+    [problem] = status(fields("n3", filling_disks={"/var": 3})).problems
+    assert (problem.key, problem.is_outage) == ("disk_filling/n3", False)
+
+
 def test_full_file_system_explains_a_failed_rehearsal():
     rehearsal = Rehearsal(start_errors={"crm/db": "x"})
     problems = status(fields("n3", rehearsal=rehearsal, full_file_systems=("/run",))).problems

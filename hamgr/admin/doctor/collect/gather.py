@@ -13,6 +13,7 @@ from hamgr.admin.doctor.collect import (
     watchdog,
     zookeeper,
 )
+from hamgr.admin.doctor.collect.kept_files import kept_files
 from hamgr.admin.doctor.facts import ConfigFile, Facts, KeyFile, LocalNode, Missing
 from hamgr.config.keys import read_keys
 from hamgr.config.load import (
@@ -68,6 +69,7 @@ def collect_facts(path: Path, agent: AgentStatus | Missing) -> Facts:
         else _had(lambda: machine.home(agent.process.pid), matters=False),
         disk=_had(lambda: machine.disk(state_dir), matters=not isinstance(agent, Missing)),
         watchdog=_with(here, lambda there: watchdog.watchdog(there.config.watchdog, agent)),
+        kept_files=_with(here, lambda there: kept_files(there.config)),
     )
 
 

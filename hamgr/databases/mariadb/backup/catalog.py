@@ -12,6 +12,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 
 from msgspec import Struct, json
 
@@ -19,6 +20,7 @@ from hamgr.databases.backup import periods
 from hamgr.databases.runtime.system import ServerError
 from hamgr.model import retention
 from hamgr.model.database.backups import Backup, Period
+from hamgr.options import restore_points
 
 
 class ArchiveEntry(Struct, frozen=True, kw_only=True):
@@ -134,8 +136,19 @@ class SnapshotCatalog:
             marker = logs[-1].start
         return [backups[marker], *reversed(logs)]
 
-    def expired(self, since: float, now: float) -> list[ArchiveEntry]:
-        """Return the entries that no restore to a time from `since` on needs."""
+    def _needed_by_points(self, since: float, days: int) -> set[ArchiveEntry]:
+        needed = set[ArchiveEntry]()
+        for point in restore_points.kept_points((each.time for each in self.backups), since, days):
+            with suppress(ServerError):  # No logs reach this point.
+                chain = self.choose(point)
+                # A log that a wrong clock has dated far ahead would make the expired times up to
+                # that date seem recoverable.
+                if chain[-1].time < point + restore_points.WEEK_S:
+                    needed.update(chain)
+        return needed
+
+    def expired(self, since: float, now: float, point_days: int = 0) -> list[ArchiveEntry]:
+        """Return the entries that neither the times from `since` on nor the weekly points need."""
         count = retention.expired_count([each.time for each in self.backups], since, now)
         oldest = (0, 0)
         if self.backups and self.backups[count].time < since:
@@ -147,4 +160,7 @@ class SnapshotCatalog:
             others = reversed(self._following[log.start])
             return any(each.era == log.era and each.time > log.time for each in others)
 
-        return [e for e in self.entries if e.order < oldest or (e.start and is_replaced(e))]
+        current = [each for each in self.entries if not (each.start and is_replaced(each))]
+        kept = SnapshotCatalog(current)._needed_by_points(since, point_days)
+        kept.update(each for each in current if each.order >= oldest)
+        return [each for each in self.entries if each not in kept]

@@ -175,7 +175,7 @@ async def _expire(
         since = -math.inf
         if shrinkage is None:
             since = job.retention_start(archive.table, (each.time for each in catalog.backups), now)
-        if expired := [each.id for each in catalog.expired(since, now)]:
+        if expired := [each.id for each in catalog.expired(since, now, archive.table.point_days)]:
             # Leave the expiry to a later run if the repository is locked: the lock of a failed
             # writer lasts half an hour.
             with suppress(LockedRepository):

@@ -79,6 +79,8 @@ async def back_up(
     expired = retention.expired_count([each.time for each in counts], start, now)
     await expiry.write_counts(repository, counts[expired:])
     result = await job.finish_backup(files.directory, label, str(gap))
+    if repository.settings.point_days:
+        await expiry.thin_out(repository, start, time.time())
     return job.with_shrinkage(result, shrinkage, progress)
 
 
@@ -119,12 +121,16 @@ async def _store_backup(
     has_base = bool(fulls) and fulls[-1].label not in damaged and "full" not in arguments
     kind = "diff" if has_base and not await _is_outdated(files, fulls[-1]) else "full"
     kept = expiry.fulls_to_keep(stanza.backup if stanza else [], damaged, start, time.time())
+    if repository.settings.point_days:
+        kept = KEEP_ALL  # `thin_out` replaces pgBackRest's expiry.
     kept_after = min(kept + 1, KEEP_ALL) if kind == "full" else kept
     # Expire first to make room, because pgBackRest by itself expires only after a backup. Do not if
     # a backup is damaged: expiry might keep only that one.
     expire_first = len(fulls) > 1 and not damaged and not any(each.error for each in fulls)
     if expire_first:
         with suppress(PgbackrestError):
+            if repository.settings.point_days:
+                await expiry.thin_out(repository, start, time.time())
             await execute(
                 *repository.command, "expire", f"--repo1-retention-full={kept}", timeout_s=None
             )

@@ -680,6 +680,7 @@ CASES: list[tuple[str, dict[str, Any], FindingSeverity, str, str]] = [
         "S",
         "has only 9 MiB free",
     ),
+    ("replaced files", {"kept_files": ("/srv/a",)}, WARNING, "/srv/a", "replaced"),
     ("state directory", {"disk": Disk(path="S", free=4096)}, FAULT, "S", "has only 4 KiB free"),
     (
         "state directory",

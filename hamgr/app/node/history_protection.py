@@ -1,0 +1,100 @@
+"""The job that tests whether root on a node could destroy the history of the backups.
+
+Usage: python -m hamgr.app.node.history_protection NAME
+
+The test deletes only an object of its own, and changes no setting of the bucket.
+"""
+
+import sys
+from http import HTTPStatus
+from typing import NamedTuple
+
+from hamgr.adapters import s3
+from hamgr.adapters.rclone import ObjectStore
+from hamgr.app.node.applied import read_application
+from hamgr.app.node.progress import show
+from hamgr.model.database.backups import PROTECTION, SECOND_PROTECTION, HistoryProtection
+from hamgr.model.errors import HamgrError
+
+TEST_OBJECT = "hamgr-protection-test"
+_SETTINGS = ("policy", "lifecycle", "versioning")
+"""Whoever can change one of these can permit a deletion, or have the service perform it."""
+_BYPASS = {"x-amz-bypass-governance-retention": "true"}
+
+
+class ProtectionVerdict(NamedTuple):
+    """The result of the test, and the observation from which it follows."""
+
+    state: HistoryProtection
+    reason: str
+
+
+def examine(store: ObjectStore) -> ProtectionVerdict:
+    """Try to destroy history with the store's keys. Only explicit refusals count as protection."""
+    if not store.is_bucket:
+        return ProtectionVerdict(HistoryProtection.DELETABLE, "root can delete a directory")
+    if not store.access_key:
+        return ProtectionVerdict(HistoryProtection.UNVERIFIED, "the test needs S3 keys")
+    try:
+        weakness = _version_weakness(store) or _setting_weakness(store)
+    except OSError as error:
+        return ProtectionVerdict(HistoryProtection.UNVERIFIED, str(error))
+    if weakness:
+        return ProtectionVerdict(HistoryProtection.DELETABLE, weakness)
+    return ProtectionVerdict(HistoryProtection.PROTECTED, "the keys cannot remove versions")
+
+
+def _version_weakness(store: ObjectStore) -> str:
+    key = f"{store.settings.url.path.rstrip('/')}/{TEST_OBJECT}".lstrip("/")
+    written = _successful(s3.request(store, "PUT", key, body=b"test"))
+    marker = _successful(s3.request(store, "DELETE", key))
+    if not (written.version and marker.version):
+        return "the bucket has no versioning"
+    # Object lock never covers a delete marker, so removing that tests the permission itself. A lock
+    # alone does not suffice: it ends at a fixed time after the upload, but every new backup needs
+    # objects that are as old as the repository.
+    for version, headers in ((marker.version, {}), (written.version, _BYPASS)):
+        removal = s3.request(store, "DELETE", key, query={"versionId": version}, headers=headers)
+        if not removal.is_denied:
+            _successful(removal)
+            return "the keys can delete versions"
+    _successful(s3.request(store, "GET", key, query={"versionId": written.version}))
+    return ""
+
+
+def _setting_weakness(store: ObjectStore) -> str:
+    for name in _SETTINGS:
+        # The document is invalid, so the request changes nothing even if the keys may send it.
+        answer = s3.request(store, "PUT", query={name: ""}, body=b"<")
+        if answer.is_denied or answer.status == HTTPStatus.NOT_IMPLEMENTED:
+            continue
+        if answer.status != HTTPStatus.BAD_REQUEST:
+            _successful(answer)
+        return f"the keys are not denied a change of the bucket's {name}"
+    return ""
+
+
+def _successful(response: s3.S3Response) -> s3.S3Response:
+    if not response.ok:
+        raise OSError(f"the service has answered with HTTP status {response.status}")
+    return response
+
+
+def main(name: str) -> None:
+    """Run the job. It succeeds without a repository too, because the backups report that."""
+    try:
+        _, app, secrets = read_application(name)
+    except (HamgrError, OSError) as error:
+        sys.exit(str(error))
+    second = app.backup.second if app.backup else None
+    results = []
+    for detail, settings in ((PROTECTION, app.backup), (SECOND_PROTECTION, second)):
+        if settings:
+            verdict = examine(ObjectStore(settings, secrets.copies))
+            show(f"hamgr-value {detail}={verdict.state}")
+            results.append(f"{settings.repository} is {verdict.state}: {verdict.reason}")
+    show("; ".join(results))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

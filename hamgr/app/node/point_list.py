@@ -1,0 +1,46 @@
+"""Describes the weekly and monthly points that have both the database and the files."""
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from hamgr.app.node.repository import AppRepository
+from hamgr.model.database.backups import Backup, Period
+from hamgr.options.restore_points import points_between
+
+
+class ListedPoint(Struct, frozen=True, kw_only=True):
+    """One point of `hamgr app backup --list`."""
+
+    time: int
+    database_bytes: int
+    """The stored size of its backups, without logs. MariaDB's share their compressed data, so for
+    them this is the size of the database, which is an upper limit."""
+    file_bytes: int
+    """The stored size of its files. Points share the files that have not changed."""
+    version: str
+    packages: dict[str, str]
+    """The application's version at that time, and those of the packages with which it ran."""
+
+
+def list_points(
+    repository: AppRepository, periods: Sequence[Period], backups: Sequence[Backup]
+) -> list[ListedPoint]:
+    """Return the points in the recoverable periods, oldest first. Raises HamgrError or OSError."""
+    times = {at for each in periods for at in points_between(each.start, each.end)}
+    return [
+        ListedPoint(
+            time=at,
+            database_bytes=_database_bytes(backups, at),
+            file_bytes=repository.stored_bytes(repository.point(at)),
+            version=repository.version(at),
+            packages=repository.configuration(max(at, repository.configured_at)).packages,
+        )
+        for at in sorted(times)
+    ]
+
+
+def _database_bytes(backups: Sequence[Backup], at: int) -> int:
+    earlier = [each for each in backups if each.finished_at < at]
+    fulls = [each for each in earlier if each.is_full]
+    return sum(each.stored_bytes or each.database_bytes for each in {*earlier[-1:], *fulls[-1:]})

@@ -1,0 +1,165 @@
+"""The job that copies an application's repository to a second one, object by object.
+
+Usage: python -m hamgr.app.node.second_repository NAME [prove]
+
+A scheduled run only adds data, so that damage to the first repository does not spread. The drill
+gives the argument `prove` after it has restored the application from the first. The job then
+compares the contents of both, and removes from the second what has expired in the first.
+"""
+
+import os
+import sys
+import tempfile
+from collections.abc import Mapping
+from enum import Enum, auto
+from pathlib import PurePosixPath
+
+from hamgr.adapters.rclone import ObjectStore
+from hamgr.app.node.applied import read_application
+from hamgr.app.node.progress import show
+from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, require_mounted
+from hamgr.app.secrets import AppError
+from hamgr.model.errors import HamgrError
+from hamgr.status.formatting import format_size
+
+PROVE = "prove"
+_IDENTITY = f"{SUBDIRECTORY}/config"
+"""restic writes this object once, with a random ID."""
+_ATTEMPTS = 3
+
+
+class _Kind(Enum):
+    """What an object is. Each kind refers to objects of the following kinds."""
+
+    CATALOG = auto()
+    """The small files that pgBackRest and hamgr rewrite. All other objects never change."""
+    SNAPSHOT = auto()
+    INDEX = auto()
+    DATA = auto()
+
+
+def _kind(name: str) -> _Kind | None:
+    """Return None for an object that is temporary, or belongs to no backup."""
+    path = PurePosixPath(name)
+    is_temporary = path.parent.name == "locks" or path.suffix == ".tmp" or "-tmp-" in path.name
+    if is_temporary or path.parts[0] not in (SUBDIRECTORY, "database"):
+        return None
+    if name.startswith("database/hamgr/") or name.endswith((".info", ".info.copy", ".history")):
+        return _Kind.CATALOG
+    return {"snapshots": _Kind.SNAPSHOT, "index": _Kind.INDEX}.get(path.parent.name, _Kind.DATA)
+
+
+def _is_unfinished(name: str, sizes: Mapping[str, int]) -> bool:
+    """Return whether an object is in a backup that pgBackRest can still resume and rewrite."""
+    match name.split("/"):
+        case ["database", "backup", stanza, label, _, *_] if label != "backup.history":
+            return f"database/backup/{stanza}/{label}/backup.manifest" not in sizes
+    return False
+
+
+def _objects(store: ObjectStore, kind: _Kind) -> dict[str, int]:
+    sizes = store.sizes()
+    return {
+        name: size
+        for name, size in sizes.items()
+        if _kind(name) is kind and not _is_unfinished(name, sizes)
+    }
+
+
+class SecondRepository:
+    """The copy of a repository that is in use. The methods raise HamgrError or OSError."""
+
+    def __init__(self, first: ObjectStore, second: ObjectStore) -> None:
+        self._first = first
+        self._second = second
+
+    def update(self) -> dict[str, int]:
+        """Copy what is new. Return the bytes of the first's unchanging objects, by path."""
+        for _ in range(_ATTEMPTS):
+            with tempfile.TemporaryDirectory() as directory:
+                copied = self._copy(ObjectStore.directory(directory))
+            if copied is not None:
+                return copied
+        raise AppError(f"backups kept expiring in {self._first} during the copy", "try again")
+
+    def _copy(self, stage: ObjectStore) -> dict[str, int] | None:
+        """Return None if restic has rearranged its data meanwhile.
+
+        A reference is read before the objects that it names, and written after them. Neither a
+        concurrent backup nor an interruption therefore leaves a backup without its data.
+        """
+        first = self._first
+        second = self._second
+        present = second.sizes()
+        self._require_same_origin(present)
+
+        def add(objects: Mapping[str, int]) -> None:
+            # A shorter file is the remainder of an interrupted copy to a directory.
+            new = [name for name, size in objects.items() if present.get(name, -1) < size]
+            first.copy_objects(second, new)
+
+        catalogs = _objects(first, _Kind.CATALOG)
+        first.copy_objects(stage, catalogs)
+        snapshots = _objects(first, _Kind.SNAPSHOT)
+        indexes = _objects(first, _Kind.INDEX)
+        data = _objects(first, _Kind.DATA)
+        add(data)
+        if indexes.keys() - first.sizes().keys():
+            return None
+        add(indexes)
+        if indexes.keys() - second.sizes().keys():
+            return None
+        add(snapshots)
+        stage.copy_to(second)
+        return snapshots | indexes | data
+
+    def _require_same_origin(self, present: Mapping[str, int]) -> None:
+        if not any(size for name, size in present.items() if _kind(name)):
+            self._first.copy_objects(self._second, [_IDENTITY])
+        if self._first.differences(self._second, [_IDENTITY]):
+            raise AppError(
+                f"{self._second} is not a copy of {self._first}, or one of them is unreadable",
+                "check both, or give an empty place as backup.second_repository",
+            )
+
+    def prove(self) -> dict[str, int]:
+        """Like `update`, but also compare all contents, and delete what has expired."""
+        copied = self.update()
+        different = self._first.differences(self._second, copied)
+        existing = self._first.sizes().keys()
+        if damaged := different & existing:
+            raise AppError(
+                f"{len(damaged)} objects differ in {self._second}, such as {min(damaged)}",
+                "find the damaged repository; an object that you delete here is copied again",
+            )
+        # What has expired during the comparison stays, because its replacement is not copied yet.
+        expired = self._second.sizes().keys() - existing - copied.keys()
+        for kind in _Kind:
+            self._second.delete([name for name in expired if _kind(name) is kind])
+        return copied
+
+
+def main(name: str, *arguments: str) -> None:
+    """Run the job. The last line of the output is the result. Exit with status 1 on failure."""
+    os.nice(10)
+    os.umask(0o077)
+    try:
+        config, app, secrets = read_application(name)
+        if app.backup is None or (settings := app.backup.second) is None:
+            raise AppError(f"this node knows no second repository of {name}", "try again")
+        AppRepository.open(config, app).require_owner(app, secrets)
+        second = ObjectStore(settings, secrets.copies)
+        if not second.is_bucket:
+            require_mounted(settings.repository)
+        # A site that was recovered from the second repository now writes its own backups there.
+        if _objects(second, _Kind.SNAPSHOT):
+            AppRepository(settings, secrets.copies).require_owner(app, secrets)
+        copy = SecondRepository(ObjectStore(app.backup, secrets.copies), second)
+        sizes = copy.prove() if PROVE in arguments else copy.update()
+        show(f"{second} has a copy of {format_size(sum(sizes.values()))}")
+    except (HamgrError, OSError) as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
