@@ -7,7 +7,6 @@ from hamgr.admin.provision import config_text, files, host
 from hamgr.admin.provision.config_text import NodeEntry
 from hamgr.admin.provision.files import Changes
 from hamgr.cli import screen
-from hamgr.cli.provision import DEFAULT_NAME
 from hamgr.client.agent import RUN_DIR
 from hamgr.config.load import host_names
 
@@ -30,7 +29,7 @@ def ensure_cluster(run_dir: Path, *, yes: bool) -> None:
         screen.echo(f"creating a cluster of one node: {entry.name} at {entry.addresses[0]}")
         if not yes:
             screen.confirm("For another address, or for more nodes, run `hamgr init` first.")
-        nodes = config_text.compose(DEFAULT_NAME, [entry], ())
+        nodes = config_text.compose(config_text.DEFAULT_NAME, [entry], ())
         text = config_text.complete(nodes, "the new configuration", _INTERVAL, None)
         config = config_text.validated(text, None)
     else:

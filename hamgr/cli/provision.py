@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from hamgr.admin.provision import bundle as bundles
 from hamgr.admin.provision import config_text, files, host, zookeeper
-from hamgr.admin.provision.config_text import ExistingEnsemble, NodeEntry
+from hamgr.admin.provision.config_text import DEFAULT_NAME, ExistingEnsemble, NodeEntry
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 from hamgr.cli import screen
 from hamgr.cli.node import bundle_option, node_changes
@@ -31,7 +31,6 @@ from hamgr.options.secrets import SecretFileError, client_context, expiry_dates,
 from hamgr.options.values import TimeSpan
 
 _JOIN_TIMEOUT_S = 120
-DEFAULT_NAME = "main"
 _SYSTEM_ROOT = Path("/")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _ACCESS_FILES = {

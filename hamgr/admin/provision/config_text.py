@@ -25,6 +25,7 @@ PRESETS = {
     "emulated": TimeSpan(2 * SECOND),
 }
 """The heartbeat interval of each timing preset. All other times follow from it."""
+DEFAULT_NAME = "main"
 SERVERS_MAX = 5
 _INTERVALS_PER_SESSION = 16
 _HEADER = """\

@@ -43,7 +43,9 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
         case tasks.ResumeOldInstallation():
             old.resume(app, old.database_server(app))
         case tasks.AddLogin():
-            old.add_login(app, old.database_server(app), context.password)
+            server = old.database_server(app)
+            with server.changing_schema():
+                old.add_login(app, server, context.password)
             await_pooler(app, context.password)
         case tasks.CopyOldFiles():
             _copy(_mirrors(context), context)

@@ -92,7 +92,9 @@ def test_application_returns_after_a_killed_agent(app: App, node: Node):
 
 @only_notes
 @pytest.mark.xfail(
-    strict=True, raises=AssertionError, reason="L370: the cleanup demotes the primary"
+    strict=True,
+    raises=AssertionError,
+    reason="limitations.md L370: the cleanup demotes the primary",
 )
 def test_database_outlives_a_killed_agent(app: App, node: Node):
     database = node.processes(DATABASE)
