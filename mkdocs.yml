@@ -28,6 +28,7 @@ nav:
       - how-to/install.md
       - tutorial/crm.md
       - how-to/application.md
+      - how-to/adopt.md
       - explanation/concepts.md
   - Prepare for production:
       - how-to/production-checklist.md

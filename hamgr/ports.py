@@ -745,6 +745,8 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ID of the application's user, if the nodes share files."""
     shipped: str = ""
     """During the installation: a hash of the files with which the shared directories start."""
+    missing_modules: tuple[str, ...] = ()
+    """While an adoption tries the new servers: the old installation's modules that are absent."""
     problems: tuple[Finding, ...] = ()
     is_unfinished: bool = False
     """`hamgr app install` has begun, but has not started the servers."""

@@ -24,6 +24,7 @@ from hamgr.app.adopt import AdoptApp
 from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
+from hamgr.app.reporting import SetReporting
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.restore import RestoreApp
 from hamgr.app.upgrade import DowngradeApp, UpgradeApp
@@ -45,6 +46,7 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     RestartApp,
     InstallApp,
     AdoptApp,
+    SetReporting,
     RecoverApp,
     RestoreApp,
     UpgradeApp,

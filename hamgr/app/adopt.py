@@ -47,7 +47,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Yield the steps in their order."""
         install = InstallSteps(self.request, InstallState(), self.cluster, self.save)
         yield Step(
-            "restarting the database under hamgr; users wait for it",
+            "restarting the database under hamgr; requests fail until it runs",
             self.take_database,
             undo={
                 "checking whether the database runs": self.alert_if_down,
@@ -58,9 +58,17 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step("setting up the nodes and replicating the database", self.replicate_database)
         yield Step("copying the files", self.copy_files)
         yield Step("trying the new servers, without users", self.try_new_servers)
+        yield Step(
+            "comparing them with the old installation",
+            self.compare,
+            is_optional=self.request.ignores_differences or self.request.only_tries,
+        )
+        if self.request.only_tries:
+            return
+        yield Step("checking that all nodes are ready for the cutover", self.prepare_cutover)
         yield Step("preparing the backups, if any", install.create_repository)
         yield Step(
-            "switching over; users wait for the last files and the new proxy",
+            "switching over; requests fail until the new installation runs",
             self.stop_old,
             undo={
                 "giving up the cutover": self.give_up_cutover,
@@ -118,15 +126,24 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         self.cluster.nodes.call(tasks.CopyOldFiles())
 
     def try_new_servers(self) -> None:
-        """Test the new installation while the old installation still serves the users.
-
-        The servers on the other nodes must be healthy, the database must be replicated, and every
-        node must accept the final configuration.
-        """
+        """Test the new installation while the old installation still serves the users."""
         setup = self.cluster.setup
         setup.enter_stage(TESTING)
         setup.await_groups("services", "app")
         setup.await_healthy_servers()
+
+    def compare(self) -> None:
+        """Fail if a new server lacks a module, or answers otherwise than the old installation."""
+        setup = self.cluster.setup
+        found = setup.missing_modules()
+        found += self.cluster.nodes.call(tasks.CompareAnswers(setup.tried_nodes()))
+        if found:
+            raise HamgrError("; ".join(found), "correct that, or give --ignore-differences")
+
+    def prepare_cutover(self) -> None:
+        """Require the old version and a replica on each node, and test the final configuration."""
+        setup = self.cluster.setup
+        setup.require_old_version()
         setup.await_replicas()
         setup.test_stage(RUNNING)
         setup.end_trial_of_single_server()
@@ -188,6 +205,8 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
 
     def after_success(self) -> str:
         """Say what has become of the old installation."""
+        if self.request.only_tries:
+            return "the new servers run without users"
         return "the old installation is disabled, and its files are kept"
 
     def after_undo(self) -> str:
@@ -198,7 +217,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """Warn of an outage, and name both ways to end it."""
         return (
             "users may have no service; see `hamgr status`, remove the cause, and repeat the "
-            "command; before the cutover, you can also give up as docs/how-to/application.md says"
+            "command; before the cutover, you can also give up as docs/how-to/adopt.md says"
         )
 
 
@@ -208,3 +227,6 @@ class AdoptApp(InstallApp, frozen=True):
     name = "app adopt"
     step_list = AdoptSteps
     state_type = AdoptState
+    only_tries: bool = False
+    """Whether to end before the cutover, and leave the new servers running."""
+    ignores_differences: bool = False

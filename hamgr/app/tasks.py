@@ -39,6 +39,12 @@ class CreateRepository(NodeTask[None], frozen=True):
     """Creates the repository for the backups of the files, unless it exists."""
 
 
+class SetReportingLogin(NodeTask[None], frozen=True):
+    """Opens the read-only login with the stored password, or locks it and ends its sessions."""
+
+    is_open: bool
+
+
 # ---- Adoption
 
 
@@ -56,6 +62,12 @@ class AddLogin(NodeTask[None], frozen=True):
 
 class CopyOldFiles(NodeTask[None], frozen=True):
     """Copies the files of the old installation, which keeps serving."""
+
+
+class CompareAnswers(NodeTask[list[str]], frozen=True):
+    """Returns how the new servers on `nodes` answer differently from the old installation."""
+
+    nodes: tuple[str, ...]
 
 
 class StopOldInstallation(NodeTask[None], frozen=True):

@@ -15,7 +15,7 @@ from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
 from hamgr.app.adopt import AdoptApp
 from hamgr.app.cluster.checks import require_active_node
-from hamgr.app.drafts.adoption import AppAdoption, starting_point
+from hamgr.app.drafts.adoption import starting_point
 from hamgr.app.drafts.certificate import expiry
 from hamgr.app.drafts.changes import AppChanges, AppDraft
 from hamgr.app.edits import ALERTS_FILE
@@ -24,7 +24,16 @@ from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.old_installation import OldFacts, database_server
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.secrets import AppError
-from hamgr.cli import app_backup, app_export, app_restore, app_upgrade, completion, screen
+from hamgr.cli import (
+    app_adoption,
+    app_backup,
+    app_export,
+    app_reporting,
+    app_restore,
+    app_upgrade,
+    completion,
+    screen,
+)
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
 from hamgr.cli.app_differences import changes_options, differences, require_same_options
 from hamgr.cli.app_options import OptionChanges, option_changes
@@ -88,6 +97,7 @@ def app() -> None:
 
 app.add_command(app_backup.backup)
 app.add_command(app_export.export)
+app.add_command(app_reporting.reporting)
 app.add_command(app_restore.restore)
 app.add_command(app_upgrade.upgrade)
 app.add_command(app_upgrade.downgrade)
@@ -220,6 +230,8 @@ def _finish_installation(cluster: AppChanges, applied: Config, draft: AppDraft) 
 
 @app.command(epilog=EXIT_HELP, short_help="Take over a running installation with its data.")
 @_table_options
+@app_adoption.plan_options
+@option_changes
 @click.option("--unit", "units", multiple=True, help="A further unit of the old installation.")
 @click.option("--config", "files", multiple=True, type=_FILE, help="Its configuration file.")
 @click.option(
@@ -241,6 +253,11 @@ def _finish_installation(cluster: AppChanges, applied: Config, draft: AppDraft) 
 @click.option("--database-name", default="", help="Its database, if the server has several.")
 @click.option("--login", default="", help="Its role or account. Default: the database's owner.")
 def adopt(
+    *,
+    dry_run: bool,
+    accept: list[str],
+    only_tries: bool,
+    ignore_differences: bool,
     name: str,
     alerts: Any,
     further: dict[str, Any],
@@ -251,53 +268,60 @@ def adopt(
 ) -> None:
     """Make the installation on this node highly available, with its data, logins and files.
 
-    It keeps serving while hamgr copies it and tries the new servers, and also after an error.
-    Users wait while its database restarts, and at the cutover. Afterwards it cannot start again,
-    but its files are kept. The cluster continues if the command is interrupted.
+    The plan lists its parts as carried over, replaced or not carried over. The last kind needs your
+    consent, which --yes does not give. The installation keeps serving while hamgr copies it and
+    compares the new servers with it, and also after an error. Requests fail while its database
+    restarts, and at the cutover. Afterwards it cannot start again, but its files are kept. The
+    cluster continues if the command is interrupted.
 
     --unit and the options after it are needed only if the command says so. Most are repeatable.
     """
     facts = OldFacts(**{each.name: given.pop(each.name) for each in fields(OldFacts)})
-    with app_changes(run_dir, timeout) as changes:
-        ensure_cluster(run_dir, yes=yes)
-        changes.await_leader()
-        cluster = AppAdoption(run_dir, timeout, changes.progress)
+    options = OptionChanges(**{each.name: given.pop(each.name) for each in fields(OptionChanges)})
+    with app_adoption.adoption_access(run_dir, timeout, yes=yes, is_dry_run=dry_run) as cluster:
         name = name or _default_name(cluster)
-        await_earlier(AdoptApp(name), run_dir)
+        if not dry_run:
+            await_earlier(AdoptApp(name), run_dir)
         text, config, _ = cluster.applied()
         adoption, defaults = starting_point(config, name)
-        asks = not yes
-        keys, receivers = _answers(config, name, given, further, alerts, asks=asks)
+        keys, receivers = _answers(config, name, given, further, alerts, asks=not (yes or dry_run))
         if _is_installed(config, name):
-            require_same_options(text, config, name, keys, receivers)
+            if dry_run or only_tries:
+                raise AppError(f"{name} has been adopted already", "see `hamgr status`")
+            require_same_options(text, config, name, {**keys, **options.restrict}, receivers)
             draft = cluster.draft(name, keys, receivers)
-            problems = _finish_installation(cluster, config, draft)
+            screen.echo("\n".join(summary(draft, _finish_installation(cluster, config, draft))))
+            return
+        plan = cluster.plan(
+            name,
+            defaults | keys,
+            receivers,
+            adoption,
+            facts,
+            corrections=lambda found: (options.keys_for(found), options.secrets_for(found)),
+        )
+        screen.echo("\n".join(app_adoption.plan_lines(plan, only_tries=only_tries)))
+        if dry_run:
+            return
+        draft = cluster.share_files(cluster.fit(plan.draft))
+        cluster.check(draft)
+        app_adoption.require_consent(plan, accept, yes=yes, ignores_differences=ignore_differences)
+        cluster.store(draft)
+        _have_passphrase_saved(draft, yes)
+        if not draft.app.is_adopting:
+            database_server(draft.app).prepare_restart()
+        procedure = AdoptApp(
+            name,
+            enables_alerts=draft.enables_alerts,
+            only_tries=only_tries,
+            ignores_differences=ignore_differences,
+        )
+        problems = complete_installation(cluster, draft, procedure)
+        if only_tries:
+            app_adoption.offer_trial(draft.app, run_dir)
         else:
-            draft = cluster.examine(name, defaults | keys, receivers, adoption, facts)
-            screen.echo("\n".join(_adoption_plan(draft)))
-            draft = cluster.share_files(cluster.fit(draft))
-            cluster.check(draft)
-            if not yes:
-                screen.confirm("")
-            cluster.store(draft)
-            _have_passphrase_saved(draft, yes)
-            if not draft.app.is_adopting:
-                database_server(draft.app).prepare_restart()
-            procedure = AdoptApp(name, enables_alerts=draft.enables_alerts)
-            problems = complete_installation(cluster, draft, procedure)
-    screen.echo("\n".join(summary(draft, problems)))
-
-
-def _adoption_plan(draft: AppDraft) -> Iterator[str]:
-    application = draft.app
-    found = draft.app.adoption
-    yield f"adopting {application.table.profile} as {draft.name} on {', '.join(application.nodes)}"
-    yield f"  address: {application.url}"
-    yield from (f"  files: {path} is copied" for path in found.directories.values())
-    yield f"  database: {found.database}; its whole server is replicated, and closed to other hosts"
-    yield f"  disabled for good: {', '.join(found.units)}, and the database login {found.login}"
-    if units := ", ".join(application.replaced_units):
-        yield f"  disabled on all nodes: {units}"
+            problems += obtain_certificate(draft.app, run_dir)
+            screen.echo("\n".join(summary(draft, problems)))
 
 
 def _answers(

@@ -14,6 +14,17 @@ _INTERVAL = config_text.PRESETS["virtual-machine"]
 """One node has no failover that faster heartbeats could speed up."""
 
 
+def this_machine() -> NodeEntry:
+    """Return the name and address that this machine gets as a node. Raises ProvisionError."""
+    return NodeEntry(host_names()[-1], (host.main_address(),))
+
+
+def configuration(entry: NodeEntry) -> str:
+    """Return the configuration of a cluster with only this node."""
+    nodes = config_text.compose(config_text.DEFAULT_NAME, [entry], ())
+    return config_text.complete(nodes, "the new configuration", _INTERVAL, None)
+
+
 def ensure_cluster(run_dir: Path, *, yes: bool) -> None:
     """Create and start a cluster of this machine alone, unless it belongs to a cluster.
 
@@ -25,12 +36,11 @@ def ensure_cluster(run_dir: Path, *, yes: bool) -> None:
         return
     changes = Changes(Path("/"))
     if changes.read(files.CONFIG) is None:
-        entry = NodeEntry(host_names()[-1], (host.main_address(),))
+        entry = this_machine()
         screen.echo(f"creating a cluster of one node: {entry.name} at {entry.addresses[0]}")
         if not yes:
             screen.confirm("For another address, or for more nodes, run `hamgr init` first.")
-        nodes = config_text.compose(config_text.DEFAULT_NAME, [entry], ())
-        text = config_text.complete(nodes, "the new configuration", _INTERVAL, None)
+        text = configuration(entry)
         config = config_text.validated(text, None)
     else:
         text, config = setup.installed(changes)

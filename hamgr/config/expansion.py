@@ -6,6 +6,7 @@ A table of the file that has the name of a generated one is merged into it by `c
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from ipaddress import ip_network
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -178,6 +179,8 @@ def _groups(app: Application, stop_within: str) -> dict[str, Table]:
         ),
         # Its only job is in `config.jobs`. It also runs while the application is stopped.
         "backup": {"colocate_with": data} if app.backup else None,
+        # In a group of its own, a failure of this proxy does not affect the users.
+        "reporting": _reporting(app) if app.table.database.reporting_from else None,
     }
     return {
         app.group(suffix): {"nodes": [*app.nodes], **table}
@@ -215,7 +218,12 @@ def _database(app: Application) -> Table:
         "port": app.database_port,
         # This service exists first, so the filter is in place before any other port opens.
         "private_ports": app.internal_ports,
-        "parameters": sizing.database_parameters(app) | app.profile.database.parameters,
+        "parameters": {
+            **sizing.database_parameters(app),
+            **app.profile.database.parameters,
+            **app.adoption.parameters,
+            **app.table.database_parameters,
+        },
     }
     service |= {"backup": app.database_backup} if app.database_backup else {}
     instance = app.adoption.cluster or f"app-{app.name}"
@@ -236,7 +244,41 @@ def _database(app: Application) -> Table:
         for addresses in app.nodes.values()
         for address in addresses
     ]
+    if app.table.database.reporting_from:
+        service["pg_hba"] += _reporting_rules(app)
     return service | ({"version": app.state.database_version} if app.state.database_version else {})
+
+
+def _reporting_rules(app: Application) -> Iterator[str]:
+    """Yield the lines of pg_hba.conf for the clients of the reporting proxy.
+
+    The server sees a node's address for them. The rejection keeps them from matching an adopted
+    rule that trusts the nodes' subnet or does not require TLS.
+    """
+    for address in (each for addresses in app.nodes.values() for each in addresses):
+        network = ip_network(address)
+        yield f'hostssl "{app.database_name}" {app.reporting_user} {network} scram-sha-256'
+        yield f"host replication,all all {network} reject"
+
+
+def _reporting(app: Application) -> Table:
+    """Return the group whose proxies lead reporting tools to the primary."""
+    networks = (ip_network(each) for each in app.table.database.reporting_from)
+    proxy = {
+        "name": "sql",
+        "driver": "haproxy",
+        "protocol": "tcp",
+        "listen": f"{app.wildcard}:{app.port(names.REPORTING_OFFSET)}",
+        "backends": {"group": app.group("db"), "port": app.database_port},
+        # A planned move must not wait for a report.
+        "drain_timeout": "0s",
+        "access_log": True,
+        "directives": [
+            *(f"acl reporting src {each}" for each in networks),
+            "tcp-request connection reject unless reporting",
+        ],
+    }
+    return {"mode": "clone", "service": [proxy]}
 
 
 def _data(app: Application) -> Iterator[Table]:
@@ -252,7 +294,7 @@ def _data(app: Application) -> Iterator[Table]:
             "pool_size": sizing.pool_size(app),
             # An idle client costs 2 kB, and a worker can keep several.
             "max_connections": max(1000, 4 * sizing.pool_size(app)),
-            "session_databases": [*map(app.render, app.profile.database.session_databases)],
+            "session_databases": app.session_databases,
             # One transaction can span a whole request, which loads code or saves an upload.
             "drain_timeout": "10s",
         }

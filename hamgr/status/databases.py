@@ -56,7 +56,13 @@ def database_notes(group: GroupRow) -> Iterator[str]:
     """Yield a note for each database with parameters that take effect only after a restart."""
     for name in sorted({row.name for row in group.services if row.details.get(PENDING_RESTART)}):
         subject = f"{group.name}/{name}"
-        yield f"{subject} has a pending restart; run `hamgr group restart {subject} --pending`"
+        rows = (row for row in group.services if row.name == name)
+        pending = {row.node: row.details.get(PENDING_RESTART) for row in rows}
+        causes = "; ".join(f"{node}: {names}" for node, names in pending.items() if names)
+        yield (
+            f"{subject} has a pending restart ({causes}); give all nodes the same values, and run "
+            f"`hamgr group restart {subject} --pending`"
+        )
 
 
 def _no_candidate_message(

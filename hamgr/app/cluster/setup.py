@@ -155,6 +155,33 @@ class SetupActions:
         if cause := self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S)):
             raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
 
+    def tried_nodes(self) -> tuple[str, ...]:
+        """Return the nodes on which a new server runs. There is at least one."""
+        nodes = running_on(self.run.inputs(), f"{self.name}-app")
+        if not nodes:
+            raise OperationError("no new server runs", "see `hamgr app logs`")
+        return tuple(nodes)
+
+    def missing_modules(self) -> list[str]:
+        """Return a message for each node that lacks modules of the old installation."""
+        return [
+            f"{node} lacks the modules {', '.join(report.missing_modules)}"
+            for node, report in sorted(reports(self.run.inputs(), self.name).items())
+            if report.missing_modules
+        ]
+
+    def require_old_version(self) -> None:
+        """Refuse if a node has another version of the software than the old server."""
+        old_server = self._application().old_server
+        found = reports(self.run.inputs(), self.name)
+        old = found[old_server].version if old_server in found else ""
+        for node, report in found.items():
+            if old and report.version != old:
+                raise OperationError(
+                    f"{node} has the version {report.version or 'unknown'}, and {old_server} {old}",
+                    "install the old server's version on all nodes",
+                )
+
     def end_trial_of_single_server(self) -> None:
         """Stop the new server after its test, if the profile allows only one server at a time.
 

@@ -8,7 +8,9 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from hamgr.app.databases.server import LocalServer, repeat_until_accepted
+from hamgr.app.databases.server import REPORTING_CONNECTIONS, LocalServer, repeat_until_accepted
+from hamgr.app.inventory import InventoryItem
+from hamgr.app.secrets import AppError
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import StoredAdoption, StoredApp
@@ -27,7 +29,27 @@ _WITHOUT_DEFINERS = (
 _LOGINS = (
     "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
     "('', 'root', 'mysql', '{new}') "
-    "AND IF('{given}' = '', '{database}' LIKE db, user = '{given}');"
+    "AND IF('{given}' = '', '{database}' LIKE db AND mysql.db.insert_priv = 'Y', user = '{given}');"
+)
+_GRANTS = """
+SELECT HEX(CONCAT('GRANT ', privilege, ' `', REPLACE(db, '`', '``'), '`.',
+    IFNULL(CONCAT('`', REPLACE(name, '`', '``'), '`'), '*')))
+FROM (
+    SELECT grantee, CONCAT(privilege_type, ' ON') AS privilege, table_schema AS db, NULL AS name
+        FROM information_schema.schema_privileges
+    UNION SELECT grantee, CONCAT(privilege_type, ' ON'), table_schema, table_name
+        FROM information_schema.table_privileges
+        JOIN information_schema.tables USING (table_schema, table_name)
+) AS granted
+WHERE SUBSTRING_INDEX(grantee, '@', 1) = QUOTE('{old}') AND privilege <> 'USAGE ON'
+AND ('mysql' NOT LIKE db OR name LIKE 'time_zone%');
+"""
+"""Lists an account's grants on databases and tables, except those with which it could change
+accounts. Hexadecimal keeps the client from escaping the backslash in a pattern."""
+_OPEN_ACCOUNTS = (
+    "SELECT CONCAT(user, '@', host) FROM mysql.user WHERE is_role = 'N' "
+    "AND host NOT IN ('localhost', '127.0.0.1', '::1') AND authentication_string = '' "
+    "AND plugin IN ('', 'mysql_native_password', 'mysql_old_password');"
 )
 
 
@@ -169,7 +191,40 @@ class LocalMariadb(LocalServer):
         return self.sql(_LOGINS.format(given=given, database=database, new=new)).splitlines()
 
     def inherit_login(self, old: str) -> None:
-        """Do nothing: tables have no owner, and `set_owner` has granted the whole database."""
+        adoption = self._app.adoption
+        account = f"'{self._app.database_user}'@'%'"
+        # A plugin such as CiviCRM can have a second database, and reads the tables of time zones.
+        rows = self.sql(_GRANTS.format(old=old)).split()
+        script = [f"{bytes.fromhex(row).decode()} TO {account};" for row in rows]
+        # With READ_ONLY ADMIN, the application could write to a replica.
+        names = ", ".join(each for each in adoption.privileges if each != "READ_ONLY ADMIN")
+        if names and adoption.keeps_privileges:
+            script.append(f"GRANT {names} ON *.* TO {account};")
+        elif names:  # An earlier attempt may have granted them.
+            script.append(f"REVOKE {names} ON *.* FROM {account};")
+        repeat_until_accepted(lambda: self.sql("\n".join(script)))
+
+    def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
+        from hamgr.app.databases import mariadb_inventory
+
+        return mariadb_inventory.inventory(self.sql, self.settings, adoption)
+
+    def set_privileges(self, *, are_withdrawn: bool) -> None:
+        """Do nothing: the new account has only what `inherit_login` has granted."""
+
+    def open_reporting(self, password: str) -> None:
+        if accounts := ", ".join(self.sql(_OPEN_ACCOUNTS).split()):
+            raise AppError(
+                f"the reporting networks could log in without a password as {accounts}",
+                "set passwords, or drop those accounts",
+            )
+        account = f"'{self._app.reporting_user}'@'%'"
+        script = (
+            f"CREATE OR REPLACE USER {account} IDENTIFIED BY '{password}' REQUIRE SSL "
+            f"WITH MAX_USER_CONNECTIONS {REPORTING_CONNECTIONS}; "
+            f"GRANT SELECT, SHOW VIEW ON {self._tables} TO {account};"
+        )
+        repeat_until_accepted(lambda: self.sql(script))
 
     def set_lock(self, login: str, *, is_locked: bool) -> None:
         verb = "LOCK" if is_locked else "UNLOCK"

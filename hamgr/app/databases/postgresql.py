@@ -6,7 +6,9 @@ from typing import Self
 
 from msgspec.structs import replace
 
-from hamgr.app.databases.server import SQL_S, LocalServer
+from hamgr.app.databases import postgresql_inventory
+from hamgr.app.databases.server import REPORTING_CONNECTIONS, REPORTING_IDLE_S, SQL_S, LocalServer
+from hamgr.app.inventory import InventoryItem
 from hamgr.app.secrets import AppError
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
@@ -54,8 +56,11 @@ _LOGINS = (
 )
 _COPY_SETTINGS = """
 DO $$ DECLARE setting record; BEGIN
-    FOR setting IN SELECT option_name, option_value FROM pg_roles, pg_options_to_table(rolconfig)
-        WHERE rolname = '{old}'
+    FOR setting IN SELECT option_name, option_value
+        FROM pg_db_role_setting LEFT JOIN pg_database ON oid = setdatabase,
+            pg_options_to_table(setconfig)
+        WHERE pg_get_userbyid(setrole) = '{old}' AND (setdatabase = 0 OR datname = '{database}')
+        ORDER BY setdatabase
     LOOP
         PERFORM pg_catalog.set_config(setting.option_name, setting.option_value, true);
         EXECUTE pg_catalog.format('ALTER ROLE "{new}" SET %I FROM CURRENT', setting.option_name);
@@ -66,6 +71,25 @@ END $$;
 superuser's session, so a malicious search_path or client_encoding could make the superuser run
 foreign code. To prevent that, the functions in the loop are named with their schema, and no value
 passes through the client."""
+_GRANT_IN_SCHEMAS = """
+DO $$ DECLARE found name; BEGIN
+    FOR found IN SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)' LOOP
+        EXECUTE format('GRANT {on_schemas} ON SCHEMA %I TO "{role}"', found);
+        EXECUTE format('GRANT {on_tables} ON ALL TABLES IN SCHEMA %I TO "{role}"', found);
+        EXECUTE format('GRANT {on_tables} ON ALL SEQUENCES IN SCHEMA %I TO "{role}"', found);
+    END LOOP;
+END $$;
+"""
+"""The role pg_read_all_data is no substitute, because it can read the passwords of all roles."""
+_REPORTING = """
+SET password_encryption = 'scram-sha-256';
+{verb} ROLE "{role}" LOGIN CONNECTION LIMIT {connections} PASSWORD '{password}';
+ALTER ROLE "{role}" SET default_transaction_read_only = on;
+ALTER ROLE "{role}" SET idle_in_transaction_session_timeout = '{idle_s}s';
+GRANT CONNECT ON DATABASE "{database}" TO "{role}";
+ALTER DEFAULT PRIVILEGES FOR ROLE "{owner}" GRANT SELECT ON TABLES TO "{role}";
+ALTER DEFAULT PRIVILEGES FOR ROLE "{owner}" GRANT USAGE ON SCHEMAS TO "{role}";
+"""
 
 
 class LocalPostgresql(LocalServer):
@@ -202,7 +226,41 @@ class LocalPostgresql(LocalServer):
         # Make each session of the new role switch to the old role. It can then use the existing
         # tables, and the tables that it creates belong to the old role too.
         grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
-        self.sql(grant + _COPY_SETTINGS.format(old=old, new=new))
+        self.sql(grant + _COPY_SETTINGS.format(old=old, new=new, database=self._name))
+        if "SUPERUSER" in self._app.adoption.privileges:
+            # A superuser has needed no grants, for example for tables that postgres has restored.
+            script = _GRANT_IN_SCHEMAS.format(role=old, on_schemas="ALL", on_tables="ALL")
+            self._sql_in(self._name, f'GRANT ALL ON DATABASE "{self._name}" TO "{old}"; {script}')
+
+    def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
+        return postgresql_inventory.inventory(lambda sql: self._sql_in(self._name, sql), adoption)
+
+    def set_privileges(self, *, are_withdrawn: bool) -> None:
+        # The new role acts as the old one, so the old one must lose the privileges.
+        adoption = self._app.adoption
+        login = f'"{adoption.login}"'
+        prefix = "NO" if are_withdrawn else ""
+        script = [f"ALTER ROLE {login} {prefix}{each};" for each in adoption.privileges]
+        membership = 'REVOKE "{}" FROM {};' if are_withdrawn else 'GRANT "{}" TO {};'
+        for role in adoption.privileged_roles:
+            script.append(membership.format(role.replace('"', '""'), login))
+        if script and not adoption.keeps_privileges:
+            self.sql("\n".join(script))
+
+    def open_reporting(self, password: str) -> None:
+        app = self._app
+        role = app.reporting_user
+        script = _REPORTING.format(
+            verb="ALTER" if self.has_role(role) else "CREATE",
+            role=role,
+            password=password,
+            connections=REPORTING_CONNECTIONS,
+            idle_s=REPORTING_IDLE_S,
+            database=self._name,
+            owner=app.adoption.login or app.database_user,
+        )
+        script += _GRANT_IN_SCHEMAS.format(role=role, on_schemas="USAGE", on_tables="SELECT")
+        self._sql_in(self._name, script)
 
     def set_lock(self, login: str, *, is_locked: bool) -> None:
         change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'

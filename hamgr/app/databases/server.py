@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Self
 
 from hamgr import programs
+from hamgr.app.inventory import InventoryItem
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import StoredAdoption, StoredApp
@@ -15,6 +16,10 @@ from hamgr.waiting import wait_while
 SQL_S = 600.0
 """The time limit of an SQL script. It is long, because a profile's query may read a large table."""
 REPEAT_S = 120.0
+REPORTING_CONNECTIONS = 10
+"""Half of the connections that `config.sizing` leaves beside the application's."""
+REPORTING_IDLE_S = 600
+"""A reporting tool's idle transaction ends after this time, because its locks block migrations."""
 
 
 class LocalServer(ABC):
@@ -113,6 +118,30 @@ class LocalServer(ABC):
     @abstractmethod
     def with_tuning(self, adoption: StoredAdoption) -> StoredAdoption:
         """Return `adoption` with the server's limit of connections and the size of its cache."""
+
+    @abstractmethod
+    def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
+        """Examine the server to adopt, without changing it.
+
+        Return `adoption` with the server's parameters and the login's privileges, and the entries
+        of the plan about settings, logins and clients.
+        """
+
+    @abstractmethod
+    def set_privileges(self, *, are_withdrawn: bool) -> None:
+        """Withdraw the old login's server-wide privileges from the new servers, or undo that."""
+
+    @abstractmethod
+    def open_reporting(self, password: str) -> None:
+        """Create or update the login that can read the application's present and future tables."""
+
+    def update_reporting(self, password: str, *, is_open: bool) -> None:
+        """Open the reporting login, or else lock it and end its sessions."""
+        user = self._app.reporting_user
+        if is_open:
+            self.open_reporting(password)
+        elif self.has_role(user):
+            self.set_lock(user, is_locked=True)
 
     @abstractmethod
     def prepare_restart(self) -> None:

@@ -1,13 +1,17 @@
 """Drafts the configuration with which `hamgr app adopt` takes over this node's installation."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from msgspec import structs
 
 from hamgr.admin.provision import host
-from hamgr.app.drafts.changes import AppChanges, AppDraft
+from hamgr.app.drafts import adoption_plan
+from hamgr.app.drafts.changes import AppChanges, AppDraft, validated
+from hamgr.app.drafts.old_options import read_options
+from hamgr.app.inventory import InventoryItem
+from hamgr.app.node import host_inventory, modules
 from hamgr.app.node import old_installation as old
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
@@ -19,10 +23,84 @@ from hamgr.config.apps.table import (
 )
 from hamgr.config.schema import Config
 
+Corrections = Callable[[Application], tuple[Mapping[str, object], Mapping[str, str]]]
+"""Returns the operator's keys and secrets for an application that has the old options."""
+
+
+@dataclass(frozen=True)
+class AdoptionPlan:
+    """A draft, and what it does with each part of the old installation."""
+
+    draft: AppDraft
+    items: list[InventoryItem]
+    missing_modules: tuple[str, ...]
+
 
 @dataclass(frozen=True)
 class AppAdoption(AppChanges):
     """Examines the installation on this node."""
+
+    is_dry_run: bool = False
+
+    def plan(
+        self,
+        name: str,
+        keys: Mapping[str, object],
+        alerts: str,
+        adoption: StoredAdoption,
+        given: old.OldFacts,
+        *,
+        corrections: Corrections,
+    ) -> AdoptionPlan:
+        """Take the inventory, and return a draft with all that can be carried over.
+
+        Nothing is changed, but the old modules are packed on this node unless `is_dry_run`.
+        """
+        examined = self.examine(name, keys, alerts, adoption, given)
+        app = examined.app
+        server = old.database_server(app)
+        options = read_options(app, old.settings_files(app, given))
+        needed = adoption_plan.needed_modules(
+            app, server, examined.secrets.value(DATABASE_PASSWORD)
+        )
+        listed = str(options.found.get(app.profile.adopt.modules_option, ""))
+        own_modules = adoption_plan.find_modules(app, listed, needed)
+        if own_modules.directories and not self.is_dry_run:
+            options.keys["settings.modules_id"] = modules.pack(app, own_modules.directories)
+
+        ports = host_inventory.listeners()
+        own_ports = [each for each in ports if each.unit in app.adoption.units]
+        certificates = {each: host_inventory.served_certificate(app, each) for each in own_ports}
+        found = structs.replace(
+            app.adoption,
+            keeps_privileges=given.keep_superuser,
+            modules=own_modules.others,
+            origin=host_inventory.healthy_origin(app, certificates),
+        )
+        found, database_items = server.inventory(found)
+
+        # As in `examine`, discard the secrets that were encrypted with a temporary key.
+        stored = self.applied()[1].stored.app.get(name, StoredApp())
+        state = structs.replace(app.state, adoption=found, secrets=stored.secrets)
+        keys = {**options.keys, **keys}
+        values = {**examined.secrets.values, **options.secrets}
+        carried = self.draft(name, keys, alerts, state=state, values=values)
+        further_keys, further_values = corrections(carried.app)
+        values |= further_values
+        draft = self.draft(name, {**keys, **further_keys}, alerts, state=state, values=values)
+        items = [
+            *adoption_plan.configured_items(draft.app),
+            *options.items,
+            *own_modules.items,
+            *host_inventory.web_server_items(app, own_ports),
+            *host_inventory.certificate_items(
+                app, draft.secrets.certificate, certificates.values()
+            ),
+            *host_inventory.port_items(app, ports),
+            *host_inventory.cron_items(),
+            *database_items,
+        ]
+        return AdoptionPlan(draft, [*dict.fromkeys(items)], own_modules.missing)
 
     def examine(
         self,
@@ -76,6 +154,18 @@ def _require_own_processes(app: Application) -> None:
             f"{shared[0]} has a fixed unit or port, so one node cannot try it beside the old one",
             "give it a `command` and no `port` in the profile, or adopt with three nodes",
         )
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdoptionWithoutCluster(AppAdoption):
+    """Plans an adoption on a machine that is not a node yet. It can apply nothing."""
+
+    text: str
+    """The configuration that the cluster would get."""
+
+    def applied(self) -> tuple[str, Config, int]:
+        """Return `text` in the place of the first revision."""
+        return self.text, validated(self.text), 1
 
 
 def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str, object]]:

@@ -202,6 +202,21 @@ class AppChanges:
                 AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
         return AppDraft(name, text, validated(text), secrets, revision, adds_backup, is_new)
 
+    def edit(
+        self, name: str, keys: Mapping[str, object], values: Mapping[str, str] | None = None
+    ) -> AppDraft:
+        """Like `draft` for an installed application, but read no profile or other file again."""
+        text, old, revision = self.applied()
+        state = old.stored.app[name]
+        key = secrets_key(old)
+        secrets = unseal(state.secrets, key, name)
+        if values:
+            secrets = structs.replace(secrets, values={**secrets.values, **values})
+            state = structs.replace(state, secrets=seal(secrets, key, name))
+        stored = structs.replace(old.stored, app=old.stored.app | {name: state})
+        text = with_stored(with_keys(text, ("app", name), keys), stored)
+        return AppDraft(name, text, validated(text), secrets, revision)
+
     def fit(self, draft: AppDraft) -> AppDraft:
         """Return the draft sized for the cores and memory of the smallest node."""
         app = draft.app
@@ -356,7 +371,7 @@ class AppChanges:
         if config.application(name).is_adopting:
             raise AppError(
                 "the old installation needs the database that hamgr now runs",
-                "repeat `hamgr app adopt`, or give it up as docs/how-to/application.md says",
+                "repeat `hamgr app adopt`, or give it up as docs/how-to/adopt.md says",
             )
         own = generated_names(structs.replace(config, app={name: config.app[name]}))
         for kind, names in (*own.items(), ("app", {name})):

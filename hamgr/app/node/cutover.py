@@ -15,7 +15,7 @@ from typing import Any
 from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.admin.provision import files
 from hamgr.app import tasks
-from hamgr.app.node import modules
+from hamgr.app.node import modules, preview
 from hamgr.app.node import old_installation as old
 from hamgr.app.node.applied import RUN_DIR, await_mount
 from hamgr.app.node.database_client import await_pooler
@@ -93,6 +93,7 @@ def _mirrors(context: TaskContext) -> list[Mirror]:
     app = context.app
     await_mount(app)
     modules.provide(app, app.modules_id)
+    preview.keep_files(app)
     owner = pwd.getpwnam(app.user)
     token = context.secrets.value("copy")
     return [

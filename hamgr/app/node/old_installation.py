@@ -41,6 +41,7 @@ class OldFacts:
     secret_files: Mapping[str, str]
     database_name: str = ""
     login: str = ""
+    keep_superuser: bool = False
 
 
 def database_server(app: Application) -> LocalServer:
@@ -124,13 +125,27 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
             )
 
 
+def settings_files(app: Application, given: OldFacts) -> list[str]:
+    """Return the old installation's configuration files."""
+    files = [*given.files]
+    for pattern in () if files else app.profile.adopt.files:
+        found = {*map(os.path.realpath, glob.glob(pattern))}
+        if len(found) > 1:  # An earlier attempt may have generated a file beside the old one.
+            found -= app.templates.keys()
+        if len(found) > 1:
+            names = ", ".join(sorted(found))
+            raise AppError(f"this server has several sites ({names})", "choose one with --config")
+        files += found
+    return files
+
+
 def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     """Return the old installation's secrets, by variable name.
 
     A file given with --secret takes precedence. The other secrets are searched for with the
     profile's patterns, in the old settings files and then in the result of the profile's query.
     """
-    paths = given.files or sorted(p for each in app.profile.adopt.files for p in glob.glob(each))
+    paths = settings_files(app, given)
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
     files = {f"secret.{name}": file for name, file in given.secret_files.items()}
     for name in files.keys() - app.secret_names:
@@ -185,6 +200,7 @@ def stop(app: Application, server: LocalServer) -> None:
         systemctl.attempt("kill", "--signal=KILL", *units)
         systemctl.run("stop", *units, limit_s=3 * STOP_S)
     server.set_lock(app.adoption.login, is_locked=True)
+    server.set_privileges(are_withdrawn=True)
 
 
 def stop_files(app: Application) -> list[Path]:
@@ -200,6 +216,7 @@ def resume(app: Application, server: LocalServer) -> None:
     if files := stop_files(app):
         # Retry, because right after a reboot the server may not accept writes yet.
         repeat_until_accepted(lambda: server.set_lock(app.adoption.login, is_locked=False))
+        server.set_privileges(are_withdrawn=False)
         for file in files:
             file.unlink(missing_ok=True)
             sync_directory(file.parent)

@@ -26,6 +26,7 @@ from hamgr.app.node import caches, generated, old_installation, shipped
 from hamgr.app.node.adoption_files import beside_old_installation
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.code_inspection import last_inspection, start_inspection
+from hamgr.app.node.comparison import absent_modules
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
 from hamgr.config import sizing
@@ -40,7 +41,7 @@ from hamgr.config.apps.application import (
     Application,
 )
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import INITIALIZING, RETURNING
+from hamgr.config.apps.table import INITIALIZING, RETURNING, TESTING
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.model.errors import Finding, HamgrError
@@ -388,8 +389,16 @@ def _set_up_member(
         inspection_failure=inspection.failure,
         user_id=user_id,
         shipped=content,
+        missing_modules=_missing_modules(app),
         problems=tuple(problems),
     )
+
+
+def _missing_modules(app: Application) -> tuple[str, ...]:
+    if app.state.stage != TESTING:
+        return ()
+    directories = map(app.render, app.profile.adopt.module_directories)
+    return absent_modules(app.adoption.modules, directories)
 
 
 def _may_delete(user: pwd.struct_passwd, name: str) -> bool:

@@ -11,7 +11,9 @@ from typing import Any
 
 from hamgr.app import databases, tasks
 from hamgr.app.node.orders import TaskContext, run_order
-from hamgr.config.apps.application import TASK_JOB
+from hamgr.app.node.progress import show
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.application import REPORTING_PASSWORD, TASK_JOB
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
@@ -27,10 +29,11 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
             if context.app.backup:
                 AppRepository.open(context.config, context.app).create()
         case tasks.SetPassword():
-            from hamgr.app.node.database_client import await_pooler
-
-            databases.managed_server(context.config, context.app).set_owner(context.password)
-            await_pooler(context.app, context.password)
+            _update_logins(context)
+        case tasks.SetReportingLogin():
+            server = databases.managed_server(context.config, context.app)
+            password = context.secrets.value(REPORTING_PASSWORD)
+            server.update_reporting(password, is_open=request.is_open)
         case (
             tasks.ResumeOldInstallation()
             | tasks.AddLogin()
@@ -40,6 +43,10 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
             from hamgr.app.node import cutover
 
             cutover.execute(request, context)
+        case tasks.CompareAnswers():
+            from hamgr.app.node import comparison
+
+            return comparison.lasting_differences(context.app, request.nodes)
         case tasks.RehearseUpgrade() | tasks.MigrateData():
             from hamgr.app.node import migration
 
@@ -57,6 +64,22 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
         case _:
             raise NotImplementedError(type(request).__name__)
     return None
+
+
+def _update_logins(context: TaskContext) -> None:
+    """Give a restored database the passwords and privileges that apply now."""
+    from hamgr.app.node.database_client import await_pooler
+
+    app = context.app
+    server = databases.managed_server(context.config, app)
+    server.set_owner(context.password)
+    server.set_privileges(are_withdrawn=True)
+    password = context.secrets.value(REPORTING_PASSWORD)
+    try:
+        server.update_reporting(password, is_open=bool(app.table.database.reporting_from))
+    except AppError as error:  # The users must get their application back nevertheless.
+        show(f"warning: {error}; then run `hamgr app reporting`")
+    await_pooler(app, context.password)
 
 
 def main(name: str, *arguments: str) -> None:

@@ -34,6 +34,7 @@ from hamgr.config.apps.table import (
     PORTS,
     POSTGRESQL,
     RUNNING,
+    SESSION_POOLING,
     App,
     AppBackup,
     StoredAdoption,
@@ -77,7 +78,17 @@ DATABASE = "db"
 POOLER = "pooler"
 FILES = "files"
 
-GROUP_SUFFIXES = ("db", "data", "services", "app", "jobs", "proxy", "address", "backup")
+GROUP_SUFFIXES = (
+    "db",
+    "data",
+    "services",
+    "app",
+    "jobs",
+    "proxy",
+    "address",
+    "backup",
+    "reporting",
+)
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
 PROTECTION_JOB = "protection"
@@ -88,6 +99,7 @@ DATABASE_PASSWORD = "database.password"
 ADMIN_PASSWORD = "admin.password"
 OPTION_PREFIX = "option."
 """With the name of a secret option, this gives the name of its variable."""
+REPORTING_PASSWORD = "reporting.password"
 
 # Positions within an application's ports. Galera needs three.
 POOLER_OFFSET = 1
@@ -96,6 +108,7 @@ FILES_OFFSET = 5
 PROCESS_OFFSET = 6
 
 QUEUE_OFFSET = PORTS - 1
+REPORTING_OFFSET = PORTS - 2
 ADOPTED_SUFFIX = ".before-hamgr"
 SHIPPED_SUFFIX = ".shipped"
 """With these, a node keeps what an old installation or the software had in the place of a link."""
@@ -362,6 +375,21 @@ class Application:
     def database_port(self) -> int:
         """The port of the database's server."""
         return self.adoption.port or self.table.database.port or self.port(0)
+
+    @property
+    def session_databases(self) -> list[str]:
+        """The PostgreSQL databases in which a client keeps its connection to the server."""
+        needs = self.profile.database
+        default = SESSION_POOLING if self.adoption.uses_sessions else needs.pooling
+        names = [*map(self.render, needs.session_databases)]
+        if (self.table.database.pooling or default) == SESSION_POOLING:
+            names.append(self.database_name)
+        return [*dict.fromkeys(names)]
+
+    @property
+    def reporting_user(self) -> str:
+        """The read-only login. Its prefix keeps it apart from the logins of an adopted server."""
+        return f"hamgr_report_{self.name.replace('-', '_')}"
 
     # ---- The machine
 

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar
 
 from msgspec import Meta, Struct, field
 
-from hamgr.config.apps.table import PLAIN_PATH, POSTGRESQL
+from hamgr.config.apps.table import PLAIN_PATH, POOLING, POSTGRESQL, SESSION_POOLING
 from hamgr.model.types import SECOND
 from hamgr.options.constraints import POSITIVE, UNPRIVILEGED_PORT, OneOf, Pattern, Range
 from hamgr.options.issues import closest_match
@@ -60,8 +60,13 @@ class ProfileDatabase(Struct, frozen=True, kw_only=True):
     """The default is `C.UTF-8`, or MariaDB's default for the encoding."""
     extensions: tuple[str, ...] = ()
     """PostgreSQL extensions that hamgr creates in a new database."""
+    pooling: Annotated[str, POOLING] = SESSION_POOLING
+    """How PgBouncer pools the application's database. With `"session"`, all of PostgreSQL's
+    features work, but a planned move of the primary closes the connections. `"transaction"` keeps
+    them open, but `LISTEN`, `SET`, advisory locks and temporary tables must not outlast a
+    transaction."""
     session_databases: tuple[str, ...] = ()
-    """PostgreSQL databases that need session pooling, as for `LISTEN`."""
+    """Further PostgreSQL databases that need session pooling, as for `LISTEN`."""
     parameters: dict[str, Scalar] = field(default_factory=dict)
     """Parameters of the database server."""
 
@@ -181,6 +186,18 @@ class ProfileAdoption(Struct, frozen=True, kw_only=True):
     those files."""
     query: str = ""
     """SQL query whose result is searched for the secrets that the files lack."""
+    timeout_option: str = ""
+    """The option in those files that limits a request, in seconds. It can raise
+    `response_timeout`."""
+    modules_option: str = ""
+    """The option that lists directories of modules, separated by commas. hamgr distributes them."""
+    modules_query: str = ""
+    """SQL query for the modules that the database needs, one in each row."""
+    module_directories: tuple[str, ...] = ()
+    """Where a new server finds the modules that hamgr does not distribute. They can contain `*`."""
+    requests: dict[str, str] = field(default_factory=dict)
+    """Paths that change nothing and need no login, each with a regular expression. The old and new
+    servers must answer with the same status and the same matches."""
 
 
 class ProfileOptions(Struct, frozen=True, kw_only=True):

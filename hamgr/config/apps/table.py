@@ -22,6 +22,9 @@ ACME = "acme"
 POSTGRESQL = "postgresql"
 MARIADB = "mariadb"
 
+SESSION_POOLING = "session"
+POOLING = OneOf(SESSION_POOLING, "transaction")
+
 # The stages of an installation. In the first, the data is set up and users cannot connect.
 INITIALIZING = "initializing"
 RUNNING = "running"
@@ -62,6 +65,11 @@ class AppDatabase(Struct, frozen=True, kw_only=True):
     """The role or account that owns the database. The default is the application's name."""
     port: Annotated[int | None, Meta(examples=["5432"]), UNPRIVILEGED_PORT] = None
     """TCP port of the server. The default is `first_port`."""
+    pooling: Annotated[str, POOLING] = ""
+    """For PostgreSQL, `"session"` or `"transaction"`. The default is the
+    [profile's](profiles.md#database)."""
+    reporting_from: Annotated[tuple[str, ...], Meta(examples=['["10.0.5.0/24"]'])] = ()
+    """The networks of reporting tools. `hamgr app reporting` sets this key."""
 
 
 class AppFiles(Struct, frozen=True, kw_only=True):
@@ -155,6 +163,9 @@ class App(Struct, frozen=True, kw_only=True):
     """Duration of the [longest request](../how-to/overload.md). The default is the profile's."""
     database: AppDatabase = AppDatabase()
     """See [Application database](#application-database)."""
+    database_parameters: dict[str, Scalar] = field(default_factory=dict)
+    """Parameters of the database server on all nodes. They override those that hamgr has derived
+    or adopted."""
     files: AppFiles = AppFiles()
     """See [Application files](#application-files)."""
     backup: dict[str, Scalar] = field(default_factory=dict)
@@ -200,6 +211,19 @@ class StoredAdoption(Struct, frozen=True, kw_only=True):
     max_connections: int = 0
     cache_mib: int = 0
     """The tuning of the old database server, which hamgr does not reduce."""
+    parameters: dict[str, Scalar] = field(default_factory=dict)
+    """The other settings of that server that all nodes get."""
+    uses_sessions: bool = False
+    """Whether the old installation was seen to need session pooling."""
+    privileges: tuple[str, ...] = ()
+    privileged_roles: tuple[str, ...] = ()
+    """What gives `login` power over the whole server: privileges such as SUPERUSER, and roles."""
+    keeps_privileges: bool = False
+    """Whether the operator has chosen that the application keeps both."""
+    modules: tuple[str, ...] = ()
+    """The modules that the database needs, except those that hamgr distributes."""
+    origin: str = ""
+    """Where `node` reaches the old web server, as "SCHEME://ADDRESS:PORT"."""
 
 
 class StoredSize(Struct, frozen=True, kw_only=True):

@@ -7,6 +7,7 @@ import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cache
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from hamgr.config.apps.application import (
     MODULES_ID_CHARS,
     POOLER,
     PROCESS_OFFSET,
-    QUEUE_OFFSET,
+    REPORTING_OFFSET,
     Application,
 )
 from hamgr.config.apps.options import check_options, merged_ini
@@ -122,6 +123,7 @@ def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:
             )
     if app.uses_acme:
         _check_acme(app, (*path, "certificate"), issues)
+    _check_reporting(app, (*path, "database", "reporting_from"), issues)
     if table.certificate_key and not table.certificate:
         issues.error((*path, "certificate_key"), "has no effect without certificate; add that key")
     for name in {app.database_name, app.database_user}:
@@ -142,6 +144,14 @@ def _check_acme(app: Application, path: KeyPath, issues: Issues) -> None:
         issues.error(path, "the HTTP challenge needs http_port; set that key, or acme.dns")
     if table.certificate_key:
         issues.error(path, "ACME creates its own key; remove certificate_key")
+
+
+def _check_reporting(app: Application, path: KeyPath, issues: Issues) -> None:
+    for network in app.table.database.reporting_from:
+        try:
+            ip_network(network)
+        except ValueError as error:
+            issues.error(path, f'{error}; write a network such as "10.0.5.0/24"')
 
 
 def _check_backup(app: Application, path: KeyPath, issues: Issues) -> None:
@@ -227,6 +237,7 @@ def _check_profile(app: Application, outer: Issues) -> bool:
         _check_code_directories(app.profile, issues)
         if not issues.errors:
             _check_options_file(app, issues)
+        _check_requests(app.profile, issues)
         for path, value in _strings(tree, ()):
             _check_text(app, path, value, issues)
         for source, template in app.texts.items():
@@ -286,7 +297,7 @@ def _check_parts(app: Application, issues: Issues) -> None:
         issues.error(("database", "products"), f'must list "{POSTGRESQL}", "{MARIADB}" or both')
     if MAIN_SERVER not in profile.server and not issues.lost_item(("server",)):
         issues.error(("server",), f"nothing serves users; add a table [server.{MAIN_SERVER}]")
-    if len(app.ports) + len(app.local_ports) > QUEUE_OFFSET - PROCESS_OFFSET:
+    if len(app.ports) + len(app.local_ports) > REPORTING_OFFSET - PROCESS_OFFSET:
         issues.error(("server",), "there are too many servers and services; combine some")
     for kind in ("server", "service", "scheduler"):
         for name, process in getattr(profile, kind).items():
@@ -334,6 +345,16 @@ def _check_combinations(profile: AppProfile, issues: Issues) -> None:
                 ("scheduler", name, "schedule"),
                 "excludes unit, before and restart_with_primary; write only a command",
             )
+
+
+def _check_requests(profile: AppProfile, issues: Issues) -> None:
+    for path, pattern in profile.adopt.requests.items():
+        with suppress(re.error):
+            re.compile(pattern)
+            if path.startswith("/"):
+                continue
+        remedy = "write a path that begins with /, and a regular expression"
+        issues.error(("adopt", "requests", path), f"is not valid; {remedy}")
 
 
 def _check_concurrency(app: Application, issues: Issues) -> None:

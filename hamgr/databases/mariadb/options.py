@@ -112,10 +112,10 @@ def common_for_member(settings: MariadbSettings) -> list[str]:
 def _file_arguments(settings: MariadbSettings) -> list[str]:
     """Return the parameters that must not be on a member's command line.
 
-    Galera's script passes the size of the buffer pool from there to mariadb-backup, which rejects
-    it. No member could then get a full copy.
+    Galera's script passes InnoDB's options from there to mariadb-backup, which rejects some, such
+    as the size of the buffer pool. No member could then get a full copy.
     """
-    pattern = re.compile(r"--(loose.)?innodb.buffer.pool.size=\w+")
+    pattern = re.compile(r"--(loose.)?innodb[\w-]+=[\w.]+")
     return [each for each in arguments(settings.parameters) if pattern.fullmatch(each)]
 
 
@@ -234,6 +234,8 @@ def option_file(settings: MariadbSettings, ca: Path, pem: Path) -> str:
     pattern = r"\|".join(f".*/{name}$".replace(r"\.", "[.]") for name in kept)
     parameters = "".join(f"{each.removeprefix('--')}\n" for each in _file_arguments(settings))
     return (
+        # Offer TLS to clients. The operator's own certificate follows, and so takes precedence.
+        f"[mysqld]\nssl_cert={pem}\n"
         f"!include {settings.config_file}\n"
         f"[mysqld]\n{parameters}"
         "[sst]\n"

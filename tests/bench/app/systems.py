@@ -253,7 +253,7 @@ class Cluster(Server):
         backups = f"--backup {REPOSITORY}" if self.setup.has_backups else ""
         vip = f"--address {self.app.vip}/24" if self.app.vip else ""
         seconds = self.time(
-            f"hamgr app adopt {application.name} --yes {vip} "
+            f"hamgr app adopt {application.name} --yes --accept all {vip} "
             f"--hostname {HOST} --certificate {PEM} --timeout {COMMAND_S} {backups} "
             f"{application.product.options} {application.adoption_options}"
         )

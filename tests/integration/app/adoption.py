@@ -57,7 +57,7 @@ class Adoption:
     def command(self, options: str = "", profile: str = "") -> str:
         """Return the command line, by default with the product's own profile."""
         address = f"--address {self._app.vip}/24" if self._app.vip else ""
-        where = f"{address} --hostname {HOST} --certificate {PEM}"
+        where = f"{address} --hostname {HOST} --certificate {PEM} --accept all"
         return f"hamgr app adopt {profile or self._app.product.profile} --yes {where} {options}"
 
     def log_in(self) -> Session:

@@ -141,6 +141,13 @@ class Setup(_Part):
         self.site.late_write = None
         return self.site.stage
 
+    def tried_nodes(self) -> tuple[str, ...]:
+        return ("n2",)
+
+    def missing_modules(self) -> list[str]:
+        return []
+
+    def require_old_version(self) -> None: ...
     def announce(self, *, in_use: Collection[str], is_brief: bool = False) -> None: ...
     def test_stage(self, stage: str) -> None: ...
     def enable_alerts(self) -> None: ...
@@ -279,6 +286,9 @@ class Nodes(_Part):
 
     def _CopyOldFiles(self, task: object) -> None:
         self.site.files = set(self.site.old_files)
+
+    def _CompareAnswers(self, task: object) -> list[str]:
+        return []
 
     def _StopOldInstallation(self, task: object) -> None:
         self.site.is_old_running = False

@@ -96,6 +96,7 @@ def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
         monkeypatch.setattr(AppChanges, step, Mock(return_value=""))
     monkeypatch.setattr(install, "AppRepository", Mock())
     monkeypatch.setattr(app, "ensure_cluster", Mock())
+    monkeypatch.setattr("hamgr.cli.first_node.ensure_cluster", Mock())
     monkeypatch.setattr(app, "await_earlier", Mock())
     monkeypatch.setattr(app, "complete_operation", cluster.operate)
     return cluster

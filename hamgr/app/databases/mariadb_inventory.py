@@ -1,0 +1,109 @@
+"""Examines a MariaDB server for the plan of an adoption. The functions raise HamgrError."""
+
+import re
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from hamgr import programs
+from hamgr.app.inventory import InventoryItem, Outcome, Topic, other_clients
+from hamgr.config.apps.table import StoredAdoption
+from hamgr.databases.mariadb import options
+from hamgr.databases.mariadb.settings import MariadbSettings
+from hamgr.databases.mysql.variables import parse_help
+from hamgr.options.secrets import is_secret
+from hamgr.options.values import Scalar
+
+Sql = Callable[[str], str]
+_PROGRAM_S = 60
+_REPLACED = re.compile(
+    r"bind_address|pid_file|basedir|max_connections|log_error|server_id|wsrep_.*|provider_.*"
+)
+_LOCAL = re.compile(r"ssl.*|plugin_load.*|secure_file_priv|.*encrypt.*|ignore_db_dirs")
+_PRIVILEGES = """
+SELECT DISTINCT privilege_type FROM information_schema.user_privileges
+WHERE SUBSTRING_INDEX(grantee, '@', 1) = QUOTE('{login}') AND privilege_type <> 'USAGE' ORDER BY 1;
+"""
+_OTHER_GRANTS = """
+SELECT CONCAT('database ', db) FROM mysql.db WHERE user = '{login}' AND 'mysql' LIKE db
+UNION SELECT CONCAT('table ', db, '.', table_name) FROM mysql.tables_priv WHERE user = '{login}'
+    AND (column_priv <> '' OR db = 'mysql' AND table_name NOT LIKE 'time_zone%')
+UNION SELECT CONCAT('routine ', db, '.', routine_name) FROM mysql.procs_priv WHERE user = '{login}'
+UNION SELECT CONCAT('role ', role) FROM mysql.roles_mapping WHERE user = '{login}';
+"""
+_OTHER_ACCOUNTS = """
+SELECT CONCAT(user, '@', host) FROM mysql.user WHERE is_role = 'N' AND user <> '{user}'
+AND user NOT RLIKE '^hamgr_' AND (host NOT IN ('localhost', '127.0.0.1', '::1')
+    OR user NOT IN ('root', 'mysql', 'mariadb.sys', 'debian-sys-maint', '{login}')) ORDER BY 1;
+"""
+
+
+def inventory(
+    sql: Sql, settings: MariadbSettings, adoption: StoredAdoption
+) -> tuple[StoredAdoption, list[InventoryItem]]:
+    """See `LocalServer.inventory`."""
+
+    def column(query: str) -> tuple[str, ...]:
+        return tuple(sql(query.format(login=adoption.login, user=adoption.user)).splitlines())
+
+    parameters, items = _parameters(settings)
+    if accounts := column(_OTHER_ACCOUNTS):
+        text = f"the accounts {', '.join(accounts)}, with their passwords and privileges"
+        items.append(InventoryItem(Topic.DATABASE, Outcome.CARRIED, text))
+        items.append(other_clients(accounts))
+    if grants := column(_OTHER_GRANTS):
+        text = f"these grants of {adoption.login}: {', '.join(grants)}"
+        remedy = f"afterwards, grant what is needed to {adoption.user}"
+        items.append(InventoryItem(Topic.PRIVILEGES, Outcome.NOT_CARRIED, text, remedy))
+    return replace(adoption, parameters=parameters, privileges=column(_PRIVILEGES)), items
+
+
+def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[InventoryItem]]:
+    # Carry only the options that a server knows without plugins. Any other would keep the server of
+    # a new node from starting.
+    shown = (settings.program, "--no-defaults", "--datadir=/nonexistent", "--verbose", "--help")
+    known = parse_help(_output(settings, *shown))
+    parameters: dict[str, Scalar] = {}
+    replaced = []
+    items = []
+    for name, value in _configured(settings, known).items():
+        is_portable = value is not None and not value.startswith("/") and not is_secret(name, value)
+        if name in (*options.MANAGED, *options.ARCHIVING) or _REPLACED.fullmatch(name):
+            replaced.append(name)
+        elif is_portable and name in known and not _LOCAL.fullmatch(name):
+            parameters[name] = str(value)
+        else:
+            text = f"the setting {name} is only in this node's files"
+            remedy = f"if you need it, prepare each node, and set database_parameters.{name}"
+            items.append(InventoryItem(Topic.DATABASE, Outcome.NOT_CARRIED, text, remedy))
+    text = ", ".join((*replaced, "secure_file_priv (statements cannot use the server's files)"))
+    return parameters, [*items, InventoryItem(Topic.DATABASE, Outcome.REPLACED, text)]
+
+
+def _configured(settings: MariadbSettings, known: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the options in the server's files. None stands for a flag that takes no value."""
+    file = f"--defaults-file={settings.config_file}"
+    switches = {name for name, default in known.items() if default in ("ON", "OFF")}
+    values: dict[str, str | None] = {}
+    for line in _output(settings, "my_print_defaults", file, "--mysqld").splitlines():
+        name, separator, value = line.removeprefix("--").partition("=")
+        name = name.replace("-", "_").removeprefix("loose_")
+        if name == "plugin_load_add" and value.startswith("provider_"):
+            continue  # Debian's packages of compression libraries add these on each node.
+        if separator:
+            values[name] = value
+        elif name in switches:
+            values[name] = "ON"
+        elif name.removeprefix("skip_") in switches:
+            values[name.removeprefix("skip_")] = "OFF"
+        else:
+            values[name] = None
+    return values
+
+
+def _output(settings: MariadbSettings, *argv: str) -> str:
+    environment = programs.CLEAN_ENVIRONMENT
+    result = programs.run(
+        argv, limit_s=_PROGRAM_S, user=settings.user, environment=environment, cwd="/"
+    )
+    return result.check().stdout

@@ -1,0 +1,114 @@
+"""Takes the inventory of the installation that is adopted. The functions change nothing."""
+
+import glob
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from hamgr.app.databases import LocalServer
+from hamgr.app.inventory import InventoryItem, Outcome, Topic
+from hamgr.app.node.comparison import absent_modules
+from hamgr.config.apps.application import Application
+from hamgr.config.apps.table import POSTGRESQL
+
+
+@dataclass(frozen=True)
+class OldModules:
+    """Where the modules are that the old database needs."""
+
+    directories: list[Path]
+    """Those that hamgr distributes."""
+    others: tuple[str, ...]
+    """The names of the modules that are not in `directories`."""
+    missing: tuple[str, ...]
+    """Those of `others` that not even the new server on this node would find."""
+    items: list[InventoryItem]
+
+
+def find_modules(app: Application, listed: str, needed: Sequence[str]) -> OldModules:
+    """Locate the `needed` modules. `listed` is the value of the profile's `modules_option`."""
+    patterns = map(app.render, app.profile.adopt.module_directories)
+    standard = [os.path.realpath(path) for each in patterns for path in glob.glob(each)]
+    directories = []
+    items = []
+    for path in (os.path.realpath(each.strip()) for each in listed.split(",") if each.strip()):
+        names = [each.name for each in Path(path).glob("[!._]*") if each.is_dir()]
+        if path in standard or not names:
+            continue
+        if 2 * len(absent_modules(names, standard)) < len(names):
+            text = f"{path}, because the installed software has most of its modules"
+            remedy = "move your own and your changed modules to another directory"
+            items.append(InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text, remedy))
+        else:
+            directories.append(Path(path))
+            text = f"{path} ({', '.join(sorted(names))})"
+            remedy = "install the libraries that they need on each node"
+            items.append(InventoryItem(Topic.MODULES, Outcome.CARRIED, text, remedy))
+    others = absent_modules(needed, map(str, directories))
+    missing = absent_modules(others, (*standard, *app.adoption.directories.values()))
+    if missing:
+        text = f"{', '.join(missing)}, which the database needs, but hamgr does not find"
+        items.append(InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text))
+    packaged = [path for path in standard if not path.startswith("/usr/local/")]
+    unpackaged = absent_modules(others, (*packaged, *app.adoption.directories.values()))
+    if local := ", ".join(name for name in unpackaged if name not in missing):
+        text = f"{local} in /usr/local"
+        items.append(
+            InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text, "install on each node")
+        )
+    return OldModules(directories, others, missing, items)
+
+
+def needed_modules(app: Application, server: LocalServer, password: str) -> list[str]:
+    """Return the modules that the database names. Raises AppError."""
+    query = app.render(app.profile.adopt.modules_query)
+    return sorted(filter(None, server.query(query, password).splitlines())) if query else []
+
+
+def configured_items(app: Application) -> Iterator[InventoryItem]:
+    """Yield the entries that follow from the drafted configuration."""
+    found = app.adoption
+    table = app.table
+    for path in found.directories.values():
+        yield InventoryItem(Topic.FILES, Outcome.CARRIED, path)
+    if names := (*table.options, *(f"{name} (secret)" for name in table.secret_options)):
+        yield InventoryItem(Topic.OPTIONS, Outcome.CARRIED, ", ".join(names))
+    text = f"the longest request, by {app.response_timeout} (response_timeout)"
+    yield InventoryItem(Topic.OPTIONS, Outcome.REPLACED, text)
+    units = ", ".join(sorted({*found.units, *app.replaced_units}))
+    yield InventoryItem(Topic.UNITS, Outcome.REPLACED, f"{units}, disabled for good")
+    for path, networks in table.restrict.items():
+        text = f"the rules for {path}, which admits {', '.join(networks) or 'nobody'}"
+        yield InventoryItem(Topic.WEB_SERVER, Outcome.REPLACED, text)
+    if not found.origin:
+        text = f"the old answers, because no old port passes the health check for {app.hostname}"
+        yield InventoryItem(Topic.COMPARISON, Outcome.NOT_CARRIED, text, "check --hostname")
+    yield from _database_items(app)
+
+
+def _database_items(app: Application) -> Iterator[InventoryItem]:
+    found = app.adoption
+    yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, f"{found.database}, with its whole server")
+    if found.parameters:
+        text = ", ".join(f"{name}={value}" for name, value in found.parameters.items())
+        yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, text)
+    text = f"the login {found.login}, which is locked, by {found.user}"
+    yield InventoryItem(Topic.DATABASE, Outcome.REPLACED, text)
+    if app.product == POSTGRESQL and app.database_name in app.session_databases:
+        yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, "sessions, as LISTEN needs them")
+    elif app.product == POSTGRESQL:
+        remedy = (
+            "if a module keeps LISTEN, SET, advisory locks or temporary tables beyond a "
+            "transaction, give --set database.pooling=session"
+        )
+        text = "sessions, by pooled transactions"
+        yield InventoryItem(Topic.DATABASE, Outcome.REPLACED, text, remedy)
+    if names := ", ".join((*found.privileges, *found.privileged_roles)):
+        text = f"the rights of {found.login} over the whole server ({names})"
+        if found.keeps_privileges:
+            remedy = "whoever breaks into the application gets them too"
+            yield InventoryItem(Topic.PRIVILEGES, Outcome.CARRIED, text, remedy)
+        else:
+            remedy = "give --keep-superuser only if the application needs them"
+            yield InventoryItem(Topic.PRIVILEGES, Outcome.NOT_CARRIED, text, remedy)

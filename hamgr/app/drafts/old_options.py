@@ -1,0 +1,171 @@
+"""Reads the options of the installation that is adopted. Its files are parsed, and never run."""
+
+import configparser
+import re
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from hamgr.app.inventory import InventoryItem, Outcome, Topic, may_have_secret, shown_lines
+from hamgr.config.apps import options
+from hamgr.config.apps.application import OPTION_PREFIX, Application
+from hamgr.config.apps.profile import ENVIRONMENT, INI, PHP, PYTHON
+from hamgr.model.types import SECOND
+from hamgr.options.values import Scalar
+
+_UNLIMITED_S = 24 * 3600
+"""Replaces a time limit of 0, because the proxy needs one."""
+_PHP_TOKEN = re.compile(
+    r"""(?P<ignored> /\*.*?\*/ | (?://|\#)[^\n]* | <\?php | \?> )
+    | '(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | \w+ | .""",
+    re.VERBOSE | re.DOTALL,
+)
+_PHP_CONSTANT = re.compile(
+    r"""define \s* \( \s* ['"](?P<name>\w+)['"] \s* , \s*
+    (?: '(?P<escaped>(?:\\.|[^'\\])*)' | "(?P<plain>[^"\\$]*)"
+      | (?P<number>0|-?[1-9]\d{0,17}) | (?P<switch>true|false) ) \s* \) \s* ;""",
+    re.VERBOSE | re.IGNORECASE,
+)
+_PHP_UNCERTAIN = {"endif", "endswitch", "endforeach", "endfor", "endwhile", "goto"}
+
+
+@dataclass
+class OldOptions:
+    """The old installation's options, and what the new configuration gets from them."""
+
+    found: dict[str, Scalar] = field(default_factory=dict)
+    keys: dict[str, object] = field(default_factory=dict)
+    """For the [app] table."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    """For `AppSecrets.values`."""
+    items: list[InventoryItem] = field(default_factory=list)
+    """What is replaced or not carried over."""
+
+    def lose(self, text: str, remedy: str, lines: tuple[str, ...] = ()) -> None:
+        """Add an entry that needs the operator's consent."""
+        self.items.append(InventoryItem(Topic.OPTIONS, Outcome.NOT_CARRIED, text, remedy, lines))
+
+
+def read_options(app: Application, files: Sequence[str]) -> OldOptions:
+    """Return the options in the old configuration files. Raises OSError."""
+    result = OldOptions()
+    is_code = app.profile.options.format in (PHP, PYTHON)
+    remedy = f"repeat what you need with {'--options-file' if is_code else '--set options.NAME='}"
+    for file in files:
+        text = Path(file).read_text(encoding="utf-8-sig", errors="replace")
+        values, rest = _parse(app, text)
+        result.found |= values
+        if lines := shown_lines(_without_secrets(app, rest).splitlines()):
+            result.lose(f"these lines of {file}", remedy, lines)
+    if not files:
+        result.lose("all, because no configuration file was found", "name it with --config")
+    _sort(app, result)
+    limit = str(result.found.get(app.profile.adopt.timeout_option, ""))
+    seconds = (int(limit) or _UNLIMITED_S) if limit.isdecimal() else 0
+    if seconds * SECOND > app.profile.proxy.response_timeout:
+        result.keys["response_timeout"] = f"{seconds}s"
+    return result
+
+
+def _sort(app: Application, result: OldOptions) -> None:
+    replaced = []
+    hidden = {*app.table.secret_options}
+    for name, value in result.found.items():
+        if options.is_reserved(app, name) or name in app.profile.environment:
+            replaced.append(name)
+        elif not (options.is_valid_name(app, name) and str(value).isprintable()):
+            result.lose(name, "write it on one line, with a plain name")
+        elif _is_secret(name, value):
+            hidden.add(name)
+            result.secrets[OPTION_PREFIX + name] = str(value)
+        elif name not in hidden:
+            result.keys[f"options.{name}"] = value
+        if name not in replaced and _names_local_file(value):
+            remedy = f"put it on each node, where {app.user} can use it"
+            result.lose(f"{value}, which the option {name} names", remedy)
+    if hidden:
+        result.keys["secret_options"] = sorted(hidden)
+    if replaced:
+        result.items.append(InventoryItem(Topic.OPTIONS, Outcome.REPLACED, ", ".join(replaced)))
+
+
+def _is_secret(name: str, value: Scalar) -> bool:
+    if not (isinstance(value, str) and value):
+        return False
+    return options.looks_secret(name, value) or may_have_secret(f"{name}={value}")
+
+
+def _names_local_file(value: Scalar) -> bool:
+    return bool(re.match(r"/\w+/", str(value))) and Path(str(value)).exists()
+
+
+def _without_secrets(app: Application, text: str) -> str:
+    for pattern in app.profile.adopt.secrets.values():
+        for secret in filter(None, re.findall(pattern, text, re.MULTILINE)):
+            text = text.replace(secret, "...")
+    return text
+
+
+def _parse(app: Application, text: str) -> tuple[dict[str, Scalar], str]:
+    """Return the options in a file, and the part of its text that they do not cover."""
+    declared = app.profile.options
+    with suppress(configparser.Error, ValueError):
+        if declared.format == INI:
+            return _parse_ini(text, declared.section), ""
+        if declared.format == PHP:
+            return _parse_php(text)
+        if declared.format == ENVIRONMENT:
+            return _parse_environment(text)
+    return {}, text
+
+
+def _parse_ini(text: str, main_section: str) -> dict[str, Scalar]:
+    parser = configparser.RawConfigParser(strict=False)
+    parser.optionxform = str  # type: ignore[method-assign, assignment]
+    parser.read_string(text)
+    return {
+        key if section == main_section and "." not in key else f"{section}.{key}": value
+        for section in parser.sections()
+        for key, value in parser[section].items()
+    }
+
+
+def _parse_environment(text: str) -> tuple[dict[str, Scalar], str]:
+    values: dict[str, Scalar] = {}
+    rest = []
+    for line in text.splitlines():
+        if match := re.fullmatch(r"(?:export )?(\w+)=([^$`#]*|'[^']*')", line.strip()):
+            values[match[1]] = " ".join(shlex.split(match[2]))
+        else:
+            rest.append(line)
+    return values, "\n".join(rest)
+
+
+def _parse_php(text: str) -> tuple[dict[str, Scalar], str]:
+    """Take only the constants that have a literal value and no condition."""
+    tokens = [each[0] for each in _PHP_TOKEN.finditer(text) if not each["ignored"]]
+    if _PHP_UNCERTAIN.intersection(map(str.lower, tokens)):
+        return {}, text
+    values: dict[str, Scalar] = {}
+    rest = statement = ""
+    depth = 0
+    for token in tokens:
+        statement += token
+        depth += (token == "{") - (token == "}")
+        if depth == 0 and token in (";", "}"):
+            if match := _PHP_CONSTANT.fullmatch(statement.strip()):
+                values.setdefault(match["name"], _php_value(match))  # PHP keeps the first.
+            else:
+                rest += statement
+            statement = ""
+    return values, rest + statement
+
+
+def _php_value(match: re.Match[str]) -> Scalar:
+    if match["number"]:
+        return int(match["number"])
+    if match["switch"]:
+        return match["switch"].lower() == "true"
+    return match["plain"] or re.sub(r"\\(['\\])", r"\1", match["escaped"] or "")

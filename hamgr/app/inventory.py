@@ -1,0 +1,83 @@
+"""The entries of an adoption's plan: what the single server has, and what becomes of it."""
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+
+ALL_TOPICS = "all"
+_BEFORE_SECRET = re.compile(
+    r"(?i)passw(or)?d|passphrase|(?<!proxy)_pass\b|pwd|secret|token|authorization|salt"
+    r"|(?<!certificate_)key\b|://[^/\s:]+:(?=\S+@)|\s-p(?=\S)|\s-u ?\S+?:"
+)
+
+
+class Outcome(StrEnum):
+    """What an adoption does with something that it has found."""
+
+    CARRIED = "carried over"
+    REPLACED = "replaced"
+    NOT_CARRIED = "not carried over"
+
+
+class Topic(StrEnum):
+    """The values of `hamgr app adopt --accept`."""
+
+    FILES = "files"
+    UNITS = "units"
+    OPTIONS = "options"
+    MODULES = "modules"
+    WEB_SERVER = "web-server"
+    CERTIFICATE = "certificate"
+    PORTS = "ports"
+    CRON = "cron"
+    DATABASE = "database"
+    CLIENTS = "clients"
+    PRIVILEGES = "privileges"
+    COMPARISON = "comparison"
+
+
+@dataclass(frozen=True)
+class InventoryItem:
+    """One entry of the plan."""
+
+    topic: Topic
+    outcome: Outcome
+    text: str
+    remedy: str = ""
+    lines: tuple[str, ...] = ()
+    """Lines of the old configuration that the operator must judge."""
+
+
+def lacking_consent(items: Iterable[InventoryItem], accepted: Collection[str]) -> list[Topic]:
+    """Return the topics in which something is not carried over, except the accepted ones."""
+    lost = {each.topic for each in items if each.outcome is Outcome.NOT_CARRIED}
+    return [] if ALL_TOPICS in accepted else sorted(lost.difference(accepted))
+
+
+def other_clients(found: tuple[str, ...]) -> InventoryItem:
+    """Return the entry for the signs that others than the application use the database server."""
+    return InventoryItem(
+        Topic.CLIENTS,
+        Outcome.NOT_CARRIED,
+        "direct connections to the database; remote ones end at its restart, and local ones do not "
+        "follow a failover",
+        "afterwards, use `hamgr app reporting` or `hamgr app run`",
+        found,
+    )
+
+
+def shown_lines(lines: Iterable[str]) -> tuple[str, ...]:
+    """Return the lines of a file without comments, each cut off where a secret may begin."""
+    shown = []
+    for line in lines:
+        if line.strip() and not line.lstrip().startswith(("#", ";", "//")):
+            match = _BEFORE_SECRET.search(line)
+            text = f"{line[: match.end()]} ..." if match else line
+            shown.append(text.rstrip().expandtabs(4))
+    return tuple(shown)
+
+
+def may_have_secret(line: str) -> bool:
+    """Return whether `shown_lines` would cut a line off."""
+    return bool(_BEFORE_SECRET.search(line))

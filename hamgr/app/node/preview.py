@@ -1,0 +1,90 @@
+"""`hamgr app adopt --try`: lets the operator use the new servers before the users do.
+
+These servers share the old installation's database, but have a copy of its files. A file that they
+create must therefore go to the old directory too. Otherwise the next pass of the copy would delete
+it, although the database refers to it. The functions raise HamgrError or OSError.
+"""
+
+import os
+import pwd
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from hamgr import programs
+from hamgr.config.apps.application import REPORTING_OFFSET, Application, bracketed
+from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.files import sync_directory, write_file
+from hamgr.model.types import MILLISECOND, NodeName
+from hamgr.programs import Unlimited
+
+_CLOCK_DIFFERENCE_S = 60
+_CHECK_S = 30
+_COPY_NEW_FILES = """
+as() { setpriv --reuid "$1" --regid "$(id -g "$1")" --init-groups -- env -C "$2" "${@:3}"; }
+as "$1" "$2" find . -type f -newermt "@$5" ! -name '.hamgr*' -print0 |
+    as "$1" "$2" tar --create --null --files-from=- |
+    as "$3" "$4" tar --extract --skip-old-files
+sync --file-system "$4"
+"""
+"""Each side runs as the user who controls its directory, so a link there gains no access."""
+
+
+@contextmanager
+def opened(app: Application, node: NodeName) -> Iterator[int]:
+    """Lead a port of the loopback address to the new servers on `node`, and yield its number."""
+    port = app.port(REPORTING_OFFSET)  # The reporting proxy does not exist before the cutover.
+    if not _marker(app).exists():
+        write_file(_marker(app), str(int(time.time()) - _CLOCK_DIFFERENCE_S).encode())
+    with tempfile.NamedTemporaryFile("w") as file:
+        file.writelines(f"{line}\n" for line in _proxy_lines(app, node, port))
+        file.flush()
+        programs.run(("haproxy", "-c", "-f", file.name), limit_s=_CHECK_S).check()
+        try:
+            # The proxy must not outlive a command that is killed. A change of its user would cancel
+            # the signal, so it stays root, without capabilities.
+            confined = ("setpriv", "--pdeathsig=KILL", "--bounding-set=-all")
+            with programs.started((*confined, "haproxy", "-db", "-f", file.name), stop_s=0):
+                yield port
+        finally:
+            _copy_new_files(app)
+
+
+def keep_files(app: Application) -> None:
+    """Give the old installation the files of a trial that has ended, if there was one."""
+    if _marker(app).exists():
+        _copy_new_files(app)
+        _marker(app).unlink()
+        sync_directory(_marker(app).parent)
+
+
+def _copy_new_files(app: Application) -> None:
+    since = _marker(app).read_text()
+    for name, path in app.adoption.directories.items():
+        if app.profile.directory[name].backup:
+            owner = os.stat(path).st_uid
+            user = pwd.getpwuid(owner).pw_name if owner else app.user
+            arguments = (app.user, f"{app.files}/{name}", user, path, since)
+            argv = ("bash", "-eo", "pipefail", "-c", _COPY_NEW_FILES, "copy", *arguments)
+            programs.run(argv, limit_s=Unlimited.GROWS_WITH_DATA).check()
+
+
+def _marker(app: Application) -> Path:
+    return Path(f"{app.home}.tried")
+
+
+def _proxy_lines(app: Application, node: NodeName, port: int) -> Iterator[str]:
+    yield from ("global", "maxconn 100", "noreuseport", "defaults", "mode http")
+    for side in ("connect", "client", "server"):
+        yield f"timeout {side} {app.response_timeout // MILLISECOND}ms"
+    yield from ("frontend operator:https", f"bind 127.0.0.1:{port} ssl crt {app.certificate_file}")
+    yield from ("option forwardfor", "http-request set-header X-Forwarded-Proto https")
+    yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"
+    for name, server in app.profile.server.items():
+        yield from (f"use_backend {name} if {{ path_beg {path} }}" for path in server.routes)
+    yield f"default_backend {MAIN_SERVER}"
+    address = bracketed(str(app.nodes[node][0]))
+    for name in app.profile.server:
+        yield from (f"backend {name}", f"server new {address}:{app.ports[name]}")

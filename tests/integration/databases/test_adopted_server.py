@@ -1,0 +1,225 @@
+"""An adopted database keeps its settings and grants, and a reporting login can only read."""
+
+import shutil
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from hamgr import programs
+from hamgr.adapters import certificates
+from hamgr.app.databases import LocalServer
+from hamgr.app.databases.mariadb import LocalMariadb
+from hamgr.app.databases.postgresql import LocalPostgresql
+from hamgr.app.databases.server import repeat_until_accepted
+from hamgr.app.inventory import Topic, lacking_consent
+from hamgr.app.secrets import AppError
+from hamgr.config.apps.table import RUNNING, StoredAdoption
+from hamgr.config.schema import Config
+from hamgr.databases.mariadb import options
+from hamgr.databases.mariadb.adoption import intended_options
+from hamgr.databases.mariadb.settings import MariadbSettings
+from hamgr.databases.postgresql.settings import PostgresqlSettings
+from tests.integration.install.nodes import wait_for
+from tests.unit.app.test_adoption import SINGLE, adopted
+from tests.unit.config.applications import TABLE, stored_text, valid
+
+pytestmark = pytest.mark.affected
+
+ADMITTED, STRANGER = "127.0.0.1", "127.0.0.2"
+OLD = structs.replace(SINGLE, database="old_db")
+
+
+def configured(adoption: StoredAdoption) -> Config:
+    text = stored_text(f'{TABLE}database.reporting_from = ["{ADMITTED}"]\n')
+    return valid(adopted(text, adoption, RUNNING))
+
+
+def free_port() -> int:
+    with socket.create_server((ADMITTED, 0)) as server:
+        return int(server.getsockname()[1])
+
+
+def run(*argv: object, user: str | None = None) -> str:
+    """Return a program's output or its error."""
+    result = programs.run([*map(str, argv)], limit_s=120, user=user, cwd="/")
+    return (result.stdout if result.ok else f"failed: {result.stderr}").strip()
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
+
+
+def directory_with_certificate(stack: ExitStack, user: str) -> Path:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    authority = certificates.authority(certificates.derive_key(bytes(32)))
+    pem = directory / "member.pem"
+    pem.write_text(certificates.issue(authority, "n1", [ADMITTED], timedelta(days=1)).combined)
+    for path in (directory, pem):
+        path.chmod(0o700)
+        shutil.chown(path, user)
+    return directory
+
+
+def start(stack: ExitStack, *argv: object, user: str | None = None) -> None:
+    command = [*map(str, argv)]
+    stack.enter_context(
+        programs.started(command, stop_s=30, user=user, cwd="/", stderr=subprocess.DEVNULL)
+    )
+
+
+def start_proxy(stack: ExitStack, directory: Path, server: LocalServer) -> int:
+    """Run HAProxy with the generated access rules, check them, and return its port."""
+    port = free_port()
+    rules = configured(OLD).group["crm-reporting"].service[0].settings.directives
+    backend = f"server n1 {ADMITTED}:{server.settings.port}"
+    lines = ("global", "maxconn 20", "listen sql", f"bind {ADMITTED}:{port}", *rules, backend, "")
+    (directory / "proxy").write_text("\n".join(lines))
+    start(stack, "haproxy", "-db", "-f", directory / "proxy")
+
+    def answer(source: str) -> bytes:
+        with suppress(OSError), socket.create_connection((ADMITTED, port), 9, (source, 0)) as peer:
+            peer.sendall(bytes.fromhex("0000000804d2162f"))  # PostgreSQL's request for TLS
+            return peer.recv(1)
+        return b""
+
+    wait_for(lambda: answer(ADMITTED), "the proxy")
+    assert not answer(STRANGER)
+    return port
+
+
+@pytest.fixture
+def postgresql(stack: ExitStack) -> LocalServer:
+    directory, port = directory_with_certificate(stack, "postgres"), free_port()
+    binaries, data = max(Path("/usr/lib/postgresql").glob("*/bin")), directory / "data"
+    run(binaries / "initdb", "--no-sync", data, user="postgres")
+    (data / "postgresql.conf").write_text(
+        f"port = {port}\nunix_socket_directories = '{directory}'\nssl = on\nfsync = off\n"
+        "ssl_cert_file = '../member.pem'\nssl_key_file = '../member.pem'\n"
+        "work_mem = 8MB\nwork_mem = 24MB\nshared_preload_libraries = 'pg_stat_statements'\n"
+        "pg_stat_statements.max = 200\napp.jwt_secret = 'hidden'\n"
+    )
+    config = configured(OLD)
+    rules = "\n".join(config.group["crm-db"].service[0].settings.pg_hba)
+    (data / "pg_hba.conf").write_text(
+        f"{rules.replace('10.0.0.11', ADMITTED)}\nlocal all all trust\nhost all all all trust\n"
+    )
+    start(stack, binaries / "postgres", "-D", data, user="postgres")
+    settings = PostgresqlSettings(port=port, socket_directory=str(directory))
+    server = LocalPostgresql(config.application("crm"), settings)
+    repeat_until_accepted(server.has_database)
+    server.sql(
+        "CREATE ROLE old LOGIN SUPERUSER IN ROLE pg_read_server_files; CREATE ROLE bi LOGIN;"
+        "CREATE DATABASE old_db OWNER old; ALTER ROLE old IN DATABASE old_db SET lock_timeout = 7;"
+        "\n\\connect old_db\nCREATE TABLE restored AS SELECT 1;"
+    )
+    return server
+
+
+def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
+    found, items = postgresql.inventory(OLD)
+    config = configured(found)
+    parameters = config.group["crm-db"].service[0].settings.parameters
+    assert parameters["work_mem"] == "24MB" and parameters["pg_stat_statements.max"] == "200"
+    assert "fsync" not in parameters and "hidden" not in f"{parameters} {items}"
+    assert {*lacking_consent(items, ())} == {Topic.CLIENTS, Topic.DATABASE, Topic.PRIVILEGES}
+    server = LocalPostgresql(config.application("crm"), postgresql.settings)
+    port = start_proxy(stack, Path(server.settings.socket_directory), server)
+
+    def query(user: str, sql: str, tls: str = "sslmode=require channel_binding=require") -> str:
+        target = f"host={ADMITTED} port={port} dbname=old_db user={user} password=pw {tls}"
+        return run("psql", target, "-XAtqc", sql)
+
+    server.set_owner("pw")
+    server.inherit_login("old")
+    for are_withdrawn in (True, False, True):
+        server.set_privileges(are_withdrawn=are_withdrawn)
+        attack = "CREATE TEMP TABLE t (a text); COPY t FROM '/etc/passwd'"
+        assert bool(query("app_crm", attack)) == are_withdrawn
+    assert query("app_crm", "TABLE restored; SHOW lock_timeout") == "1\n7ms"
+
+    reader = config.application("crm").reporting_user
+    server.update_reporting("pw", is_open=True)
+    query("app_crm", "CREATE SCHEMA new; CREATE TABLE new.later AS SELECT 2")
+    assert query(reader, "TABLE restored; TABLE new.later") == "1\n2"
+    assert "denied" in query(reader, "BEGIN READ WRITE; DELETE FROM restored")
+    assert "denied" in query(reader, "TABLE pg_authid")
+    assert "rejects" in query(reader, "SELECT 1", "sslmode=disable")
+    assert "rejects" in query("postgres", "SELECT 1", "")
+    server.update_reporting("pw", is_open=False)
+    assert "failed" in query(reader, "SELECT 1")
+
+
+@pytest.fixture
+def mariadb(stack: ExitStack) -> LocalServer:
+    directory = directory_with_certificate(stack, "daemon")
+    own, pem = directory / "my.cnf", directory / "member.pem"
+    own.write_text(
+        "[mysqld]\nskip-name-resolve\nskip-external-locking\ninnodb_log_file_size = 8M\n"
+        "sql_mode = ''\ncharacter-set-server = utf8mb4\nloose_server_audit_logging = ON\n"
+    )
+    settings = MariadbSettings(
+        user="daemon", port=free_port(), socket=f"{directory}/socket", config_file=str(own)
+    )
+    (directory / "member.cnf").write_text(options.option_file(settings, pem, pem))
+    common = (f"--defaults-file={directory}/member.cnf", f"--datadir={directory}/data")
+    setup = ("--skip-test-db", "--auth-root-socket-user=daemon")
+    run("mariadb-install-db", *common, *setup, user="daemon")
+    listen = (f"--socket={settings.socket}", f"--port={settings.port}", "--bind-address=127.0.0.1")
+    start(stack, settings.program, *common, *listen, user="daemon")
+    app = configured(structs.replace(OLD, product="mariadb")).application("crm")
+    server = LocalMariadb(app, settings)
+    repeat_until_accepted(server.has_database)
+    server.sql(
+        "CREATE DATABASE old_db; CREATE DATABASE civi_db; CREATE TABLE civi_db.t AS SELECT 1; "
+        "CREATE USER old@localhost, bi@'%'; GRANT CREATE USER ON *.* TO old@localhost; "
+        r"GRANT ALL ON `civi\_db`.* TO old@localhost; GRANT UPDATE ON mysql.* TO old@localhost; "
+        "GRANT SELECT ON mysql.time_zone_name TO old@localhost;"
+    )
+    return server
+
+
+def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
+    found, items = mariadb.inventory(structs.replace(OLD, product="mariadb"))
+    assert found.parameters == {
+        "skip_name_resolve": "ON",
+        "external_locking": "OFF",
+        "innodb_log_file_size": "8M",
+        "sql_mode": "",
+        "character_set_server": "utf8mb4",
+    }
+    intended_options(structs.replace(mariadb.settings, parameters=found.parameters))
+    assert {*lacking_consent(items, ())} == {Topic.CLIENTS, Topic.DATABASE, Topic.PRIVILEGES}
+    port = start_proxy(stack, Path(mariadb.settings.socket).parent, mariadb)
+
+    def query(user: str, sql: str, tls: str = "--ssl") -> str:
+        login = (f"-h{ADMITTED}", f"-P{port}", f"-u{user}", "-ppw", tls)
+        return run("mariadb", "--no-defaults", *login, "old_db", "-sNe", sql)
+
+    for keeps in (True, False):
+        app = configured(structs.replace(found, keeps_privileges=keeps)).application("crm")
+        server = LocalMariadb(app, mariadb.settings)
+        server.set_owner("pw")
+        server.inherit_login("old")
+        assert bool(query("app_crm", "CREATE USER x; DROP USER x")) != keeps
+    assert query("app_crm", "SELECT * FROM civi_db.t; SELECT * FROM mysql.time_zone_name") == "1"
+    assert "denied" in query("app_crm", "UPDATE mysql.global_priv SET priv = '{}' LIMIT 0")
+
+    with pytest.raises(AppError, match="bi@%"):
+        server.update_reporting("pw", is_open=True)
+    server.sql("DROP USER bi@'%';")
+    server.update_reporting("pw", is_open=True)
+    query("app_crm", "CREATE TABLE later AS SELECT 2")
+    assert query(app.reporting_user, "SELECT * FROM later") == "2"
+    assert "denied" in query(app.reporting_user, "DELETE FROM later")
+    assert "denied" in query(app.reporting_user, "SELECT 1", "--skip-ssl")
+    server.update_reporting("pw", is_open=False)
+    assert "failed" in query(app.reporting_user, "SELECT 1")
