@@ -13,6 +13,7 @@ from tests.integration.app.single_servers import SINGLE_SERVERS
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.upgrade.versions import Versions, assert_only_maintenance, upgrade
+from tests.support.limitations import known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
@@ -91,11 +92,7 @@ def test_application_returns_after_a_killed_agent(app: App, node: Node):
 
 
 @only_notes
-@pytest.mark.xfail(
-    strict=True,
-    raises=AssertionError,
-    reason="limitations.md L370: the cleanup demotes the primary",
-)
+@known_limitation("L370")
 def test_database_outlives_a_killed_agent(app: App, node: Node):
     database = node.processes(DATABASE)
     test_application_returns_after_a_killed_agent(app, node)
