@@ -13,7 +13,7 @@ from tests.integration.app.single_servers import SINGLE_SERVERS
 from tests.integration.install.cluster import problem_codes, status
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.upgrade.versions import Versions, assert_only_maintenance, upgrade
-from tests.support.limitations import known_limitation
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
@@ -96,7 +96,7 @@ def test_application_returns_after_a_killed_agent(app: App, node: Node):
 def test_database_outlives_a_killed_agent(app: App, node: Node):
     database = node.processes(DATABASE)
     test_application_returns_after_a_killed_agent(app, node)
-    assert {*database} & {*node.processes(DATABASE)}
+    expect({*database} & {*node.processes(DATABASE)}, "the database keeps running")
 
 
 def test_reboot_loses_nothing(app: App, node: Node):
