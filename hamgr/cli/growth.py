@@ -4,6 +4,7 @@ These functions do the work that needs the operator's ssh. An operation does the
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from hamgr.admin.changes.configuration import ChangeRefused
@@ -57,8 +58,8 @@ def grow(changes: NodeChanges, nodes: Addresses, growth: GrowCluster, user: str 
             "wait for one restart of the application."
         )
         changes.store(applied, text)
-        for machine in machines:
-            join_machine(machine, bundle(machine.name))
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda machine: join_machine(machine, bundle(machine.name)), machines))
     _complete(changes, growth)
     _print_result(changes.read()[1])
 

@@ -54,6 +54,7 @@ _DROP_FORGED_HEADERS = (
 _DROP_FORGED_ADDRESS = "http-request del-header ^x.forwarded.for$ -m reg"
 """Many applications believe the first address, which the client could choose. Some read "_" as
 "-". This follows a profile's directives, which may take the address from a trusted proxy."""
+_COPY_ONLY = "hamgr-copy-only"
 _DATA_GROUPS = ("db", "data", "services")
 _EARLY_GROUPS = {
     INITIALIZING: _DATA_GROUPS,
@@ -97,7 +98,7 @@ def expand(tree: Table, issues: Issues, *, is_preview: bool) -> bool:
             if groups and app.is_adopting and app.old_server:
                 _spare_old_server(app, groups)
         if config.stored.pinned_to:
-            _pin(app, groups, config.stored.pinned_to)
+            _pin(tree, app, groups, config.stored.pinned_to)
         _add(tree, "group", groups, app, issues)
         _check_directives(tree, app, issues)
         _add(tree, "check", _used(dict(_checks(app)), groups), app, issues)
@@ -130,12 +131,19 @@ def _spare_old_server(app: Application, groups: dict[str, Table]) -> None:
         groups[name]["nodes"] = [*app.server_nodes]
 
 
-def _pin(app: Application, groups: dict[str, Table], node: str) -> None:
+def _pin(tree: Table, app: Application, groups: dict[str, Table], node: str) -> None:
     """Keep all that serves users on one node. The others only have copies of the data."""
+    others = [each for each in app.nodes if each != node]
     for name, group in groups.items():
         if name == app.group("db"):
-            group["prefer"] = {each: "never" for each in app.nodes if each != node}
-        elif name != app.group("data"):
+            group["prefer"] = dict.fromkeys(others, "never")
+        elif name == app.group("data"):
+            # A start on a new node would wait for the switch of the files. That switch needs a stop
+            # of the group, which would wait for the start while users have no service.
+            group["node_attributes"] = {_COPY_ONLY: "!=1"}
+            for each in others:
+                tree["node"][each].setdefault("attributes", {})[_COPY_ONLY] = "1"
+        else:
             group["nodes"] = [node]
 
 

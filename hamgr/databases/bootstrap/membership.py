@@ -372,6 +372,8 @@ class SelfElectingMember:
         """`run` is a value that no other process of any member uses."""
         self.members = members
         self.voters: Sequence[NodeName] = ()
+        self.pinned_to: NodeName = ""
+        """The member that has a majority by itself, if any (M30)."""
         self.keeper = RecordKeeper()
         self.stall = StallMonitor()
         self.is_adoptable = False
@@ -782,6 +784,10 @@ class SelfElectingMember:
 
     def _can_spare(self, peers: Mapping[NodeName, BootstrapReport]) -> bool:
         """Return whether a majority of the members works without this one."""
+        # A new member with a hung disk must leave even while the other one is still copying, or
+        # flow control would stop the writer.
+        if self.pinned_to:
+            return self.pinned_to in peers and _is_healthy(peers[self.pinned_to])
         # Otherwise a fault of shared storage would make every member kill its server.
         healthy = [peer.server for peer in peers.values() if _is_healthy(peer)]
         return len(healthy) + any(each.has_arbitrator for each in healthy) >= majority(self.members)

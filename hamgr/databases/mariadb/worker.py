@@ -55,6 +55,7 @@ class GaleraRuntime(SelfElectingRuntime):
 
     def configure(self, configure: Configure) -> None:
         """Apply a configuration, and tell the server's guard about maintenance."""
+        self._member.pinned_to = configure.policy.pinned_to
         super().configure(configure)
         if server := cast("MariadbServer | None", self._server):
             server.guard.set_paused(configure.paused)

@@ -13,7 +13,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.integration.app.harness import INSTALL_S, App, fresh_machines
+from tests.integration.app.harness import INSTALL_S, LOCAL_BACKUP, App, fresh_machines
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import Staff
 from tests.integration.install.nodes import wait_for
@@ -28,7 +28,7 @@ RETURN = "hamgr node remove n2 n3 --yes"
 @pytest.fixture(scope="module", params=["notes", "wordpress"])
 def installed(request: pytest.FixtureRequest) -> Iterator[App]:
     with fresh_machines(PRODUCTS[request.param], 3) as cluster:
-        cluster.app.install()
+        cluster.app.install(LOCAL_BACKUP)
         yield cluster.app
 
 
@@ -80,7 +80,7 @@ def growing(app: App, moment: str, options: str = "") -> Iterator[None]:
 def assert_failover(app: App, earlier: Staff) -> None:
     """Cut the first node's power, and find all that users have saved on the others."""
     at_vip = replace(app, vip=VIP)
-    with judged(at_vip) as staff:
+    with at_vip.judged() as staff:
         app.cluster.site["n1"].power_off()
         for _ in range(3):
             staff.wait_served()

@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from hamgr.databases.bootstrap.membership import Action, BootstrapStep, ServerPhase
+from tests.unit.databases.promotion import member_reports
 from tests.unit.databases.promotion.situations import WITNESSED, commits_during, member, started
 
 pytestmark = pytest.mark.quick
@@ -49,3 +51,11 @@ def test_voters_shrink_without_one_that_is_off():
     assert voters(run) == {"n1"}
     run.switch_off("n2")
     assert commits_during(run, 1)
+
+
+@pytest.mark.parametrize(("pinned_to", "step"), [("", None), ("n1", BootstrapStep(Action.STOP))])
+def test_new_galera_member_with_a_full_disk_leaves_while_the_other_is_absent(pinned_to, step):
+    own = member_reports.report("n2", ServerPhase.REPLICA, is_disk_full=True)
+    replica = member_reports.member(own, member_reports.report("n1", ServerPhase.PRIMARY))
+    replica.pinned_to = pinned_to
+    assert replica.decide(0) == step
