@@ -39,6 +39,7 @@ from hamgr.status.inputs import StatusInputs
 
 STOPPED_S = 60.0
 """The limit of each wait during which users have no service."""
+RELOAD_S = 10.0
 REPORT_S = 20.0
 """How long the copies of a directory may take to report after its stop or start."""
 
@@ -164,7 +165,12 @@ class MemberActions:
         def sharing() -> str:
             config = self._config()
             apps = () if config.stored.copy_only else config.applications.values()
-            return " ".join(app.name for app in apps if app.has_replicated_files)
+            names = [app.name for app in apps if app.has_replicated_files]
+            if names:
+                # The pin has reloaded the proxy. A stop does not wait for the requests of its
+                # former process, so they would fail.
+                self.run.poll(lambda _: "waiting for running requests", RELOAD_S)
+            return " ".join(names)
 
         def drop() -> None:
             if cause := self.run.poll(self._needed_copy, REPORT_S):

@@ -5,7 +5,7 @@ Each test begins with one node, so the later ones also reuse machines that have 
 
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
@@ -13,6 +13,7 @@ from itertools import pairwise
 
 import pytest
 
+from tests.integration.app import users
 from tests.integration.app.harness import INSTALL_S, LOCAL_BACKUP, App, fresh_machines
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import Staff
@@ -52,10 +53,17 @@ def run(app: App, command: str) -> None:
 
 
 @contextmanager
-def judged(app: App) -> Iterator[Staff]:
-    """Like `App.judged`, and print the longest time in which nobody was served."""
-    with app.judged() as staff:
+def judged(app: App, unflushed: Collection[str] = ()) -> Iterator[Staff]:
+    """Like `App.judged`, and print the longest time in which nobody was served.
+
+    The uploads in `unflushed` may be lost, as after a power cut of any single server.
+    """
+    with users.working([app.log_in() for _ in range(users.COUNT)]) as staff:
         yield staff
+        app.cluster.site.heal()
+        app.cluster.wait_healthy()
+    staff.files = {name: text for name, text in staff.files.items() if name not in unflushed}
+    staff.assert_nothing_lost()
     served = sorted(each.ended for each in staff.requests if not each.error)
     print(f"users waited {max(b - a for a, b in pairwise(served)):.1f} s")  # noqa: T201
 
@@ -95,8 +103,7 @@ def test_grown_cluster_survives_its_first_node_and_returns_to_it(app: App, optio
     assert_failover(app, staff)
     with judged(app) as staff:
         run(app, RETURN)
-        app.cluster.site.power_off()
-        app.cluster.site["n1"].power_on()
+        app.cluster.site["n1"].reboot()
         staff.wait_served()
 
 
@@ -104,11 +111,17 @@ def test_grown_cluster_survives_its_first_node_and_returns_to_it(app: App, optio
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
 def test_repeated_command_repairs_a_power_cut(app: App, victim: str, moment: str):
     site = app.cluster.site
-    with judged(app) as staff:
+    unflushed = set[str]()
+    with judged(app, unflushed) as staff:
         with growing(app, moment):
+            flushed = {*staff.files}
+            site["n1"].run("sync --file-system /srv/hamgr/crm")
             site[victim].power_off()
-            for _ in range(0 if victim == "n1" else 10):
-                staff.wait_served()
+            if victim == "n1":
+                unflushed |= {*staff.files} - flushed
+            else:
+                for _ in range(10):
+                    staff.wait_served()
             site.heal()
         run(app, GROW)
     assert len(app.cluster.members) == 3
