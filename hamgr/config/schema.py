@@ -647,6 +647,7 @@ class Config(Struct, frozen=True, kw_only=True):
         """Return the application of an `[app]` table. One that is not installed may lack texts."""
         table = self.app[name]
         hosts = table.nodes or [each for each, node in self.node.items() if not node.witness]
+        others = (each for each, node in self.node.items() if node.voter and each not in hosts)
         return Application(
             name=name,
             table=table,
@@ -654,6 +655,7 @@ class Config(Struct, frozen=True, kw_only=True):
             texts=self.stored.profile.get(table.profile, {}),
             nodes={each: self.node[each].addresses for each in hosts if each in self.node},
             copy_only=self.stored.copy_only,
+            witness=min(others, default="") if len(hosts) == 2 else "",
         )
 
     def stop_within(self, name: GroupName) -> Duration:

@@ -208,7 +208,6 @@ def service_config(
     """Return a service of the group `name` as its driver sees it."""
     group = config.group[name]
     voters = tuple(node for node, table in config.node.items() if table.voter)
-    witnesses = (node for node, table in config.node.items() if table.witness)
     # During a change, a group still lists a removed node. A driver would look up its address.
     nodes = tuple(node for node in group.nodes if node in config.node)
     return ServiceConfig(
@@ -220,8 +219,7 @@ def service_config(
         voters=voters,
         pinned_to=config.stored.pinned_to if config.stored.pinned_to in nodes else "",
         addresses={
-            node: tuple(map(str, config.node[node].addresses))
-            for node in (*nodes, *voters, *witnesses)
+            node: tuple(map(str, config.node[node].addresses)) for node in (*nodes, *voters)
         },
         promotable=service.promotable,
         clone=group.mode == "clone",

@@ -129,7 +129,7 @@ class ServiceConfig(Generic[SettingsT]):
     pinned_to: NodeName = ""
     """If set, the service must work on this node without the others (protocol rule 23.8)."""
     addresses: Mapping[NodeName, tuple[str, ...]] = field(default_factory=dict)
-    """The heartbeat addresses of `nodes`, `voters` and the witnesses."""
+    """The heartbeat addresses of `nodes` and `voters`."""
     promotable: bool = False
     clone: bool = False
     """Whether the group runs on all of its nodes at once."""
@@ -164,9 +164,8 @@ class ServiceConfig(Generic[SettingsT]):
 
     @property
     def arbiter(self) -> NodeName:
-        """The node that decides between a group's two nodes, or "". A voter is preferred."""
-        others = self.addresses.keys() - {*self.nodes} if len(self.nodes) == 2 else set()
-        return min(others.intersection(self.voters) or others, default="")
+        """The voter that decides between a group's two nodes, or ""."""
+        return min({*self.voters} - {*self.nodes}, default="") if len(self.nodes) == 2 else ""
 
     @property
     def last_starting_action(self) -> str:

@@ -126,6 +126,8 @@ def _application_errors(old: Config, new: Config, node: NodeName) -> Iterator[st
         yield from map(str, sizing.missing_memory(new, node, read_machine()))
     for name, app in new.applications.items():
         former = old.applications.get(name)
+        if node == app.witness and not (former and node == former.witness):
+            yield from map(str, prerequisites.missing_on_witness(app))
         former = former if former and node in former.nodes else None
         if node not in app.nodes or (app == former and not app.is_adopting):
             continue

@@ -41,7 +41,7 @@ from hamgr.config.apps.application import (
     Application,
 )
 from hamgr.config.apps.software import NodeSoftware, software_file
-from hamgr.config.apps.table import INITIALIZING, RETURNING, TESTING
+from hamgr.config.apps.table import INITIALIZING, MARIADB, RETURNING, TESTING
 from hamgr.config.schema import Config
 from hamgr.files import directory_of, make_directory, sync_directory, sync_tree, write_file
 from hamgr.model.errors import Finding, HamgrError
@@ -286,6 +286,8 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
                 reports[name] = _set_up_member(config, app, node, secrets, may_delete)
             else:
                 _set_up_witness(name, secrets)
+                if node == app.witness and app.product == MARIADB:
+                    _create_arbitrator_user()
         except (HamgrError, OSError) as error:
             reports[name] = AppReport(problems=(explained("cannot be set up", error),))
     for manifest in Path(ROOT).glob(f"*/{_MANIFEST}") if may_delete else ():
@@ -461,6 +463,12 @@ def _create_user(app: Application) -> None:
     if _user(app.user) is None:
         line = f'u {app.user} {app.state.user_id} "Application {app.name}" {app.home}'
         _run("systemd-sysusers", "--inline", line)
+
+
+def _create_arbitrator_user() -> None:
+    """Create the user of garbd, which otherwise comes with the package of MariaDB's server."""
+    if _user("mysql") is None:
+        _run("systemd-sysusers", "--inline", 'u mysql - "MariaDB" /nonexistent')
 
 
 def _create_directory(name: str, owner: pwd.struct_passwd) -> None:

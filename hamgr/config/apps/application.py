@@ -155,6 +155,8 @@ class Application:
     """The nodes that run the application, with their addresses."""
     copy_only: tuple[NodeName, ...] = ()
     """See `StoredTables.copy_only`. A witness can be among them."""
+    witness: NodeName = ""
+    """The voter that decides between two `nodes`, or ""."""
 
     @cached_property
     def profile(self) -> AppProfile:

@@ -592,6 +592,9 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         volume = self._volume(service)
         reports = self._reports(service)
         directory.awaited = _awaited(volume, reports)
+        if directory.awaited and directory.is_starting:
+            # No other node could start instead, and a timeout would only delay the next attempt.
+            self.report_progress(service.key)
         if outcome.is_plain:
             missing = _unfinished_growth(volume, _growth(volume, directory, reports))
         else:

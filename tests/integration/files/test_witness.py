@@ -20,9 +20,11 @@ def test_server_that_has_missed_a_write_waits_for_the_other() -> None:
         with witness.entered() as volume:
             assert not repair.awaited_server(volume, second.name)
         first.kill()
-        second.start("brick", "heal", "mount")
+        second.start("brick", "heal")
         witness.start("heal")
-        wait_for((second.brick / "added").exists, "the healing of the names")
+        # The witness can give the server the names, but must not give it its empty files.
+        wait_for((second.brick / "added").exists, "the healing of the names", 40)
+        second.start("mount")
         for name in ("file", "added"):
             with pytest.raises(OSError):
                 (second.mount / name).read_text()
