@@ -101,7 +101,7 @@ AFFECTED: dict[str, tuple[str, ...]] = {
     "hamgr/drivers/balancer": ("balancers",),
     "hamgr/drivers/checks": ("field", "lab"),
     "hamgr/drivers/ocf": ("ocf", "databases"),
-    "hamgr/drivers/replicated_directory": ("files", "crm"),
+    "hamgr/drivers/replicated_directory": ("files", "crm", "growth"),
     "hamgr/drivers/mount_worker.py": ("crm",),
     "hamgr/drivers/shared_mount.py": ("crm",),
     "hamgr/drivers/systemd": ("systemd", "lab"),

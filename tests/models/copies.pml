@@ -15,6 +15,9 @@
 #ifndef BUG
 #define BUG none
 #endif
+#ifndef ARBITER
+#define ARBITER false   /* Node 1 keeps marks, but no content. */
+#endif
 #define ROUNDS 5
 
 /* A deliberate bug removes the condition that names it. */
@@ -22,7 +25,8 @@
 mtype = {
   none, joined_unrecorded, recorded_by_one, recorded_without_mark, snapshot_ignored,
   round_skipped, round_published_unstored, one_round_behind_dropped, started_unmarked,
-  round_while_stopped, seeded_from_outdated, partial_seed_started
+  round_while_stopped, seeded_from_outdated, partial_seed_started, seeded_from_arbiter,
+  arbiter_as_source
 };
 
 #define BIT(n) (1 << (n))
@@ -43,7 +47,10 @@ byte checked;                   /* The nodes that have found no mark for each ot
 
 #define IS_BEHIND(n) (!is_new && seen[n] > stored[n] + (BUG == one_round_behind_dropped -> 0 : 1))
 #define IS_BLAMED(n, by) (HAS(running, by) && HAS(blames[by], n))
-#define IS_SOURCE(n) (HAS(running, n) && !IS_BLAMED(n, 0) && !IS_BLAMED(n, 1) && !IS_BLAMED(n, 2))
+#define IS_ARBITER(n) (ARBITER && n == 1)
+#define HAS_FILE(n) (HAS(has_file, n) && !IS_ARBITER(n))
+#define IS_SOURCE(n) (HAS(running, n) && UNLESS(arbiter_as_source, !IS_ARBITER(n)) && \
+  !IS_BLAMED(n, 0) && !IS_BLAMED(n, 1) && !IS_BLAMED(n, 2))
 #define HAS_QUORUM (running == 3 || running >= 5)
 
 inline replace_copy() {
@@ -54,7 +61,7 @@ inline replace_copy() {
 inline heal(n, sink) {
   IS_SOURCE(n) && HAS(running, sink) && HAS(blames[n], sink) ->
     changed_at = stored[1]; is_missed = is_missed && sink != 2;
-    has_file = has_file & ~BIT(sink) | HAS(has_file, n) << sink;
+    has_file = has_file & ~BIT(sink) | HAS_FILE(n) << sink;
     blames[0] = blames[0] & ~(HAS(running, 0) << sink);
     blames[1] = blames[1] & ~(HAS(running, 1) << sink);
     blames[2] = blames[2] & ~(HAS(running, 2) << sink)
@@ -123,7 +130,8 @@ active proctype cluster() {
               UNLESS(seeded_from_outdated, !HAS(blames[1], 0)) -> checked = checked | 2 }
   :: atomic { may_seed && checked == 3 -> may_seed = false; checked = 0; is_placing = true;
        blames[0] = blames[0] & (is_missed -> 7 : 3); blames[1] = blames[1] & (is_missed -> 7 : 3) }
-  :: atomic { is_placing -> is_placing = false; has_file = has_file | HAS(has_file, 0) << 2 }
+  :: atomic { is_placing -> is_placing = false;
+       has_file = has_file | (BUG == seeded_from_arbiter -> HAS_FILE(1) : HAS_FILE(0)) << 2 }
   :: atomic { is_placing -> is_placing = false; recorded = 0; replace_copy() }  /* A power cut. */
   /* The request and its answer are in the same reports as the rounds. */
   :: atomic { has_joined && running == 3 && !is_marked -> is_marked = true;
@@ -137,7 +145,7 @@ active proctype cluster() {
        running = running | 4; is_marked = false; is_recent = false }
 
   :: atomic { is_written && HAS_QUORUM ->
-       assert((!IS_SOURCE(0) || HAS(has_file, 0)) && (!IS_SOURCE(1) || HAS(has_file, 1)) &&
+       assert((!IS_SOURCE(0) || HAS(has_file, 0)) && (!IS_SOURCE(1) || HAS_FILE(1)) &&
               (!IS_SOURCE(2) || HAS(has_file, 2))) }
   od
 }

@@ -22,6 +22,7 @@ RULES = frozenset(range(1, 37))
 STARTED_BY_NAME = frozenset(
     {
         "hamgr.drivers.replicated_directory.check",
+        "hamgr.drivers.replicated_directory.growth",
         "hamgr.__main__",
         "hamgr.deadman",
         "hamgr.admin.provision.initial_members",

@@ -4,8 +4,6 @@ import itertools
 import os
 import random
 import time
-from contextlib import ExitStack
-from dataclasses import dataclass, field
 from typing import cast
 
 import pytest
@@ -15,8 +13,9 @@ from hamgr.status.codes import ProblemCode
 from tests.integration.app.harness import App
 from tests.integration.app.users import Staff
 from tests.integration.files import adopted
+from tests.integration.files.soak import RECOVERY_S, Copies, wait_uploaded
 from tests.integration.install.cluster import status
-from tests.integration.install.nodes import Node, Site, wait_for
+from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
 from tests.soak.database import Database
 
@@ -28,19 +27,6 @@ KINDS = (
     *("isolation", "partition", "one-way-partition", "full-partition", "interruption-3s"),
     *("hung-data-disk", "slow-data-disk", "full-data-disk", "failing-data-disk"),
 )
-RECOVERY_S = 600
-
-
-@dataclass
-class Copies:
-    """What these kinds of faults use of a `Database`. The server is GlusterFS."""
-
-    site: Site
-    nodes: list[Node]
-    cleanup: ExitStack
-    blocked: list[tuple[str, str]] = field(default_factory=list)
-    data_volume: str = str(DATA)
-    server_pattern: str = "^/usr/sbin/glusterfsd? "
 
 
 def inject(app: App, fault: faults.Fault, staff: Staff) -> None:
@@ -60,11 +46,6 @@ def inject(app: App, fault: faults.Fault, staff: Staff) -> None:
         undo()
         time.sleep(fault.undo_pause_s)
     site.heal()
-
-
-def wait_uploaded(staff: Staff) -> None:
-    wanted = len(staff.files) + 3
-    wait_for(lambda: len(staff.files) >= wanted, "further uploads", RECOVERY_S)
 
 
 def has_recovered(node: Node) -> bool:

@@ -11,6 +11,7 @@ from typing import cast
 import pytest
 
 from hamgr.drivers.replicated_directory.volume import directory_of
+from tests.integration.app import users
 from tests.integration.app.harness import (
     INSTALL_S,
     LOCAL_BACKUP,
@@ -19,10 +20,9 @@ from tests.integration.app.harness import (
     AppCluster,
     nodes_for,
 )
-from tests.integration.app import users
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import Staff
-from tests.integration.files.test_soak import RECOVERY_S, Copies, wait_uploaded
+from tests.integration.files.soak import RECOVERY_S, Copies, wait_uploaded
 from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
