@@ -13,7 +13,7 @@ from hamgr.app.node.applied import await_mount
 from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.database_client import await_pooler
 from hamgr.app.node.orders import TaskContext
-from hamgr.app.node.profile_commands import run_step
+from hamgr.app.node.profile_commands import flush_files, run_step
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
@@ -58,6 +58,7 @@ def initialize(app: Application, server: LocalServer, secrets: dict[str, str]) -
     empty_caches(app)
     for step in app.profile.commands.initialize:
         run_step(app, step.run, step.stdin, secrets)
+    flush_files(app)
     server.sql(f"DROP ROLE {server.marker};")
     show("initialized the database")
     return True

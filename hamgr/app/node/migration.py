@@ -19,7 +19,7 @@ from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.database_client import await_pooler, query_as_owner
 from hamgr.app.node.drill import drill
 from hamgr.app.node.orders import TaskContext
-from hamgr.app.node.profile_commands import run_step
+from hamgr.app.node.profile_commands import flush_files, run_step
 from hamgr.app.node.progress import show
 from hamgr.app.node.software import SoftwareSwitch, require_trusted
 from hamgr.app.secrets import AppError
@@ -114,6 +114,7 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     empty_caches(app)
     for step in app.migration_steps:
         run_step(app, step.run, step.stdin, secrets)
+    flush_files(app)
     if not app.profile.commands.migrate and app.profile.server[MAIN_SERVER].command:
         _serve_once(app)
 

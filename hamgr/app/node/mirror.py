@@ -94,6 +94,8 @@ class Mirror:
                 self._copy(entry)
                 self._note_copy(entry)
         meter.finish()
+        # Unlike the replicated copies, a single node's directory does not flush each write.
+        sync_file_system(self._target)
 
     def _claim_target(self) -> bool:
         """Create the target, mark it as belonging to this mirror, and return whether it is empty.

@@ -2,12 +2,14 @@
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 
 from hamgr import programs
 from hamgr.adapters.process.masking import masked
 from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
+from hamgr.drivers.replicated_directory.brick_format import sync_file_system
 from hamgr.programs import Unlimited
 
 
@@ -41,3 +43,9 @@ def run_step(
     if not result.ok:
         program = os.path.basename("".join(argv[2:3]))
         raise AppError(f"{program} exited with status {result.status}: {last}")
+
+
+def flush_files(app: Application) -> None:
+    """Make durable what commands have written, which no power cut must undo. Raises OSError."""
+    if app.profile.directory and os.path.isdir(app.files):
+        sync_file_system(Path(app.files))

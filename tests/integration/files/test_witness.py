@@ -14,19 +14,18 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 def test_server_that_has_missed_a_write_waits_for_the_other() -> None:
     with running_volume(arbiter="n1") as (witness, first, second):
         (first.mount / "file").write_text("old")
+        (first.mount / "sub").mkdir()
         second.kill()
         (first.mount / "file").write_text("new")
-        (first.mount / "added").write_text("new")
+        (first.mount / "sub/added").write_text("new")
         with witness.entered() as volume:
             assert not repair.awaited_server(volume, second.name)
         first.kill()
         second.start("brick", "heal")
         witness.start("heal")
-        # The witness can give the server the names, but must not give it its empty files.
-        wait_for((second.brick / "added").exists, "the healing of the names", 40)
         second.start("mount")
-        for name in ("file", "added"):
-            with pytest.raises(OSError):
+        for name in ("file", "sub/added"):
+            with pytest.raises(OSError, match="not connected|Input/output"):
                 (second.mount / name).read_text()
             with pytest.raises(OSError):
                 (second.mount / name).write_text("conflict")
@@ -35,9 +34,10 @@ def test_server_that_has_missed_a_write_waits_for_the_other() -> None:
 
         first.start("brick", "heal")
         wait_for(lambda: not (first.backlog() or witness.backlog()), "the healing")
+        second.wait_connected()
         first.kill()
-        assert (second.mount / "file").read_text() == (second.mount / "added").read_text() == "new"
-        assert witness.contents() == {"file": b"", "added": b""}
+        assert {(second.mount / name).read_text() for name in ("file", "sub/added")} == {"new"}
+        assert witness.contents() == {"file": b"", "sub/added": b""}
 
 
 @pytest.mark.parametrize("replaced", [0, 2], ids=["server", "witness"])

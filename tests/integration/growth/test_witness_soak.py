@@ -78,7 +78,7 @@ def note(text: str) -> None:
 
 def fail_during_catch_up(app: App, staff: Staff, current: Node, late: Node) -> None:
     def is_named() -> bool:
-        texts = (each["message"] for each in status(late).get("problems", ()))
+        texts = (each["text"] for each in status(late).get("problems", ()))
         return any(f"waits for {current}" in text for text in texts)
 
     note(f"power cut of {late}")
