@@ -306,14 +306,13 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
         is_ready = directory.is_plain and growth_state.load(volume).phase is GrowthPhase.READY
         if is_ready and not (volume.source or volume.is_single):
             await self._switch(directory, volume)
-            await self._await_repair(directory)
         return ""
 
     async def _await_repair(self, directory: _Directory) -> None:
-        """Wait for an outcome that allows the mount, and is not from before a change of form."""
+        """Wait for an outcome that allows the mount, and on one node for the plain directory."""
         while True:
             volume = self._volume(directory.service)
-            is_outdated = _has_grown(volume) if directory.is_plain else volume.is_single
+            is_outdated = volume.is_single and (not directory.is_plain or _has_grown(volume))
             if directory.outcome and directory.outcome.may_mount and not is_outdated:
                 return
             self.report_details(directory.service.key, ServiceDetails(problem=directory.warning))
@@ -344,11 +343,16 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
 
     async def _mount(self, service: Service) -> None:
         volume = self._volume(service)
-        if self._directories[volume.path].is_plain:
+        if self._directories[volume.path].is_plain and not _has_grown(volume):
             # The unit has no process, so it is still active if someone has unmounted the path.
             await self._run("/bin/systemctl", "restart", volume.unit("plain"))
         else:
             await self._run("/bin/systemctl", "start", volume.unit("mount"))
+            # The unit is active before it has mounted, and the caller looks only every few seconds.
+            for _ in range(20):
+                if await is_mounted(volume.path):
+                    break
+                await asyncio.sleep(_STEP_S / 10)
 
     def _copies_warning(self, service: Service, *, is_usable: bool) -> str:
         return self._directories[service.settings.path].warning

@@ -3,13 +3,15 @@
 import itertools
 import os
 import random
+import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import cast
 
 import pytest
 
+from hamgr.config.apps.application import FILES_OFFSET
 from hamgr.drivers.replicated_directory.volume import directory_of
 from tests.integration.app import users
 from tests.integration.app.harness import (
@@ -23,7 +25,6 @@ from tests.integration.app.harness import (
 from tests.integration.app.products import PRODUCTS
 from tests.integration.app.users import Staff
 from tests.integration.files.soak import RECOVERY_S, Copies, wait_uploaded
-from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Node, wait_for
 from tests.soak import faults, health
 from tests.soak.database import Database
@@ -76,21 +77,35 @@ def note(text: str) -> None:
     print(time.strftime("%T"), text, flush=True)  # noqa: T201
 
 
-def fail_during_catch_up(app: App, staff: Staff, current: Node, late: Node) -> None:
-    def is_named() -> bool:
-        texts = (each["text"] for each in status(late).get("problems", ()))
-        return any(f"waits for {current}" in text for text in texts)
+def miss_files(late: Node) -> faults.Undo:
+    port = 7500 + FILES_OFFSET
+    late.run(f"""nft 'add table inet cut
+        add chain inet cut input {{ type filter hook input priority -9; }}
+        add rule inet cut input tcp dport {port} reject with tcp reset'""")
+    return lambda: late.run("nft delete table inet cut")
 
-    note(f"power cut of {late}")
+
+def miss_everything(late: Node) -> faults.Undo:
     late.power_off()
-    wait_uploaded(staff)
+    return late.power_on
+
+
+def fail_during_catch_up(
+    staff: Staff, miss: Callable[[Node], faults.Undo], current: Node, late: Node
+) -> None:
+    def is_named() -> bool:
+        causes = f"(waits for|only on) {current}|{current} may have newer"
+        return bool(re.search(causes, late.attempt("hamgr status").stdout))
+
+    note(f"{miss.__name__} on {late}")
+    undo = miss(late)
+    for _ in range(2):  # The first uploads can be older than the fault.
+        wait_uploaded(staff)
     note(f"power cut of {current}, before {late} has caught up")
     current.power_off()
-    late.power_on()
-    began = time.monotonic()
+    undo()
     wait_for(is_named, f"a status that names {current}")
     note(late.attempt("hamgr status").stdout)
-    assert not [each for each in staff.requests if each.began > began and not each.error]
 
 
 def single_faults(app: App, seed: int) -> Iterator[tuple[str, Node]]:
@@ -111,29 +126,40 @@ def inject(app: App, staff: Staff, name: str, node: Node) -> None:
     undo()
 
 
-def test_no_fault_loses_a_record_or_an_upload(app: App) -> None:
-    seed = int(os.environ.get("HAMGR_SOAK_SEED") or random.randrange(1 << 31))
-    note(f"HAMGR_SOAK_SEED={seed}")
-    n1, n2, _ = app.cluster.site.nodes
-    double_faults = {0: (n1, n2), 10: (n2, n1)}
-    remaining = single_faults(app, seed)
-    with users.working([app.log_in() for _ in range(users.COUNT)]) as staff:
-        for number in range(FAULTS):
-            if number in double_faults:
-                fail_during_catch_up(app, staff, *double_faults[number])
-            else:
-                inject(app, staff, *next(remaining))
-            app.cluster.site.heal()
-            wait_uploaded(staff)
-            time.sleep(health.OUTAGE / 1e9)  # The status may take this long to show a fault.
-            wait_recovered(app)
-            note("healthy")
-    staff.assert_nothing_lost()
-
-
 def test_witness_stores_neither_records_nor_contents(app: App) -> None:
     app.log_in().upload(b"content" * 100)
     witness = app.cluster.site.nodes[2]
     sizes = witness.run(f"find {BRICK} -name .glusterfs -prune -o -type f -printf '%s\\n'")
     assert {*sizes.split()} == {"0"}
     assert not witness.run("find /var/lib -maxdepth 3 -name '*app-crm'").strip()
+
+
+def test_no_fault_loses_a_record_or_an_upload(app: App) -> None:
+    seed = int(os.environ.get("HAMGR_SOAK_SEED") or random.randrange(1 << 31))
+    note(f"HAMGR_SOAK_SEED={seed}")
+    n1, n2, _ = app.cluster.site.nodes
+    double_faults = {
+        0: (miss_files, n1, n2),
+        3: (miss_everything, n2, n1),
+        10: (miss_files, n2, n1),
+        15: (miss_everything, n1, n2),
+    }
+    remaining = single_faults(app, seed)
+    sessions = [app.log_in() for _ in range(users.COUNT)]
+    earlier = []
+    for number in range(FAULTS):
+        with users.working(sessions) as staff:
+            if number in double_faults:
+                fail_during_catch_up(staff, *double_faults[number])
+            else:
+                inject(app, staff, *next(remaining))
+            app.cluster.site.heal()
+            wait_uploaded(staff)
+            time.sleep(health.OUTAGE / 1e9)  # The status may take this long to show a fault.
+            wait_recovered(app)
+        assert not [each for each in staff.requests if "another content" in each.error]
+        staff.assert_nothing_lost()
+        note("healthy, and nothing is lost")
+        earlier.append(staff)
+    for staff in earlier:
+        staff.assert_nothing_lost()

@@ -140,6 +140,7 @@ VALUES: dict[str, list[str]] = {
     "Heartbeat": ['lease = "250ms"', 'failure_timeout = "400ms"'],
     "ZooKeeper": ['lease_ttl = "3s"', TLS, 'user = "hamgr"\npassword_file = "/etc/password"'],
     "Web": ['host_names = ["crm.example.com"]', CERTIFICATE],
+    "replicated-directory": ['copy_only = ["n2", "n3"]'],
     "Probes": ['disable = ["ping"]'],
     "Alerts": ['command = "/bin/true"'],
     "Consul": [

@@ -16,11 +16,13 @@ import pytest
 
 from hamgr.adapters.process.client import CommandResult
 from hamgr.admin.changes.apply import compare
+from hamgr.admin.changes.moved_copies import needed_copies
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.specs import service_configs
 from hamgr.drivers.replicated_directory import copies, driver, eviction, repair, volume
 from hamgr.drivers.replicated_directory.copies import CopyReport
+from hamgr.drivers.replicated_directory.growth_state import GrowthProgress
 from hamgr.model.errors import HamgrError
 from hamgr.model.topology import ClusterTopology, Instance
 from tests.support.drivers import driver_context
@@ -388,6 +390,24 @@ def test_two_machines_are_refused_and_a_third_voter_is_the_witness():
 def test_change_of_the_size_cannot_leave_the_files_behind(old, new, is_refused):
     errors = unsupported_changes(configuration(old).config, configuration(new).config)
     assert bool(errors) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "is_refused"),
+    [
+        (CopyReport(growth=GrowthProgress()), CopyReport(), False),
+        (CopyReport(is_unused=True, is_sufficient=True), CopyReport(is_unused=True), False),
+        (CopyReport(is_unused=True, is_sufficient=True), CopyReport(), True),
+        (CopyReport(is_unused=True), CopyReport(is_unused=True), True),
+    ],
+)
+def test_return_to_one_node_needs_a_copy_that_lacks_nothing(own, other, is_refused):
+    values = {
+        node: dict.fromkeys(("files:/srv/a", "files:/srv/b"), msgspec.json.encode(report).decode())
+        for node, report in (("a", own), ("b", other))
+    }
+    old, new = configuration("abc").config, configuration("a").config
+    assert any(needed_copies(old, new, ("a", "b"), lambda _: values)) == is_refused
 
 
 def test_directory_with_files_is_not_covered():
