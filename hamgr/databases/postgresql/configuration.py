@@ -122,6 +122,10 @@ class ServerFiles:
         """The default of `max_slot_wal_keep_size`, in bytes."""
         self.has_linked_wal = True
         """The archive's spool may have hard links to WAL files, which must not be overwritten."""
+        self.is_taken_over = False
+        """Whether hamgr has stopped a server that it did not start, and not promoted it since."""
+        self.refuses_clients = False
+        """Whether only the server's own user and the members can connect."""
         self.primary_key = configure.keys[0]
         """The key from which the last known primary derived the replication password."""
         try:
@@ -375,7 +379,7 @@ class ServerFiles:
                 lines.append(
                     f"hostssl replication,postgres {REPLICATION_USER} {network} scram-sha-256"
                 )
-        for name in self.role.closed:
+        for name in (EVERY_DATABASE,) if self.refuses_clients else self.role.closed:
             # Whoever may create a database chooses its name, which must not become a rule.
             quoted = f'"{name}"' if re.fullmatch(r"[\w .-]+", name, re.ASCII) else "all"
             lines += [f"local {quoted} all reject", f"host {quoted} all all reject"]

@@ -412,6 +412,7 @@ class PostgresServer:
         )
         is_replica, wait_type, wait_event, receiver_pid, receiver = activity
         if not is_replica:
+            await self._admit_clients()  # The promotion may have been interrupted.
             return await self._observe_primary(seen)
         offset = int(replayed)
         settled = False
@@ -660,6 +661,10 @@ class PostgresServer:
         # A restart in place can load other collations, which only the running server can compare.
         closed = () if sync_replicas is None else (EVERY_DATABASE,)
         files.role = RoleSettings(sync_replicas=sync_replicas, closed=closed)
+        # An adopted server starts as a replica, and its clients still connect directly. They retry
+        # a refused connection, but a read-only session can make them exit.
+        is_alone = len(files.service.policy.members) == 1
+        files.refuses_clients = files.is_taken_over and is_alone and sync_replicas is None
         self._control = None
         if sync_replicas is None:
             self._monitor.forbid_archiving()
@@ -713,6 +718,7 @@ class PostgresServer:
         is_foreign = process is not None and not process.is_managed
         if is_foreign:
             log.warning("stopping a server in %s that hamgr did not start", layout.data)
+            self._files.is_taken_over = True
         await self._stop_periodic()
         if clean:
             await self._postmaster.stop_cleanly(is_shut_down)
@@ -732,6 +738,14 @@ class PostgresServer:
         self._periodic.forget_source()
         self._files.write()
         self._postmaster.reload()
+
+    async def _admit_clients(self) -> None:
+        files = self._files
+        files.is_taken_over = False
+        if files.refuses_clients:
+            files.refuses_clients = False
+            self._write_role(files.role)
+            await self._postmaster.wait_for_reload(CONNECT_TIMEOUT_S)
 
     async def _close_databases(self, names: tuple[str, ...]) -> None:
         if names != self._files.role.closed:
@@ -797,6 +811,7 @@ class PostgresServer:
             self._mark_as_replica()
         # The clients come when this returns. Another system may have sorted the indexes.
         await self._indexes.begin(self._session)
+        await self._admit_clients()
         await self._indexes.wait()
         await self._restart_periodic()
 

@@ -136,6 +136,26 @@ def test_running_database_is_adopted_and_overrides_are_removed(
     machine.assert_survives_power_cut(server_host, 4)
 
 
+def test_clients_of_an_adopted_server_get_no_read_only_session(machine: Machine) -> None:
+    machine.program("initdb", "--no-sync", "-D", machine.data)
+    machine.start_by_hand()
+    machine.sql("CREATE ROLE crm LOGIN")
+    target = f"host={machine.base} port={machine.port} user=crm dbname=postgres"
+    client = ("psql", target, "-XAtc", "SELECT pg_is_in_recovery()")
+
+    async def scenario() -> None:
+        async with machine.running():
+            assert (await machine.act("start")).ok
+            await machine.wait(lambda own: own.state == "waiting")
+            assert machine.sql("SELECT pg_is_in_recovery()") == "t"
+            with pytest.raises(AssertionError, match="rejects"):
+                machine.program(*client)
+            await machine.promote(1)
+            assert machine.program(*client) == "f"
+
+    asyncio.run(scenario())
+
+
 def test_primary_is_demoted_without_the_state_disk(machine: Machine) -> None:
     async def scenario() -> None:
         async with machine.running():
