@@ -22,6 +22,9 @@ _DROP_PATH_HEADERS = (
     "http-request del-header ^(script.name|path.info|x.original.url|x.rewrite.url)$ -m reg"
 )
 """With these headers, Gunicorn and some PHP frameworks serve another path than the requested."""
+_REFUSED_HEADER = "X-Refused-Paths"
+"""Lists the paths that this client may not request, for an application that also takes a path from
+the query or the body. A client that forges it only adds to its own restrictions."""
 
 
 def check_restrictions(app: Application, issues: Issues) -> None:
@@ -65,6 +68,8 @@ def restriction_rules(app: Application) -> Iterator[str]:
         exception = f" !hamgr_allowed_{index}" if allowed else ""
         for sample in _DECODED:
             yield f"http-request deny if {{ {sample} -m reg -i '{pattern}' }}{exception}"
+        if path in app.table.restrict:
+            yield f"http-request add-header {_REFUSED_HEADER} {path} if TRUE{exception}"
 
 
 def _pattern(path: str, ignored_prefix: str) -> str:

@@ -1,9 +1,12 @@
 """An application's own options and restricted paths, as real parsers and HAProxy read them."""
 
 import configparser
+import http.client
+import re
 import shutil
 import socket
 import subprocess
+from contextlib import closing
 
 import pytest
 
@@ -122,5 +125,36 @@ def test_no_spelling_reaches_a_restricted_path(tmp_path):
             assert is_served("/xmlrpc/2", "127.0.0.2")
             assert not is_served("/web/database/x", "127.0.0.2")
             assert is_served(app.profile.health.path, "127.0.0.1")
+        finally:
+            proxy.kill()
+
+
+@pytest.mark.skipif(not all(map(shutil.which, ("haproxy", "php"))), reason="needs HAProxy and PHP")
+def test_parameter_reaches_no_restricted_route_of_wordpress(tmp_path):
+    keys = {"restrict./a": [], "restrict./wp-json/wp/v2/users/": ["127.0.0.2"]}
+    settings = _file("wordpress", "config-hamgr.php", "PASS", keys).removeprefix("<?php")
+    listener = socket.create_server(("127.0.0.1", 0))
+    lines = ["global", "maxconn 20", "listen a", "mode http", f"bind fd@{listener.fileno()}"]
+    lines += restriction_rules(shipped_app("wordpress", keys))
+    lines.append("http-request return hdr Received %[req.hdrs,hex] content-type a/b string -\n")
+    (tmp_path / "cfg").write_text("\n".join(lines))
+
+    def is_served(method, route, source="127.0.0.3"):
+        client = http.client.HTTPConnection(*listener.getsockname(), 30, (source, 0))
+        with closing(client):
+            client.request("GET", "/", headers={"X-Refused-Paths": ""})
+            received = bytes.fromhex(client.getresponse().headers["Received"]).decode()
+        paths = re.findall(r"x-refused-paths: (\S*)", received)
+        request = f"$_SERVER['HTTP_X_REFUSED_PATHS'] = '{', '.join(paths)}';"
+        script = f"<?php {request} $_{method}['rest_route'] = '{route}'; {settings} echo 'ok';"
+        return subprocess.check_output(["php", "-n"], input=script, text=True) == "ok"
+
+    argv = ["haproxy", "-db", "-f", tmp_path / "cfg"]
+    with listener, subprocess.Popen(argv, pass_fds=[listener.fileno()]) as proxy:
+        try:
+            assert is_served("GET", "/wp/v2/posts")
+            assert is_served("GET", "/wp/v2/users", "127.0.0.2")
+            assert not is_served("GET", "/wp/v2/users/1")
+            assert not is_served("POST", "/wp/v2/USERS\n")
         finally:
             proxy.kill()

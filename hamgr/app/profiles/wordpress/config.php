@@ -27,6 +27,16 @@ define('WP_CRON_LOCK_TIMEOUT', 1);
 // PHP resolves links in __FILE__, from which a plugin derives its name and its URLs.
 define('WP_PLUGIN_DIR', '{{files}}/plugins');
 define('WPMU_PLUGIN_DIR', '{{files}}/mu_plugins');
+// The parameter rest_route reaches /wp-json from any path, and the proxy cannot read it in a form.
+foreach (array_filter([$_GET['rest_route'] ?? null, $_POST['rest_route'] ?? null], 'is_string') as $hamgr_route) {
+    $hamgr_route = '/wp-json/' . trim($hamgr_route, "/\\\n") . '/';
+    foreach (preg_split('/[, ]+/', $_SERVER['HTTP_X_REFUSED_PATHS'] ?? '', -1, PREG_SPLIT_NO_EMPTY) as $hamgr_path) {
+        if (stripos($hamgr_route, $hamgr_path) === 0) {
+            http_response_code(403);
+            exit;
+        }
+    }
+}
 {{options}}
 if (file_exists('/etc/wordpress/local.php')) {
     require '/etc/wordpress/local.php';
