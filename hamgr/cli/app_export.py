@@ -5,6 +5,7 @@ from pathlib import Path
 
 import click
 
+from hamgr.app import databases
 from hamgr.app.cluster.checks import running_on
 from hamgr.app.node import export as exporting
 from hamgr.app.node.applied import await_mount, read_application
@@ -34,7 +35,7 @@ def export(name: str, to: Path, live: bool, run_dir: Path) -> None:
     """
     with app_changes(run_dir) as cluster:
         cluster.require_no_operation()
-        _, app, secrets = read_application(installed(cluster.applied()[1], name).name)
+        config, app, secrets = read_application(installed(cluster.applied()[1], name).name)
         if not prerequisites.is_set_up(app):
             raise AppError(f"this node does not run {app.name}", f"use {min(app.nodes)}")
         before = StatusInputs.from_agent(agent.status(run_dir))
@@ -44,6 +45,7 @@ def export(name: str, to: Path, live: bool, run_dir: Path) -> None:
         if not live:
             _require_stopped(app, before, before)
         await_mount(app)
+        omitted = [*exporting.omissions(app, databases.managed_server(config, app))]
         directory = to.absolute()
         exporting.create_directory(directory)
         try:
@@ -63,6 +65,8 @@ def export(name: str, to: Path, live: bool, run_dir: Path) -> None:
             shutil.rmtree(directory, ignore_errors=True)
             raise
     screen.echo(f"exported {app.name} with its passwords to {directory}; see docs/how-to/leave.md")
+    for text in omitted:
+        screen.echo(f"warning: {text}", err=True)
 
 
 def _require_stopped(app: Application, before: StatusInputs, now: StatusInputs) -> None:

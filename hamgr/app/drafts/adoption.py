@@ -1,11 +1,13 @@
 """Drafts the configuration with which `hamgr app adopt` takes over this node's installation."""
 
+import pwd
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from msgspec import structs
 
+from hamgr import systemctl
 from hamgr.admin.provision import host
 from hamgr.app.drafts import adoption_plan
 from hamgr.app.drafts.changes import AppChanges, AppDraft, validated
@@ -66,7 +68,7 @@ class AppAdoption(AppChanges):
         listed = str(options.found.get(app.profile.adopt.modules_option, ""))
         own_modules = adoption_plan.find_modules(app, listed, needed)
         if own_modules.directories and not self.is_dry_run:
-            options.keys["settings.modules_id"] = modules.pack(app, own_modules.directories)
+            options.keys["settings.modules_id"] = _pack_old_modules(app, own_modules.directories)
 
         ports = host_inventory.listeners()
         own_ports = [each for each in ports if each.unit in app.adoption.units]
@@ -90,6 +92,7 @@ class AppAdoption(AppChanges):
         draft = self.draft(name, {**keys, **further_keys}, alerts, state=state, values=values)
         items = [
             *adoption_plan.configured_items(draft.app),
+            *host_inventory.unshared_items(app),
             *options.items,
             *own_modules.items,
             *host_inventory.web_server_items(app, own_ports),
@@ -143,6 +146,22 @@ class AppAdoption(AppChanges):
                 if any(path.glob("*")):
                     raise AppError(f"{path} has files, which the copy would replace", "move them")
         return draft
+
+
+def _pack_old_modules(app: Application, directories: list[Path]) -> str:
+    """Pack them as the old installation's user, who can often edit the option that lists them."""
+    units = sorted(app.adoption.units, key=lambda each: each not in app.profile.replaces)
+    users = (systemctl.show(unit, "User").get("User", "") for unit in units)
+    user = next(filter(None, users), "")
+    if user.isdecimal():
+        user = pwd.getpwuid(int(user)).pw_name
+    try:
+        return modules.pack(app, directories, user)
+    except PermissionError as error:
+        raise AppError(
+            f"{user} cannot read {error.filename} in the directories of modules",
+            "if it belongs to a module, make it readable; otherwise, move it",
+        ) from None
 
 
 def _require_own_processes(app: Application) -> None:

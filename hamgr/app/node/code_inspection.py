@@ -44,7 +44,10 @@ _GENERATED = ("*/__pycache__", "*/.git", "*.dist-info", "*.dpkg-*", "*.log")
 _HOME_CACHES = (".hamgr-*", ".cache", ".config", ".fontconfig", ".*_history", ".lesshst", ".rnd")
 _BULKY = (".po", ".pot", ".mo", ".png", ".jpg", ".gif", ".svg", ".webp", ".pdf", ".ttf", ".woff2")
 """Only the sizes of translations, pictures and fonts are compared."""
-_PHP_EXTENSIONS = "/etc/php/*/apache2/conf.d/[0-9][0-9]-*"
+_LOADING_S = 600.0
+"""This program has the lowest priority, so it is slow on a busy node."""
+APACHE_MODULES = Path("/etc/apache2/mods-enabled")
+PHP_SETTINGS = Path("/etc/php")
 
 
 class CodeInspection(Struct, kw_only=True):
@@ -135,9 +138,32 @@ def _code_roots(app: Application) -> Iterator[str]:
     for server in app.profile.server.values():
         if server.document_root:
             patterns.append(server.document_root)
-            yield from filter(os.path.islink, glob.glob(_PHP_EXTENSIONS))
     for pattern in filter(None, patterns):
         yield from map(os.path.realpath, sorted(glob.glob(app.render(pattern))))
+
+
+def _loaded_code(app: Application) -> Iterator[str]:
+    """Yield lines that say whether Apache would start, and which extensions its PHP can load.
+
+    Checksums would not do for the system's libraries, which differ during each security update.
+    """
+
+    def run(*argv: str, **variables: str) -> programs.ProgramResult:
+        environment = {**programs.CLEAN_ENVIRONMENT, **variables}
+        return programs.run(
+            argv, limit_s=_LOADING_S, user=app.user, environment=environment, cwd="/"
+        )
+
+    servers = app.profile.server.items()
+    names = [name for name, each in servers if each.document_root and not app.image(name)]
+    for name in names:
+        argv = ("/usr/sbin/apache2", "-t", "-f", generated.apache_file(app, name))
+        yield f"`{shlex.join(argv)}` exits with status {run(*argv).status}\n"
+    for module in APACHE_MODULES.glob("php*.load") if names else ():
+        settings = PHP_SETTINGS / module.stem.removeprefix("php") / "apache2"
+        listed = run(module.stem, "-c", str(settings), "-m", PHP_INI_SCAN_DIR=f"{settings}/conf.d")
+        extensions = re.findall(r"(?m)^[\w ]+$", listed.stdout)
+        yield from (f"{module.stem} loads {each}\n" for each in extensions)
 
 
 def _single_files(app: Application) -> Iterator[str]:
@@ -167,7 +193,7 @@ def inspect(app: Application, version: str) -> CodeInspection:
         known = json.decode(cache.read_bytes(), type=dict[str, str])
     scan = _Scan(app, dict(known))
     named = [each for each in _single_files(app) if scan.covers(Path(each))]
-    lines = []
+    lines = [*_loaded_code(app)]
     strays = set[str]()
     with as_user(owner):
         for root in (*_code_roots(app), *filter(os.path.isfile, named)):

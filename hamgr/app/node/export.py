@@ -8,7 +8,7 @@ import os
 import shlex
 import tarfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from hamgr.config.apps.application import DATABASE_PASSWORD, MODULE_ARCHIVES, Ap
 from hamgr.databases.backup.scratch import copy_reserve
 from hamgr.drivers.replicated_directory.local_copy import current_files
 from hamgr.files import write_file
+from hamgr.model.errors import HamgrError
 from hamgr.options.permissions import unsafe_path
 from hamgr.programs import Unlimited
 
@@ -37,6 +38,18 @@ def create_directory(directory: Path) -> None:
     if problem := unsafe_path(str(directory)):
         directory.rmdir()
         raise AppError(f"another user could replace the export: {problem.cause}", problem.remedy)
+
+
+def omissions(app: Application, server: databases.LocalServer) -> Iterator[str]:
+    """Yield a warning for each part of this node's database server that an export lacks."""
+    remedy = "dump what you need before you switch the nodes off"
+    try:
+        if names := ", ".join(sorted({*server.database_names()} - {app.database_name})):
+            yield f"these databases are not exported: {names}; {remedy}"
+    except HamgrError as error:  # A failed replica must not prevent the export.
+        yield f"other databases are not exported, and cannot be listed ({error.cause}); {remedy}"
+    if app.table.database.reporting_from or app.adoption.node:
+        yield f"only the login {app.database_user} is exported; create others on the new server"
 
 
 def write_database(app: Application, secrets: AppSecrets, primary: str, directory: Path) -> None:

@@ -110,7 +110,7 @@ def settings_files(app: Application, secrets: AppSecrets) -> dict[str, Generated
         )
     for name, server in app.profile.server.items():
         if server.document_root:
-            files[_apache_file(app, name)] = GeneratedFile(_apache_settings(app, name), 0o640)
+            files[apache_file(app, name)] = GeneratedFile(_apache_settings(app, name), 0o640)
     return files
 
 
@@ -169,7 +169,7 @@ def links(app: Application) -> dict[str, str]:
 def command(app: Application, name: str) -> str:
     """Return the command that starts the process `name`, for which the profile names no `unit`."""
     if name in app.profile.server and app.profile.server[name].document_root:
-        return f"/usr/sbin/apache2 -DFOREGROUND -f {_apache_file(app, name)}"
+        return f"/usr/sbin/apache2 -DFOREGROUND -f {apache_file(app, name)}"
     return app.processes[name].command
 
 
@@ -352,7 +352,8 @@ def unit_command(argv: list[str]) -> str:
     return " ".join(map(quoted, argv))
 
 
-def _apache_file(app: Application, name: str) -> str:
+def apache_file(app: Application, name: str) -> str:
+    """Return the path of Apache's settings for the server `name`."""
     return f"{app.directory}/apache-{name}.conf"
 
 

@@ -13,6 +13,7 @@ import ssl
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from functools import cache
 from ipaddress import ip_address
 from pathlib import Path
@@ -20,6 +21,7 @@ from pathlib import Path
 from hamgr import programs
 from hamgr.app.health import check_health
 from hamgr.app.inventory import InventoryItem, Outcome, Topic, shown_lines
+from hamgr.app.node import generated
 from hamgr.config.apps.application import Application, bracketed
 
 CRON_TABLES = ("/etc/crontab", "/etc/cron.d/*", "/var/spool/cron/crontabs/*")
@@ -150,6 +152,20 @@ def web_server_items(app: Application, own: Sequence[Listener]) -> Iterator[Inve
 def rule_items(files: Iterable[str]) -> Iterator[InventoryItem]:
     """Yield those of a web server's files that the operator has written or changed."""
     return _file_items(Topic.WEB_SERVER, files, _RULES_REMEDY)
+
+
+def unshared_items(app: Application) -> Iterator[InventoryItem]:
+    """Yield what lies beside the shared directories in `code`, as plugins' data in `wp-content`."""
+    links = [*map(Path, generated.links(app))]
+    local = [*map(app.render, (*app.profile.local_paths, *app.table.local_paths))]
+    remedy = (
+        "it stays on this node, and is in no backup; for data, add a [directory] to the profile"
+    )
+    for parent in {each.parent for each in links} & {Path(app.render(p)) for p in app.profile.code}:
+        for path in sorted({*parent.glob("*")} - {*links, parent / "index.php"}):
+            is_empty = path.is_dir() and not any(path.iterdir())
+            if not (is_empty or any(fnmatch(str(path), each) for each in local)):
+                yield InventoryItem(Topic.FILES, Outcome.NOT_CARRIED, str(path), remedy)
 
 
 def cron_items() -> Iterator[InventoryItem]:

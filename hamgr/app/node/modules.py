@@ -18,7 +18,7 @@ import stat
 import sys
 import tarfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -34,14 +34,19 @@ _OMITTED = {".git", ".hg", ".svn", "__pycache__"}
 _EARLIEST_TIME = 1_500_000_000
 
 
-def pack(app: Application, directories: Sequence[Path]) -> str:
+def pack(app: Application, directories: Sequence[Path], user: str = "") -> str:
     """Store the contents of the directories as one archive on this node, and return its ID.
 
-    Equal contents give the same ID. Of two modules with one name, the first is used.
+    Equal contents give the same ID. Of two modules with one name, the first is used. If a `user`
+    could choose the directories, only that user's rights apply. The application can read the
+    archive, and would otherwise get any file of root's.
     """
     with _locked(app) as store:
         scratch = store / "new.tar"
-        with tarfile.open(scratch, "w", format=tarfile.GNU_FORMAT) as archive:
+        with (
+            tarfile.open(scratch, "w", format=tarfile.GNU_FORMAT) as archive,
+            as_user(pwd.getpwnam(user)) if user else nullcontext(),
+        ):
             taken = set[str]()
             for root in directories:
                 entries = sorted(_entries(root))

@@ -241,7 +241,8 @@ class ProfileCommands(Struct, frozen=True, kw_only=True):
     begins again with an empty database."""
     version: str = ""
     """Prints the version, which must be the same on all nodes. It gets no secrets, database or
-    files. The default is the version of `packages`, and the ID of each image."""
+    files. The default is the version of `packages`, and the ID of each image. With `single_server`,
+    let it load the application's libraries: idle nodes run it too, and report its failure."""
     migrate: tuple[ProfileStep, ...] = ()
     """Adapt the database to the installed version, once in an
     [upgrade](../how-to/upgrade-application.md). Without steps, one server starts alone first."""

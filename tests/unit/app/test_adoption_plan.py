@@ -4,6 +4,7 @@ import threading
 from contextlib import contextmanager
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
 
 import pytest
 from msgspec import structs
@@ -13,7 +14,7 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.app.drafts.adoption import AdoptionPlan
 from hamgr.app.drafts.adoption_plan import find_modules
 from hamgr.app.drafts.old_options import read_options
-from hamgr.app.node import comparison, host_inventory
+from hamgr.app.node import comparison, export, host_inventory
 from hamgr.app.secrets import AppError
 from hamgr.cli.app_adoption import require_consent
 from hamgr.config.apps.profile import read_profile
@@ -129,3 +130,22 @@ def test_session_features_work_by_default(key, names):
 
 def test_invalid_reporting_network_is_refused():
     assert parse(stored_text(f'{TABLE}database.reporting_from = ["office"]\n')).errors
+
+
+def test_data_beside_the_shared_directories_needs_consent(tmp_path):
+    app = shipped("wordpress")
+    content = "/var/lib/wordpress/wp-content"
+    texts = {name: text.replace(content, str(tmp_path)) for name, text in app.texts.items()}
+    for name in ("uploads/a", "cache/a", "upgrade/a", "empty", "gallery/a"):
+        (tmp_path / name).mkdir(parents=True)
+    [item] = host_inventory.unshared_items(replace(app, texts=texts))
+    assert item.text == str(tmp_path / "gallery")
+
+
+def test_export_names_the_other_databases_of_an_adopted_server():
+    app = shipped("wordpress")
+    names = [app.database_name]
+    server = SimpleNamespace(database_names=lambda: names)
+    assert not [*export.omissions(app, server)]
+    names.append("civicrm")
+    assert "civicrm" in next(export.omissions(app, server))

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from msgspec import json
 
-from hamgr.app.node import modules
+from hamgr.app.node import code_inspection, generated, modules
 from hamgr.app.node.code_inspection import inspect
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
@@ -112,3 +112,36 @@ def test_stray_data_is_reported(top, place, age_s, name):
     shutil.chown(file, USER)
     os.utime(file, (0, time.time() - age_s))
     assert _is_reported(inspect(app, "1")) == (name == "orders")
+
+
+@pytest.mark.skipif(os.geteuid(), reason="needs root")
+def test_old_modules_are_read_with_the_rights_of_their_user(top):
+    app = shipped_app("odoo", {})
+    (top / "home/own").symlink_to(top / "code/own")
+    os.lchown(top / "home/own", pwd.getpwnam(USER).pw_uid, -1)
+    assert modules.pack(app, [top / "home"], USER) == modules.pack(app, [top / "code"])
+    (top / "code/own/key").touch(0o600)
+    with pytest.raises(PermissionError):
+        modules.pack(app, [top / "home"], USER)
+
+
+@pytest.mark.skipif(not all(map(shutil.which, ("php", "apache2"))), reason="needs PHP and Apache")
+@pytest.mark.parametrize("damaged", ["mod_mpm_prefork.so", "ctype.so"])
+def test_broken_library_of_an_idle_node_is_reported(top, monkeypatch, damaged):
+    script = "echo PHP_MAJOR_VERSION, '.', PHP_MINOR_VERSION, ' ', PHP_EXTENSION_DIR;"
+    version, extensions = subprocess.check_output(["php", "-nr", script], text=True).split()
+    shutil.copy(f"{extensions}/ctype.so", top)
+    shutil.copy("/usr/lib/apache2/modules/mod_mpm_prefork.so", top)
+    (top / f"php{version}.load").touch()
+    (top / version / "apache2/conf.d").mkdir(parents=True)
+    (top / version / "apache2/conf.d/a.ini").write_text(f"extension={top}/ctype.so\n")
+    module = f"LoadModule mpm_prefork_module {top}/mod_mpm_prefork.so"
+    (top / "apache").write_text(f"ServerRoot {top}\nServerName a\nErrorLog log\n{module}\n")
+    monkeypatch.setattr(generated, "apache_file", lambda *_: f"{top}/apache")
+    for name in ("APACHE_MODULES", "PHP_SETTINGS"):
+        monkeypatch.setattr(code_inspection, name, top)
+    app = shipped_app("wordpress", {})
+    intact = inspect(app, "1")
+    assert not _is_reported(intact, inspect(app, "1"))
+    (top / damaged).write_bytes(b"")
+    assert _is_reported(intact, inspect(app, "1"))
