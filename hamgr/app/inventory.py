@@ -12,7 +12,7 @@ _BEFORE_SECRET = re.compile(
 )
 
 
-class Outcome(StrEnum):
+class ItemOutcome(StrEnum):
     """What an adoption does with something that it has found."""
 
     CARRIED = "carried over"
@@ -20,7 +20,7 @@ class Outcome(StrEnum):
     NOT_CARRIED = "not carried over"
 
 
-class Topic(StrEnum):
+class ItemTopic(StrEnum):
     """The values of `hamgr app adopt --accept`."""
 
     FILES = "files"
@@ -41,25 +41,25 @@ class Topic(StrEnum):
 class InventoryItem:
     """One entry of the plan."""
 
-    topic: Topic
-    outcome: Outcome
+    topic: ItemTopic
+    outcome: ItemOutcome
     text: str
     remedy: str = ""
     lines: tuple[str, ...] = ()
     """Lines of the old configuration that the operator must judge."""
 
 
-def lacking_consent(items: Iterable[InventoryItem], accepted: Collection[str]) -> list[Topic]:
+def lacking_consent(items: Iterable[InventoryItem], accepted: Collection[str]) -> list[ItemTopic]:
     """Return the topics in which something is not carried over, except the accepted ones."""
-    lost = {each.topic for each in items if each.outcome is Outcome.NOT_CARRIED}
+    lost = {each.topic for each in items if each.outcome is ItemOutcome.NOT_CARRIED}
     return [] if ALL_TOPICS in accepted else sorted(lost.difference(accepted))
 
 
 def other_clients(found: tuple[str, ...]) -> InventoryItem:
     """Return the entry for the signs that others than the application use the database server."""
     return InventoryItem(
-        Topic.CLIENTS,
-        Outcome.NOT_CARRIED,
+        ItemTopic.CLIENTS,
+        ItemOutcome.NOT_CARRIED,
         "direct connections to the database; remote ones end at its restart, and local ones do not "
         "follow a failover",
         "afterwards, use `hamgr app reporting` or `hamgr app run`",

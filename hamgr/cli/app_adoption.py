@@ -13,7 +13,7 @@ from hamgr.admin.provision import files
 from hamgr.app.cluster.checks import running_on
 from hamgr.app.drafts.adoption import AdoptionPlan, AdoptionWithoutCluster, AppAdoption
 from hamgr.app.edits import with_keys
-from hamgr.app.inventory import ALL_TOPICS, Outcome, Topic, lacking_consent
+from hamgr.app.inventory import ALL_TOPICS, ItemOutcome, ItemTopic, lacking_consent
 from hamgr.app.node import preview
 from hamgr.app.secrets import AppError
 from hamgr.cli import first_node, screen
@@ -26,8 +26,8 @@ from hamgr.status.inputs import StatusInputs
 
 def _topics(_: object, __: object, texts: tuple[str, ...]) -> list[str]:
     names = [name for text in texts for name in text.split(",")]
-    for name in {*names} - {ALL_TOPICS, *Topic}:
-        raise click.BadParameter(f"{name} is not one of {ALL_TOPICS}, {', '.join(Topic)}")
+    for name in {*names} - {ALL_TOPICS, *ItemTopic}:
+        raise click.BadParameter(f"{name} is not one of {ALL_TOPICS}, {', '.join(ItemTopic)}")
     return names
 
 
@@ -78,10 +78,10 @@ def plan_lines(plan: AdoptionPlan, *, only_tries: bool) -> Iterator[str]:
     """Yield the inventory by outcome, and then the interruptions."""
     app = plan.draft.app
     yield f"adopting {app.table.profile} as {app.name} on {', '.join(app.nodes)}, at {app.url}"
-    for outcome in Outcome:
+    for outcome in ItemOutcome:
         items = [each for each in plan.items if each.outcome is outcome]
         yield f"{outcome}:" if items else f"{outcome}: nothing"
-        for item in sorted(items, key=lambda each: [*Topic].index(each.topic)):
+        for item in sorted(items, key=lambda each: [*ItemTopic].index(each.topic)):
             yield f"  {item.topic}: {item.text}"
             yield from (f"    | {line}" for line in item.lines)
             if item.remedy:

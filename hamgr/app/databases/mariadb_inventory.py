@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from hamgr import programs
-from hamgr.app.inventory import InventoryItem, Outcome, Topic, other_clients
+from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, other_clients
 from hamgr.config.apps.table import StoredAdoption
 from hamgr.databases.mariadb import options
 from hamgr.databases.mariadb.settings import MariadbSettings
@@ -49,12 +49,12 @@ def inventory(
     parameters, items = _parameters(settings)
     if accounts := column(_OTHER_ACCOUNTS):
         text = f"the accounts {', '.join(accounts)}, with their passwords and privileges"
-        items.append(InventoryItem(Topic.DATABASE, Outcome.CARRIED, text))
+        items.append(InventoryItem(ItemTopic.DATABASE, ItemOutcome.CARRIED, text))
         items.append(other_clients(accounts))
     if grants := column(_OTHER_GRANTS):
         text = f"these grants of {adoption.login}: {', '.join(grants)}"
         remedy = f"afterwards, grant what is needed to {adoption.user}"
-        items.append(InventoryItem(Topic.PRIVILEGES, Outcome.NOT_CARRIED, text, remedy))
+        items.append(InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.NOT_CARRIED, text, remedy))
     return replace(adoption, parameters=parameters, privileges=column(_PRIVILEGES)), items
 
 
@@ -75,9 +75,9 @@ def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[Inve
         else:
             text = f"the setting {name} is only in this node's files"
             remedy = f"if you need it, prepare each node, and set database_parameters.{name}"
-            items.append(InventoryItem(Topic.DATABASE, Outcome.NOT_CARRIED, text, remedy))
+            items.append(InventoryItem(ItemTopic.DATABASE, ItemOutcome.NOT_CARRIED, text, remedy))
     text = ", ".join((*replaced, "secure_file_priv (statements cannot use the server's files)"))
-    return parameters, [*items, InventoryItem(Topic.DATABASE, Outcome.REPLACED, text)]
+    return parameters, [*items, InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, text)]
 
 
 def _configured(settings: MariadbSettings, known: Mapping[str, str]) -> dict[str, str | None]:

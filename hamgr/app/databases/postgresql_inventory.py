@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from hamgr.app.inventory import InventoryItem, Outcome, Topic, other_clients
+from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, other_clients
 from hamgr.config.apps.table import StoredAdoption
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS
 from hamgr.options.secrets import is_secret
@@ -74,10 +74,10 @@ def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[
         elif _LOCAL.fullmatch(name) or value.startswith("/") or is_secret(name, value):
             text = f"the setting {name} is only in this node's files"
             remedy = "if you need it, set it on each node"
-            items.append(InventoryItem(Topic.DATABASE, Outcome.NOT_CARRIED, text, remedy))
+            items.append(InventoryItem(ItemTopic.DATABASE, ItemOutcome.NOT_CARRIED, text, remedy))
         else:
             parameters[name] = value
-    items.append(InventoryItem(Topic.DATABASE, Outcome.REPLACED, ", ".join(replaced)))
+    items.append(InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, ", ".join(replaced)))
     adoption = replace(
         adoption,
         parameters=parameters,
@@ -89,7 +89,9 @@ def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[
     if is_demoted and (tables := _column(sql, _FOREIGN_TABLES, adoption)):
         text = "the right to alter the tables of other owners, which an upgrade may need"
         remedy = f"run ALTER TABLE ... OWNER TO {adoption.login}"
-        items.append(InventoryItem(Topic.PRIVILEGES, Outcome.NOT_CARRIED, text, remedy, tables))
+        items.append(
+            InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.NOT_CARRIED, text, remedy, tables)
+        )
     return adoption, [*items, *_clients(sql, adoption)]
 
 
@@ -97,7 +99,7 @@ def _clients(sql: Sql, adoption: StoredAdoption) -> Iterator[InventoryItem]:
     logins = _column(sql, _OTHER_LOGINS, adoption)
     if logins:
         text = f"the roles {', '.join(logins)}, with their passwords and privileges"
-        yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, text)
+        yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.CARRIED, text)
     found = (
         *(f"role {each}" for each in logins),
         *(f"pg_hba.conf, {each}" for each in _column(sql, _REMOTE_RULES, adoption)),

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hamgr.app.databases import LocalServer
-from hamgr.app.inventory import InventoryItem, Outcome, Topic
+from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic
 from hamgr.app.node.comparison import absent_modules
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import POSTGRESQL
@@ -39,23 +39,23 @@ def find_modules(app: Application, listed: str, needed: Sequence[str]) -> OldMod
         if 2 * len(absent_modules(names, standard)) < len(names):
             text = f"{path}, because the installed software has most of its modules"
             remedy = "move your own and your changed modules to another directory"
-            items.append(InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text, remedy))
+            items.append(InventoryItem(ItemTopic.MODULES, ItemOutcome.NOT_CARRIED, text, remedy))
         else:
             directories.append(Path(path))
             text = f"{path} ({', '.join(sorted(names))})"
             remedy = "install the libraries that they need on each node"
-            items.append(InventoryItem(Topic.MODULES, Outcome.CARRIED, text, remedy))
+            items.append(InventoryItem(ItemTopic.MODULES, ItemOutcome.CARRIED, text, remedy))
     others = absent_modules(needed, map(str, directories))
     missing = absent_modules(others, (*standard, *app.adoption.directories.values()))
     if missing:
         text = f"{', '.join(missing)}, which the database needs, but hamgr does not find"
-        items.append(InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text))
+        items.append(InventoryItem(ItemTopic.MODULES, ItemOutcome.NOT_CARRIED, text))
     packaged = [path for path in standard if not path.startswith("/usr/local/")]
     unpackaged = absent_modules(others, (*packaged, *app.adoption.directories.values()))
     if local := ", ".join(name for name in unpackaged if name not in missing):
         text = f"{local} in /usr/local"
         items.append(
-            InventoryItem(Topic.MODULES, Outcome.NOT_CARRIED, text, "install on each node")
+            InventoryItem(ItemTopic.MODULES, ItemOutcome.NOT_CARRIED, text, "install on each node")
         )
     return OldModules(directories, others, missing, items)
 
@@ -71,44 +71,48 @@ def configured_items(app: Application) -> Iterator[InventoryItem]:
     found = app.adoption
     table = app.table
     for path in found.directories.values():
-        yield InventoryItem(Topic.FILES, Outcome.CARRIED, path)
+        yield InventoryItem(ItemTopic.FILES, ItemOutcome.CARRIED, path)
     if names := (*table.options, *(f"{name} (secret)" for name in table.secret_options)):
-        yield InventoryItem(Topic.OPTIONS, Outcome.CARRIED, ", ".join(names))
+        yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.CARRIED, ", ".join(names))
     text = f"the longest request, by {app.response_timeout} (response_timeout)"
-    yield InventoryItem(Topic.OPTIONS, Outcome.REPLACED, text)
+    yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.REPLACED, text)
     units = ", ".join(sorted({*found.units, *app.replaced_units}))
-    yield InventoryItem(Topic.UNITS, Outcome.REPLACED, f"{units}, disabled for good")
+    yield InventoryItem(ItemTopic.UNITS, ItemOutcome.REPLACED, f"{units}, disabled for good")
     for path, networks in table.restrict.items():
         text = f"the rules for {path}, which admits {', '.join(networks) or 'nobody'}"
-        yield InventoryItem(Topic.WEB_SERVER, Outcome.REPLACED, text)
+        yield InventoryItem(ItemTopic.WEB_SERVER, ItemOutcome.REPLACED, text)
     if not found.origin:
         text = f"the old answers, because no old port passes the health check for {app.hostname}"
-        yield InventoryItem(Topic.COMPARISON, Outcome.NOT_CARRIED, text, "check --hostname")
+        yield InventoryItem(ItemTopic.COMPARISON, ItemOutcome.NOT_CARRIED, text, "check --hostname")
     yield from _database_items(app)
 
 
 def _database_items(app: Application) -> Iterator[InventoryItem]:
     found = app.adoption
-    yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, f"{found.database}, with its whole server")
+    yield InventoryItem(
+        ItemTopic.DATABASE, ItemOutcome.CARRIED, f"{found.database}, with its whole server"
+    )
     if found.parameters:
         text = ", ".join(f"{name}={value}" for name, value in found.parameters.items())
-        yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, text)
+        yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.CARRIED, text)
     text = f"the login {found.login}, which is locked, by {found.user}"
-    yield InventoryItem(Topic.DATABASE, Outcome.REPLACED, text)
+    yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, text)
     if app.product == POSTGRESQL and app.database_name in app.session_databases:
-        yield InventoryItem(Topic.DATABASE, Outcome.CARRIED, "sessions, as LISTEN needs them")
+        yield InventoryItem(
+            ItemTopic.DATABASE, ItemOutcome.CARRIED, "sessions, as LISTEN needs them"
+        )
     elif app.product == POSTGRESQL:
         remedy = (
             "if a module keeps LISTEN, SET, advisory locks or temporary tables beyond a "
             "transaction, give --set database.pooling=session"
         )
         text = "sessions, by pooled transactions"
-        yield InventoryItem(Topic.DATABASE, Outcome.REPLACED, text, remedy)
+        yield InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, text, remedy)
     if names := ", ".join((*found.privileges, *found.privileged_roles)):
         text = f"the rights of {found.login} over the whole server ({names})"
         if found.keeps_privileges:
             remedy = "whoever breaks into the application gets them too"
-            yield InventoryItem(Topic.PRIVILEGES, Outcome.CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.CARRIED, text, remedy)
         else:
             remedy = "give --keep-superuser only if the application needs them"
-            yield InventoryItem(Topic.PRIVILEGES, Outcome.NOT_CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.PRIVILEGES, ItemOutcome.NOT_CARRIED, text, remedy)

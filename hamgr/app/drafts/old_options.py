@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hamgr.app.inventory import InventoryItem, Outcome, Topic, may_have_secret, shown_lines
+from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, may_have_secret, shown_lines
 from hamgr.config.apps import options
 from hamgr.config.apps.application import OPTION_PREFIX, Application
 from hamgr.config.apps.profile import ENVIRONMENT, INI, PHP, PYTHON
@@ -45,7 +45,9 @@ class OldOptions:
 
     def lose(self, text: str, remedy: str, lines: tuple[str, ...] = ()) -> None:
         """Add an entry that needs the operator's consent."""
-        self.items.append(InventoryItem(Topic.OPTIONS, Outcome.NOT_CARRIED, text, remedy, lines))
+        self.items.append(
+            InventoryItem(ItemTopic.OPTIONS, ItemOutcome.NOT_CARRIED, text, remedy, lines)
+        )
 
 
 def read_options(app: Application, files: Sequence[str]) -> OldOptions:
@@ -88,7 +90,9 @@ def _sort(app: Application, result: OldOptions) -> None:
     if hidden:
         result.keys["secret_options"] = sorted(hidden)
     if replaced:
-        result.items.append(InventoryItem(Topic.OPTIONS, Outcome.REPLACED, ", ".join(replaced)))
+        result.items.append(
+            InventoryItem(ItemTopic.OPTIONS, ItemOutcome.REPLACED, ", ".join(replaced))
+        )
 
 
 def _is_secret(name: str, value: Scalar) -> bool:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from hamgr import programs
 from hamgr.app.health import check_health
-from hamgr.app.inventory import InventoryItem, Outcome, Topic, shown_lines
+from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, shown_lines
 from hamgr.app.node import generated
 from hamgr.config.apps.application import Application, bracketed
 
@@ -66,13 +66,13 @@ def port_items(app: Application, found: Sequence[Listener]) -> Iterator[Inventor
         text = f"port {each.port} of {each.unit}"
         is_old = each.unit in app.adoption.units
         if each.port in app.public_ports or (is_old and ip_address(each.address).is_loopback):
-            yield InventoryItem(Topic.PORTS, Outcome.REPLACED, text)
+            yield InventoryItem(ItemTopic.PORTS, ItemOutcome.REPLACED, text)
         elif is_old:
             remedy = f"it closes, so point its clients to {app.url}"
-            yield InventoryItem(Topic.PORTS, Outcome.NOT_CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.PORTS, ItemOutcome.NOT_CARRIED, text, remedy)
         elif not _SYSTEM_UNITS.fullmatch(each.unit):
             remedy = "it stays on this node; if the application uses it, provide it on each node"
-            yield InventoryItem(Topic.PORTS, Outcome.NOT_CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.PORTS, ItemOutcome.NOT_CARRIED, text, remedy)
 
 
 def served_certificate(app: Application, listener: Listener) -> str:
@@ -95,16 +95,16 @@ def certificate_items(app: Application, new: str, old: Iterable[str]) -> Iterato
     for each in filter(None, old):
         if "".join(each.split()) in "".join(new.split()):
             remedy = "after each renewal, run `hamgr app configure --renew-certificate`"
-            yield InventoryItem(Topic.CERTIFICATE, Outcome.CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.CERTIFICATE, ItemOutcome.CARRIED, text, remedy)
         elif app.uses_acme:
             remedy = "browsers refuse the site until ACME succeeds; give the present one first"
-            yield InventoryItem(Topic.CERTIFICATE, Outcome.NOT_CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.CERTIFICATE, ItemOutcome.NOT_CARRIED, text, remedy)
         elif app.table.certificate:
             replacement = f"{text}, by {app.table.certificate}"
-            yield InventoryItem(Topic.CERTIFICATE, Outcome.REPLACED, replacement)
+            yield InventoryItem(ItemTopic.CERTIFICATE, ItemOutcome.REPLACED, replacement)
         else:
             remedy = "give --certificate, or browsers will refuse the site until they trust hamgr"
-            yield InventoryItem(Topic.CERTIFICATE, Outcome.NOT_CARRIED, text, remedy)
+            yield InventoryItem(ItemTopic.CERTIFICATE, ItemOutcome.NOT_CARRIED, text, remedy)
 
 
 def healthy_origin(app: Application, certificates: dict[Listener, str]) -> str:
@@ -137,21 +137,21 @@ def web_server_items(app: Application, own: Sequence[Listener]) -> Iterator[Inve
             yield from rule_items(readers[unit]())
         elif any(each.unit == unit and each.port in app.public_ports for each in own):
             text = f"the configuration of {unit}"
-            yield InventoryItem(Topic.WEB_SERVER, Outcome.NOT_CARRIED, text, _RULES_REMEDY)
+            yield InventoryItem(ItemTopic.WEB_SERVER, ItemOutcome.NOT_CARRIED, text, _RULES_REMEDY)
         files = _matches(f"/etc/systemd/system/{unit}", f"/etc/systemd/system/{unit}.d/*.conf")
         remedy = "repeat any of the application's options with --set options.NAME=VALUE"
-        yield from _file_items(Topic.UNITS, files, remedy)
+        yield from _file_items(ItemTopic.UNITS, files, remedy)
     for server in app.profile.server.values():
         if root := app.render(server.document_root):
             remedy = "it stays on this node; copy it to each node, or use apache_directives"
             files = _matches(f"{root}/.htaccess", f"{root}/*/.htaccess")
-            yield from _file_items(Topic.WEB_SERVER, files, remedy)
+            yield from _file_items(ItemTopic.WEB_SERVER, files, remedy)
             yield from _php_items(remedy)
 
 
 def rule_items(files: Iterable[str]) -> Iterator[InventoryItem]:
     """Yield those of a web server's files that the operator has written or changed."""
-    return _file_items(Topic.WEB_SERVER, files, _RULES_REMEDY)
+    return _file_items(ItemTopic.WEB_SERVER, files, _RULES_REMEDY)
 
 
 def unshared_items(app: Application) -> Iterator[InventoryItem]:
@@ -165,7 +165,7 @@ def unshared_items(app: Application) -> Iterator[InventoryItem]:
         for path in sorted({*parent.glob("*")} - {*links, parent / "index.php"}):
             is_empty = path.is_dir() and not any(path.iterdir())
             if not (is_empty or any(fnmatch(str(path), each) for each in local)):
-                yield InventoryItem(Topic.FILES, Outcome.NOT_CARRIED, str(path), remedy)
+                yield InventoryItem(ItemTopic.FILES, ItemOutcome.NOT_CARRIED, str(path), remedy)
 
 
 def cron_items() -> Iterator[InventoryItem]:
@@ -174,9 +174,9 @@ def cron_items() -> Iterator[InventoryItem]:
         "it stays on this node, without the old login and files; if it belongs to the application, "
         "replace it with a job"
     )
-    yield from _file_items(Topic.CRON, _matches(*CRON_TABLES), remedy)
+    yield from _file_items(ItemTopic.CRON, _matches(*CRON_TABLES), remedy)
     for file in filter(_is_customized, _matches(*CRON_SCRIPTS)):
-        yield InventoryItem(Topic.CRON, Outcome.NOT_CARRIED, file, remedy)
+        yield InventoryItem(ItemTopic.CRON, ItemOutcome.NOT_CARRIED, file, remedy)
 
 
 def _php_items(remedy: str) -> Iterator[InventoryItem]:
@@ -186,13 +186,15 @@ def _php_items(remedy: str) -> Iterator[InventoryItem]:
     for server in ("apache2", "fpm"):
         for file in _matches(f"/etc/php/*/{server}/php.ini", f"/etc/php/*/{server}/conf.d/*.ini"):
             if lines := tuple(line for line in _lines(file) if line not in defaults):
-                yield InventoryItem(Topic.WEB_SERVER, Outcome.NOT_CARRIED, file, remedy, lines)
+                yield InventoryItem(
+                    ItemTopic.WEB_SERVER, ItemOutcome.NOT_CARRIED, file, remedy, lines
+                )
 
 
-def _file_items(topic: Topic, files: Iterable[str], remedy: str) -> Iterator[InventoryItem]:
+def _file_items(topic: ItemTopic, files: Iterable[str], remedy: str) -> Iterator[InventoryItem]:
     for file in filter(_is_customized, files):
         if lines := _lines(file):
-            yield InventoryItem(topic, Outcome.NOT_CARRIED, file, remedy, lines)
+            yield InventoryItem(topic, ItemOutcome.NOT_CARRIED, file, remedy, lines)
 
 
 def _lines(file: str) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from hamgr.app.databases import LocalServer
 from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.app.databases.postgresql import LocalPostgresql
 from hamgr.app.databases.server import repeat_until_accepted
-from hamgr.app.inventory import Topic, lacking_consent
+from hamgr.app.inventory import ItemTopic, lacking_consent
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import RUNNING, StoredAdoption
 from hamgr.config.schema import Config
@@ -27,7 +27,7 @@ from hamgr.databases.mariadb.adoption import intended_options
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from tests.integration.install.nodes import wait_for
-from tests.unit.app.test_adoption import SINGLE, adopted
+from tests.unit.app.adoptions import SINGLE, adopted
 from tests.unit.config.applications import TABLE, stored_text, valid
 
 pytestmark = pytest.mark.affected
@@ -130,7 +130,11 @@ def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
     parameters = config.group["crm-db"].service[0].settings.parameters
     assert parameters["work_mem"] == "24MB" and parameters["pg_stat_statements.max"] == "200"
     assert "fsync" not in parameters and "hidden" not in f"{parameters} {items}"
-    assert {*lacking_consent(items, ())} == {Topic.CLIENTS, Topic.DATABASE, Topic.PRIVILEGES}
+    assert {*lacking_consent(items, ())} == {
+        ItemTopic.CLIENTS,
+        ItemTopic.DATABASE,
+        ItemTopic.PRIVILEGES,
+    }
     server = LocalPostgresql(config.application("crm"), postgresql.settings)
     port = start_proxy(stack, Path(server.settings.socket_directory), server)
 
@@ -197,7 +201,11 @@ def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
         "character_set_server": "utf8mb4",
     }
     intended_options(structs.replace(mariadb.settings, parameters=found.parameters))
-    assert {*lacking_consent(items, ())} == {Topic.CLIENTS, Topic.DATABASE, Topic.PRIVILEGES}
+    assert {*lacking_consent(items, ())} == {
+        ItemTopic.CLIENTS,
+        ItemTopic.DATABASE,
+        ItemTopic.PRIVILEGES,
+    }
     port = start_proxy(stack, Path(mariadb.settings.socket).parent, mariadb)
 
     def query(user: str, sql: str, tls: str = "--ssl") -> str:

@@ -11,7 +11,6 @@ from hamgr.agent.reconfigure.config_test import examine_adoption
 from hamgr.app.node import old_installation, setup
 from hamgr.app.node.old_installation import database_server, verify_directories
 from hamgr.app.node.setup import NodeFiles
-from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import (
     COPYING,
     REMOVED,
@@ -32,27 +31,10 @@ from hamgr.databases.runtime.adoption import unit_obstacles
 from hamgr.drivers.settings import Diagnosis
 from hamgr.model.spec import FORBIDDEN
 from hamgr.programs import ProgramResult
+from tests.unit.app.adoptions import SINGLE, adopted
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
-
-SINGLE = StoredAdoption(
-    node="n2",
-    product="postgresql",
-    port=5432,
-    cluster="main",
-    database="Old-DB",
-    login="old",
-    user="app_crm",
-    units=("old.service",),
-    directories={"uploads": "/var/lib/notes/uploads"},
-)
-
-
-def adopted(text: str, adoption: StoredAdoption, stage: str, profile: str = COMPLETE) -> str:
-    stored = valid(stored_text(profile=profile)).stored
-    state = replace(stored.app["crm"], stage=stage, adoption=adoption)
-    return with_stored(text, replace(stored, app={"crm": state}))
 
 
 def single(stage: str, product: str = "postgresql", table: str = TABLE) -> str:

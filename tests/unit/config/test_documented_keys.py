@@ -150,6 +150,7 @@ VALUES: dict[str, list[str]] = {
     "Datadog": ['address = "127.0.0.1:8125"\ntags = ["env:test"]'],
     "Node": ['attributes.site = "a"'],
     "Application": [
+        "database_parameters.max_connections = 200",
         'acme.email = "a@example.com"',
         'nodes = ["n1", "n2"]\ncertificate = "/etc/cert.pem"\ncertificate_key = "/etc/key.pem"',
         'database = "postgresql"\nfiles.mount = "/srv/nfs"',
@@ -159,7 +160,10 @@ VALUES: dict[str, list[str]] = {
         'restrict."/rpc" = ["10.0.0.0/24"]\nlocal_paths = ["/var/cache/crm"]',
         'profile = "wordpress"\napache_directives = ["php_value memory_limit 512M"]',
     ],
-    "Application database": ['product = "postgresql"\nname = "sales"\nuser = "sales"'],
+    "Application database": [
+        'pooling = "session"',
+        'product = "postgresql"\nname = "sales"\nuser = "sales"',
+    ],
     "Application ACME": [
         'email = "a@example.com"\nca_file = "/etc/ca.pem"',
         'dns = "exec"\nenvironment_file = "/etc/dns"\nresolver = "10.0.0.1:53"',
