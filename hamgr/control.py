@@ -477,20 +477,6 @@ class RebuildCommand(_Command, frozen=True, tag="rebuild"):
     """Nodes that the operator has confirmed to be powered off."""
 
 
-class RecoverCommand(_Command, frozen=True, tag="recover"):
-    """Start or finish running this node alone.
-
-    Replies: any number of {"progress": text}, then {"answer": summary text}.
-    """
-
-    by: str
-    down: tuple[NodeName, ...] = ()
-    """Nodes that the operator has confirmed to be powered off."""
-    finish: bool = False
-    check_only: bool = False
-    """Only test whether a start is permitted."""
-
-
 class FenceTestCommand(_Command, frozen=True, tag="fence-test"):
     """Test the fence devices of a node.
 
@@ -613,7 +599,6 @@ LongCommand = (
     | ActionCommand
     | ApplyCommand
     | RebuildCommand
-    | RecoverCommand
     | FenceTestCommand
     | JobCommand
     | ArchiveCommand

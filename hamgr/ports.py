@@ -25,7 +25,7 @@ from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.jobs import JobReply, JobRequest, JobStatus
 from hamgr.model.operation import TaskReport
 from hamgr.model.probes import Expectations, ProbeStatus
-from hamgr.model.records import ConfigRecord, Plan, Proposal, Record
+from hamgr.model.records import ConfigRecord, Plan, Proposal
 from hamgr.model.restarts import RestartFacts
 from hamgr.model.spec import ClusterSpec
 from hamgr.model.traffic import ProxyTraffic
@@ -479,10 +479,6 @@ class FenceTestHistory(Protocol):
         """Record a successful fence test. Returns False if it is not in ZooKeeper yet."""
 
 
-LocalRecords = Mapping[str, tuple[int, Record]]
-"""The cluster's records on this node's disk during a recovery: the version and record by path."""
-
-
 class Store(Protocol):
     """Persists the node's state in its state directory.
 
@@ -511,12 +507,6 @@ class Store(Protocol):
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Save whether a group is in maintenance on this node."""
-
-    def recovery(self) -> LocalRecords:
-        """Return the records of the recovery in progress; empty if there is none (rule 28)."""
-
-    def save_recovery(self, records: LocalRecords) -> None:
-        """Save the records of a recovery, or with no records that it has ended."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,11 +20,10 @@ import msgspec
 from msgspec import Struct
 
 from hamgr.files import make_directory, write_file
-from hamgr.model import codec
 from hamgr.model.types import Epoch, GroupName
-from hamgr.ports import LocalRecords
 
 T = TypeVar("T")
+M = TypeVar("M")
 SALVAGE_TIMEOUT_S = 3.0
 """How long a cleanup waits for the state directory if the run directory has no copies."""
 OLD_STATE_MARKER = "upgrade-checked"
@@ -77,12 +76,6 @@ class StoredConfiguration(Struct, frozen=True, forbid_unknown_fields=True):
     """Earlier configurations, kept while something that only they define may still be running."""
 
 
-class SavedRecovery(Struct, frozen=True, forbid_unknown_fields=True):
-    """The contents of recovery.json: the version and JSON of each record, by path (rule 28)."""
-
-    records: dict[str, tuple[int, msgspec.Raw]] = {}
-
-
 NOT_APPLIED = StoredConfiguration(0, "")
 
 
@@ -127,7 +120,7 @@ def salvage(state_dir: Path, run_dir: Path) -> Path:
     def read_missing() -> None:
         for name in missing:
             try:
-                found[name] = _read(state_dir / name, _COPIED[name], None)
+                found[name] = read_state(state_dir / name, _COPIED[name], None)
             except StoreError as error:
                 log.error("cleaning up without %s: %s", name, error)
 
@@ -161,12 +154,12 @@ def refuse_old_state(state_dir: Path) -> None:
 
 def load_configuration(state_dir: Path) -> StoredConfiguration:
     """Return the saved configuration, with revision 0 if there is none. Raises StoreError."""
-    return _read(state_dir / "configuration.json", StoredConfiguration, NOT_APPLIED)
+    return read_state(state_dir / "configuration.json", StoredConfiguration, NOT_APPLIED)
 
 
 def load_seen_revision(state_dir: Path) -> SeenRevision:
     """Return the saved cluster id and plan revision, or "" and 0. Raises StoreError."""
-    return _read(state_dir / "facts.json", SeenRevision, SeenRevision("", 0))
+    return read_state(state_dir / "facts.json", SeenRevision, SeenRevision("", 0))
 
 
 class DirectoryStore:
@@ -199,10 +192,11 @@ class DirectoryStore:
                 "system, correct its owner, or choose another directory with --state-dir"
             ) from error
         self._facts = load_seen_revision(self._dir)
-        self._maintenance = _read(self._dir / "maintenance.json", InMaintenance, InMaintenance({}))
-        _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
+        self._maintenance = read_state(
+            self._dir / "maintenance.json", InMaintenance, InMaintenance({})
+        )
+        read_state(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         self._configuration = load_configuration(state_dir)
-        self._recovery = _load_recovery(self._dir / "recovery.json")
         self._copy("maintenance.json", self._maintenance)
         self._copy("configuration.json", self._configuration)
 
@@ -226,7 +220,7 @@ class DirectoryStore:
 
         Raises StoreError, in which case the engine must not start.
         """
-        last = _read(self._dir / "incarnation.json", Incarnation, Incarnation(0))
+        last = read_state(self._dir / "incarnation.json", Incarnation, Incarnation(0))
         new = Incarnation(max(last.incarnation, above) + 1)
         self._save("incarnation.json", new)
         return new.incarnation
@@ -274,19 +268,6 @@ class DirectoryStore:
         """Return the VIPs that each group in maintenance had when it entered maintenance."""
         return {group: self._maintenance.vips.get(group, ()) for group in self._maintenance.groups}
 
-    def recovery(self) -> LocalRecords:
-        """Return the records of the recovery in progress; empty if there is none."""
-        return self._recovery
-
-    def save_recovery(self, records: LocalRecords) -> None:
-        """Save the records of a recovery durably. No records end it. Raises StoreError."""
-        encoded = {
-            path: (version, msgspec.Raw(codec.encode(record)))
-            for path, (version, record) in records.items()
-        }
-        self._save("recovery.json", SavedRecovery(encoded))
-        self._recovery = records
-
     def _copy(self, name: str, value: Struct) -> None:
         if self._copies is not None:
             write_copy(self._copies / name, msgspec.json.encode(value))
@@ -302,20 +283,8 @@ class DirectoryStore:
             ) from error
 
 
-def _load_recovery(file: Path) -> LocalRecords:
-    saved = _read(file, SavedRecovery, SavedRecovery()).records
-    try:
-        return {
-            path: (version, codec.decode(path, bytes(data)))
-            for path, (version, data) in saved.items()
-        }
-    except (msgspec.MsgspecError, LookupError) as error:
-        raise StoreError(
-            f"{file} is damaged ({error}); delete it, and run `hamgr recover start` again"
-        ) from error
-
-
-def _read(path: Path, kind: type[T], missing: T) -> T:
+def read_state(path: Path, kind: type[T], missing: M) -> T | M:
+    """Return the value in a JSON file, or `missing` without the file. Raises StoreError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except FileNotFoundError:

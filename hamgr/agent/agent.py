@@ -13,7 +13,6 @@ import secrets
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -38,9 +37,7 @@ from hamgr.agent.loop import EngineLoop
 from hamgr.agent.operations import OperationSupervisor
 from hamgr.agent.rebuild import Rebuilder
 from hamgr.agent.reconfigure.reconfigure import ConfigManager
-from hamgr.agent.record_source import RecordSource
 from hamgr.agent.recorder import Recorder
-from hamgr.agent.recovery import Recoverer
 from hamgr.agent.requests import RequestSubmitter
 from hamgr.agent.standby import checked_standby
 from hamgr.agent.status import AgentInfo, StatusReporter, encode_for_peers, status_line
@@ -111,8 +108,7 @@ class Agent:
         self._disk = DiskWorker(changed=lambda ok: self.post(StateDiskChanged(ok=ok)))
         self._reader = DiskWorker()
         """Reads keys and configuration files, which must not wait for the state disk."""
-        self._records = RecordSource(ports.coordinator, ports.store, self._disk, self._loop.post)
-        self._ports = ports = replace(ports, coordinator=self._records)
+        self._ports = ports
         self._recorder = Recorder(info.state_dir)
         self._calls = PendingCalls()
         self._config = ConfigManager(
@@ -178,15 +174,6 @@ class Agent:
             configuration=self._config.describe,
             apply=self._config.apply,
             rebuild=Rebuilder(self.current_engine, ports.coordinator, self._calls).rebuild,
-            recover=Recoverer(
-                self.current_engine,
-                self._records,
-                ports.store,
-                self._calls,
-                end_incarnation=lambda reason: self._end(
-                    BeginNewIncarnation(incarnation_above=0, reason=reason)
-                ),
-            ).recover,
             fence_test=self._fence_tester.test,
             job=ports.jobs.call,
             archive=ports.archives.call,
@@ -208,7 +195,7 @@ class Agent:
     @property
     def post(self) -> Callable[[Event], None]:
         """The function that adapters call, in the event loop's thread, to deliver events."""
-        return self._records.post
+        return self._loop.post
 
     def current_engine(self) -> Engine | None:
         """Return the running decision engine, or None during startup and while it is being

@@ -46,7 +46,6 @@ from hamgr.control import (
     LongCommand,
     RebuildCommand,
     RecorderCommand,
-    RecoverCommand,
     ReloadCommand,
     RequestCommand,
     StatusCommand,
@@ -108,7 +107,6 @@ class ControlHandlers(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Callable[[], dict[str, Any]]
     apply: Callable[[ConfigRecord, Progress, str], Awaitable[ConfigRecord]]
     rebuild: Callable[[tuple[NodeName, ...], Progress], Awaitable[str]]
-    recover: Callable[[RecoverCommand, Progress], Awaitable[str]]
     job: Callable[[JobRequest], Awaitable[JobReply | None]]
     archive: Callable[[NodeName, ArchiveRequest], Awaitable[ArchiveReply]]
     drill: Callable[[NodeName, DrillStep], Awaitable[DrillReply | None]]
@@ -263,7 +261,6 @@ class ControlServer:
                 | ApplyCommand()
                 | RebuildCommand()
                 | DatabaseCommand()
-                | RecoverCommand()
                 | FenceTestCommand()
                 | JobCommand()
                 | ArchiveCommand()
@@ -324,8 +321,6 @@ class ControlServer:
                 return handlers.apply(config, progress, operation)
             case RebuildCommand(down=down):
                 return handlers.rebuild(down, progress)
-            case RecoverCommand():
-                return handlers.recover(command, progress)
             case FenceTestCommand(node=node, within_s=within_s):
                 return handlers.fence_test(node, min(within_s, WITHIN_S_MAX), progress)
             case CheckpointCommand(operation, checkpoint):

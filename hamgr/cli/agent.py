@@ -5,8 +5,11 @@ from pathlib import Path
 
 import click
 
+from hamgr.adapters.recovery_state import StartForbiddenError, check_start
 from hamgr.adapters.runtime.lock import AgentAlreadyRunningError
 from hamgr.adapters.store import OldStateError, refuse_old_state, salvage
+from hamgr.admin.provision.files import ProvisionError
+from hamgr.admin.provision.server_timing import update_server_timing
 from hamgr.agent.startup.daemon import cleanup, run
 from hamgr.agent.startup.startup import load_startup_config
 from hamgr.cli.options import STATE_DIR
@@ -19,6 +22,7 @@ from hamgr.config.load import (
     identify_node,
     local_node_addresses,
 )
+from hamgr.config.schema import Config
 from hamgr.options.issues import ConfigError
 from hamgr.options.secrets import SecretFileError
 
@@ -72,7 +76,8 @@ def agent(
 
     Exit status: 0 clean shutdown or cleanup; 1 temporary failure to start, forced stop, or
     incomplete cleanup; 70 internal error, after exclusive services were stopped; 78 unusable
-    configuration, state of version 0.4, or another machine runs as this node.
+    configuration, state of version 0.4, another machine runs as this node, or a recovery forbids
+    the start.
 
     Environment: `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID`, `JOURNAL_STREAM` and
     `CREDENTIALS_DIRECTORY`, as set by systemd.
@@ -80,6 +85,7 @@ def agent(
     try:
         if not cleanup_only:  # A cleanup never writes to that directory, and its disk may hang.
             refuse_old_state(state_dir)
+            check_start(state_dir)
         startup = load_startup_config(
             config,
             lambda parsed: identify_node(parsed, node, host_names(), local_node_addresses(parsed)),
@@ -94,6 +100,7 @@ def agent(
                 f"cleanup of cluster {startup.config.cluster.name} on {startup.node} is complete"
             )
         else:
+            _update_server(startup.config)
             sys.exit(run(startup))
     except NoMatchingNodeError as error:
         # Early during boot, the node may not have its address yet. EX_CONFIG would prevent a retry.
@@ -104,9 +111,23 @@ def agent(
         )
         click.echo(f"hamgr agent: {error}; {outlook}", err=True)
         sys.exit(1)
-    except (ConfigError, IdentityError, OldStateError, SecretFileError) as error:
+    except (
+        ConfigError,
+        IdentityError,
+        OldStateError,
+        SecretFileError,
+        StartForbiddenError,
+    ) as error:
         click.echo(error, err=True)
         sys.exit(EX_CONFIG)
     except (AgentAlreadyRunningError, OSError) as error:
         click.echo(f"hamgr agent: {error}", err=True)
         sys.exit(1)
+
+
+def _update_server(config: Config) -> None:
+    """A full or read-only /etc must not keep the agent from starting."""
+    try:
+        update_server_timing(config, Path("/"))
+    except ProvisionError as error:
+        click.echo(f"hamgr agent: ZooKeeper keeps its time limits: {error}", err=True)

@@ -10,6 +10,7 @@ import tomlkit
 from hamgr.admin.changes.configuration import ConfigClient
 from hamgr.cli import apply, revisions, screen
 from hamgr.cli.options import file_argument, json_option, run_dir_option
+from hamgr.cli.timing import timing as change_timing
 from hamgr.config.expansion import generated_names
 from hamgr.config.keys import read_keys
 from hamgr.config.load import ParseResult, digest, parse, profile_errors, read, to_tables
@@ -20,7 +21,14 @@ from hamgr.status.formatting import plural
 
 
 @click.group(
-    commands=[apply.diff, apply.apply, revisions.edit, revisions.history, revisions.rollback]
+    commands=[
+        apply.diff,
+        apply.apply,
+        revisions.edit,
+        revisions.history,
+        revisions.rollback,
+        change_timing,
+    ]
 )
 def config() -> None:
     """Check, show and change the configuration.

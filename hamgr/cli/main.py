@@ -71,7 +71,7 @@ COMMANDS: Mapping[str, Subcommand] = {
     "web": Subcommand("hamgr.cli.web:web", "Run the dashboard and the HTTP API."),
     "doctor": Subcommand("hamgr.cli.doctor:doctor", "Check this node and its environment."),
     "config": Subcommand("hamgr.cli.config:config", "Check, show and apply the configuration."),
-    "recover": Subcommand("hamgr.cli.recover:recover", "Run the last surviving node alone."),
+    "recover": Subcommand("hamgr.cli.recover:recover", "Continue on the last surviving node."),
     "rebuild": Subcommand("hamgr.cli.rebuild:rebuild", "Recreate lost ZooKeeper data."),
     "key": Subcommand("hamgr.cli.key:key", "Create or rotate the cluster key."),
     "certificate": Subcommand("hamgr.cli.provision:certificate", "Renew this node's certificate."),

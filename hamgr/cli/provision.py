@@ -24,7 +24,7 @@ from hamgr.cli.node import bundle_option, node_changes
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, assignments, run_dir_option, with_options
 from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
 from hamgr.client.agent import RUN_DIR, AgentRefused
-from hamgr.config.load import digest, parse
+from hamgr.config.load import digest, host_names, parse
 from hamgr.config.schema import Config
 from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
@@ -198,6 +198,8 @@ def init(
         ):
             return True
         options["name"] = options["name"] or name
+        if not (options["nodes"] or options["witnesses"]):
+            options["nodes"] = [NodeEntry(host_names()[-1], (host.main_address(),))]
         return _create_cluster(**options, vips=None)
 
     keys = {**further, "backup.repository": from_backup} | ({"address": vips[0]} if vips else {})
@@ -277,8 +279,9 @@ def _create_cluster(
             screen.echo(f"cluster {config.cluster.name} runs on {', '.join(config.node)}")
             return True
         _write(changes, config, local, no_start)
-        bundles.save(bundle, destination)
-        screen.echo(f"wrote {destination}")
+        if others:
+            bundles.save(bundle, destination)
+            screen.echo(f"wrote {destination}")
         _warn(text, config)
         _start(changes, config, local, no_start)
     if others:

@@ -1,78 +1,87 @@
-"""`hamgr recover`: run the last surviving node alone, and return to a full cluster."""
+"""`hamgr recover`: continue on the last surviving node."""
 
-import time
-from collections.abc import Callable
-from functools import partial
+import fcntl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
-from hamgr.admin import recovery
-from hamgr.cli.options import down_option, json_option, run_dir_option, yes_option
-from hamgr.cli.requests import EXIT_HELP, exit_with, perform
-from hamgr.client.agent import Progress
-from hamgr.client.operator_requests import OperationResult
+from hamgr.adapters.recovery_state import Recovery, Stage
+from hamgr.cli import screen
+from hamgr.cli.options import EXIT_REFUSED, STATE_DIR, down_option, seconds_option, yes_option
+from hamgr.client.agent import RUN_DIR
+from hamgr.model.errors import HamgrError
 
-START_WARNING = """\
-This node will run all groups that it can, without a quorum and without fencing. Its data may lack
-the last changes. The other nodes must be powered off, and must stay off until they can reach this
-node; otherwise a group becomes active on two nodes."""
-FINISH_WARNING = """\
-This node's plan will replace the plan in ZooKeeper. The other nodes rejoin, and their replicas
-follow this node, which discards any data that only they have."""
-
-Operation = Callable[[tuple[str, ...], Path, Progress], OperationResult]
+_ROOT = Path("/")
+_WARNING = """\
+This node will become a cluster of its own. The other nodes can never rejoin with their data.
+They must be powered off: a node that runs and cannot reach this one may still serve users."""
 
 
-@click.group(epilog=EXIT_HELP)
-def recover() -> None:
-    """Run the last surviving node alone after ZooKeeper has lost its quorum too.
-
-    See docs/how-to/recover-last-node.md.
-    """
-
-
-@recover.command(epilog=EXIT_HELP)
+@click.command()
 @down_option
+@click.option(
+    "--from-file",
+    type=click.Path(path_type=Path),
+    help="The corrected configuration, if the command has asked for one.",
+)
 @yes_option
-@json_option
-@run_dir_option
-def start(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
-    """Start the groups on this node alone.
+@seconds_option("How long to wait for the groups, and again for the backups.", 1800, 1, None)
+def recover(down: tuple[str, ...], from_file: Path | None, yes: bool, timeout: float) -> None:
+    """Make the last surviving node a cluster of one node, with its databases and files.
 
-    The command is refused if this node has received a heartbeat or reached ZooKeeper in the last
-    10 seconds, if another host answers for a VIP, or unless --down names every other node. The
-    recovery continues after a restart of the agent or the machine.
+    The command says what may be missing, and asks for confirmation. It is refused if another node
+    is running, or another host answers for a VIP. Repeat it after an interruption. See
+    docs/how-to/recover-last-node.md.
+
+    Exit status: 0 done; 1 refused, cancelled or not finished.
     """
-    started = time.monotonic()
-    if not yes:
-        checked = _perform(recovery.check_start, "", down, run_dir, as_json)
-        if checked.state != "done":
-            _exit("start", checked, started, as_json)
-    outcome = _perform(recovery.start, "" if yes else START_WARNING, down, run_dir, as_json)
-    _exit("start", outcome, started, as_json)
+    from hamgr.admin.recovery import conversion, preparation
+
+    try:
+        with _only_command():
+            recovery = preparation.prepare(_ROOT, down, from_file)
+            for note in recovery.notes:
+                screen.echo(note)
+            if recovery.stage is Stage.CONVERTING:
+                if not yes:
+                    screen.confirm(_WARNING, retype=recovery.node)
+                with screen.progress("recover", quiet=False) as progress:
+                    progress("checking that no other node runs")
+                    preparation.require_alone(recovery, RUN_DIR)
+                    recovery = conversion.convert(recovery, _ROOT, progress)
+            if recovery.stage is Stage.STARTING:
+                _start(recovery, timeout)
+    except (HamgrError, OSError) as error:
+        screen.fail(f"error: {error}", EXIT_REFUSED)
+    screen.echo(f"{recovery.node} is a cluster of one node; `hamgr node add` adds machines")
 
 
-@recover.command(epilog=EXIT_HELP)
-@down_option
-@yes_option
-@json_option
-@run_dir_option
-def finish(down: tuple[str, ...], run_dir: Path, as_json: bool, yes: bool) -> None:
-    """End the recovery and let the other nodes rejoin. Active groups keep running.
+def _start(recovery: Recovery, timeout_s: float) -> None:
+    from hamgr.admin.provision.files import Changes
+    from hamgr.admin.provision.node import in_use
+    from hamgr.admin.recovery import services
 
-    Run this on the node that was recovered, once it reaches ZooKeeper and a majority of the voters.
-    """
-    started = time.monotonic()
-    outcome = _perform(recovery.finish, "" if yes else FINISH_WARNING, down, run_dir, as_json)
-    _exit("finish", outcome, started, as_json)
+    config = in_use(Changes(_ROOT))
+    with screen.progress("recover", quiet=False) as progress:
+        services.start(config, recovery.node, RUN_DIR, timeout_s, progress)
+        progress("the groups run, and users can work")
+        services.take_over_backups(config, RUN_DIR, timeout_s, progress)
+    replace(recovery, stage=Stage.FINISHED).save(STATE_DIR)
 
 
-def _perform(
-    operation: Operation, warning: str, down: tuple[str, ...], run_dir: Path, as_json: bool
-) -> OperationResult:
-    return perform("recover", partial(operation, down, run_dir), warning, as_json, ",".join(down))
-
-
-def _exit(step: str, outcome: OperationResult, started: float, as_json: bool) -> None:
-    exit_with(f"recover {step}", outcome, started, {"kind": f"recover-{step}"} if as_json else None)
+@contextmanager
+def _only_command() -> Iterator[None]:
+    """Exclude a second command, which would choose another cluster ID."""
+    try:
+        lock = (STATE_DIR / "recover.lock").open("w")
+    except OSError as error:
+        raise HamgrError(str(error), "run this command as root on the surviving node") from None
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise HamgrError("another `hamgr recover` is running", "wait for it") from None
+        yield

@@ -41,7 +41,7 @@ def edit(**given: Any) -> None:
     """
     options = ChangeOptions(**given)
     client = ConfigClient(options.run_dir, options.config)
-    record = _applied(client)
+    record = applied_record(client)
     if record.is_external:
         screen.echo("warning: configuration management may overwrite this change", err=True)
     descriptor, name = tempfile.mkstemp(prefix="hamgr-", suffix=".toml")
@@ -78,7 +78,7 @@ def history(revision: int | None, as_json: bool, config: Path, run_dir: Path) ->
 
     Exit status: 0 shown; 1 REVISION is not kept; 3 the history cannot be read.
     """
-    record = _applied(ConfigClient(run_dir, config))
+    record = applied_record(ConfigClient(run_dir, config))
     texts = {each.revision: unpack(each.packed) for each in revisions(record)}
     for each in [_find(record, revision)] if revision else reversed(revisions(record)):
         at = datetime.fromtimestamp(each.applied_at, UTC).astimezone()
@@ -115,7 +115,7 @@ def rollback(revision: int | None, **given: Any) -> None:
     """
     options = ChangeOptions(**given)
     client = ConfigClient(options.run_dir, options.config)
-    record = _applied(client)
+    record = applied_record(client)
     target = _find(record, revision) if revision else _last_good(record)
     title = f"rollback to revision {target.revision}"
     name = Path(f"revision {target.revision}")
@@ -128,7 +128,7 @@ def rollback(revision: int | None, **given: Any) -> None:
 
 def show_text(client: ConfigClient, revision: int | None, as_json: bool) -> None:
     """Print a revision, by default the applied one, with its header. Exits after an error."""
-    record = _applied(client)
+    record = applied_record(client)
     found = _find(record, revision or record.revision)
     text = with_header(ConfigRecord(revision=found.revision, document=unpack(found.packed)))
     if as_json:
@@ -137,7 +137,8 @@ def show_text(client: ConfigClient, revision: int | None, as_json: bool) -> None
         click.echo(text, nl=False)
 
 
-def _applied(client: ConfigClient) -> ConfigRecord:
+def applied_record(client: ConfigClient) -> ConfigRecord:
+    """Return the applied configuration, or report the failure and exit."""
     try:
         return client.read().record
     except (StateUnknown, AgentRefused) as error:

@@ -139,6 +139,25 @@ def submit_request(
     return _with_tree(config, lambda tree: _submit(tree, request, progress, timeout_s))
 
 
+def read_remains(config: Config) -> tuple[Root | None, Plan | None]:
+    """Return the root record and the plan. A missing or rejected record is None."""
+
+    async def read(tree: Tree) -> tuple[Root | None, Plan | None]:
+        return await _read(tree, ROOT, Root), await _read(tree, PLAN, Plan)
+
+    return _with_tree(config, read, needs_root=False)
+
+
+def replace_all(config: Config, root: Root, plan: Plan) -> None:
+    """Replace all records with these two. This is not atomic, but can be repeated."""
+
+    async def write(tree: Tree) -> None:
+        await tree.start_over(root)
+        await tree.create(PLAN, plan)
+
+    _with_tree(config, write, needs_root=False)
+
+
 def sign_again(config: Config) -> None:
     """Sign all valid records with the signing key, so that the other key can be dropped."""
     _with_tree(config, Tree.sign_again)
@@ -150,11 +169,16 @@ def reconfigure(config: Config, members: Sequence[str], version: int) -> None:
 
 
 def _with_tree(
-    config: Config, operation: Callable[[Tree], Awaitable[T]], *, records: bool = True
+    config: Config,
+    operation: Callable[[Tree], Awaitable[T]],
+    *,
+    records: bool = True,
+    needs_root: bool = True,
 ) -> T:
     """Connect, run `operation` on the cluster's subtree, and return its result.
 
-    If `records` is false, the operation uses only names and ACLs, and needs no cluster key.
+    If `records` is false, the operation uses only names and ACLs, and needs no cluster key. With
+    `needs_root`, a rejected root record is an error.
     """
 
     async def run() -> T:
@@ -172,7 +196,7 @@ def _with_tree(
             session_timeout_s=max(4.0, config.zookeeper.session_timeout / SECOND),
             access=access,
         ) as tree:
-            if records:
+            if records and needs_root:
                 await _require(tree, ROOT, Root)
             return await operation(tree)
 

@@ -465,11 +465,6 @@ def conflicts_with_plan(plan: Plan, new: Config) -> Iterator[str]:
             "node: all current voters would be removed; add the new nodes and apply that change "
             "before you remove the old nodes"
         )
-    if new.timing.lease_ttl != plan.times.lease_ttl:
-        yield (
-            f"zookeeper.lease_ttl: cannot be changed in a running cluster; set lease_ttl = "
-            f'"{plan.times.lease_ttl // 1_000_000}ms", and times that go with it'
-        )
 
 
 MaintenanceVips = Mapping[GroupName, Sequence[str]]

@@ -127,8 +127,7 @@ class ZooKeeperSettings(Struct, frozen=True, kw_only=True):
     """Session timeout to request. It does not affect the failover time."""
     lease_ttl: TimeSpan | None = None
     """Length of a ZooKeeper lease, which a node uses when it cannot reach a majority by heartbeats.
-    At least 5 times `failure_timeout`. The default is that minimum or 2 s, whichever is longer. It
-    cannot be changed in a running cluster."""
+    At least 5 times `failure_timeout`. The default is that minimum or 2 s, whichever is longer."""
     chroot: Annotated[str | None, Meta(examples=['"/teams/crm"']), AT_AGENT_START] = None
     """A znode below which hamgr keeps its `/hamgr` tree, for an ensemble that is shared with other
     applications. hamgr creates it if it is missing and the ACLs allow that."""

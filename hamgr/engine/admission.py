@@ -18,7 +18,6 @@ from hamgr.model.records import MemberRecord, member_path
 from hamgr.model.types import (
     MILLISECOND,
     NEVER,
-    Duration,
     Instant,
     MemberState,
     NodeName,
@@ -121,13 +120,8 @@ class Admission:
             return None
         return member if member.record.state in (MemberState.ONLINE, MemberState.ZK_LEASE) else None
 
-    @property
-    def _claim_wait(self) -> Duration:
-        """How long a claim must remain unanswered. A ZooKeeper lease has expired by then."""
-        return self._view.timing.lease_ttl * 11 // 10
-
     def _unanswered_at(self, member: KnownMember) -> Instant:
-        return max(member.since, self._usable_since) + self._claim_wait
+        return max(member.since, self._usable_since) + member.record.lease_wait(self._view.timing)
 
     def _update_wait(self, has_joined: bool) -> list[Effect]:
         before, self.wait_reason = self.wait_reason, None
@@ -135,10 +129,9 @@ class Admission:
             return []
         if not self.has_address:
             self.wait_reason = Code.NO_NODE_ADDRESS(node=self._view.node)
-        elif self._other_boot() is not None:
-            self.wait_reason = Code.CLAIMING(
-                node=self._view.node, wait_ms=self._claim_wait // MILLISECOND
-            )
+        elif (member := self._other_boot()) is not None:
+            wait = member.record.lease_wait(self._view.timing)
+            self.wait_reason = Code.CLAIMING(node=self._view.node, wait_ms=wait // MILLISECOND)
         if self.wait_reason is None or self.wait_reason == before:
             return []
         return [Log(reason=self.wait_reason, node=self._view.node)]

@@ -16,7 +16,6 @@ from hamgr.engine.deadlines import ActionDeadlines
 from hamgr.engine.detector import Peer
 from hamgr.engine.leader.leader import Leadership
 from hamgr.engine.lease import SHUTDOWN_TIMEOUT, LeaseManager
-from hamgr.engine.recovery import is_recovering, superseding_revision
 from hamgr.engine.rejoin import PriorityDelay, RejoinPolicy
 from hamgr.engine.sender import (
     HeartbeatBuilder,
@@ -284,8 +283,6 @@ class Engine:
         See protocol rules 4.2 and 13.20.
         """
         lease_manager = self.lease_manager
-        if lease_manager.state in LEASED_STATES and (peer := self.view.records.superseded_by):
-            self._end_generation(Code.ZK_RECOVERY(node=peer), effects)
         fenced = self.view.is_fenced(self.node, lease_manager.lease_id)
         # Expiry is final. The deadman acts at the deadline, and the successor may start afterwards,
         # so a late ack must not revive the generation (rule 4.4). Peers rely on a confirmed fence
@@ -491,8 +488,6 @@ class Engine:
         )
         if self._changed:
             self._note_change(now)
-        if revision := superseding_revision(view, heartbeat):
-            self._yield_to_recovery(peer.node, revision, now, effects)
         known = before.suspicions if before is not None else ()
         if heartbeat.suspicions != known:
             # A takeover may be waiting for this suspicion.
@@ -533,21 +528,6 @@ class Engine:
         ):
             effects += self.heartbeats.build([peer.node], now)
 
-    def _yield_to_recovery(
-        self, peer: NodeName, revision: int, now: Instant, effects: list[fx.Effect]
-    ) -> None:
-        """Give up the lease and the plan, also across a restart (protocol rule 28.4)."""
-        records = self.view.records
-        was_superseded = bool(records.superseded_by)
-        records.supersede(peer, revision)
-        if not was_superseded:
-            self._changed = True
-            effects.append(self._report(Code.ZOOKEEPER_DATA_UNUSABLE(cause=records.zk_problem())))
-            self._check_lease(now, effects)
-        if (state := (records.cluster_id, records.revision)) != self._saved_state:
-            self._saved_state = state
-            effects.append(fx.SaveClusterState(cluster_id=state[0], revision=state[1]))
-
     def _reply(self, heartbeat: Heartbeat, now: Instant, effects: list[fx.Effect]) -> None:
         """Acknowledge a heartbeat at once if its sender needs that to keep its lease.
 
@@ -579,15 +559,12 @@ class Engine:
         previous_problem = view.zk_problem()
         if event.path == member_path(self.node) and self.lease_manager.is_past(event.version):
             view.records.invalidate()
-        was_recovering = is_recovering(view)
         changed = False
         if event.rejected is not None:
             view.records.reject(event.path, event.rejected, event.version)
         else:
             changed = view.apply_record(event.path, event.record, event.version, now)
             view.records.note_submission(event.path, event.submitted_at)
-        if not was_recovering and view.plan is not None and view.plan.recovery is not None:
-            effects.append(fx.Log(reason=view.plan.recovery.describe()))
         if event.path == member_path(self.node):
             self.lease_manager.on_member_record(now)
         if view.records.take_reread():

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from hamgr.engine.fallback import is_fallback_allowed
 from hamgr.engine.group import LocalGroup
 from hamgr.engine.lease import LeaseManager
-from hamgr.engine.recovery import must_delay_start
 from hamgr.engine.view import ClusterView, unplanned_stop_failures
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.records import Grant, GroupPlan
@@ -119,8 +118,6 @@ class GrantState:
         group = self._local.spec.name
         # Without a lease, or once evicted, this node may already have been replaced (rule 10.1).
         if holder is None or not lease.is_valid(now) or own_eviction(view, lease, now):
-            return None
-        if must_delay_start(view, group, now):
             return None
         unclean = (*plan.unclean, *unplanned_stop_failures(group, view, now))
         if _names_own_lease(holder, view, lease) and self._is_usable(holder, view):

@@ -4,12 +4,11 @@
 results reflect the view of one node, which can be outdated. Durations are in nanoseconds.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from functools import cache
 
 from msgspec.structs import replace
 
-from hamgr.engine import recovery
 from hamgr.engine.apply import ConfigState
 from hamgr.engine.detector import Peer
 from hamgr.engine.engine import BATCH_ABOVE, Engine
@@ -32,7 +31,6 @@ from hamgr.engine.managed_group import ManagedGroup
 from hamgr.engine.sender import HeartbeatBuilder
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Op
-from hamgr.model.events import RecordRead
 from hamgr.model.heartbeat import Heartbeat
 from hamgr.model.operation import OperationState
 from hamgr.model.reasons import Code, Reason, text
@@ -42,8 +40,6 @@ from hamgr.model.records import (
     UNPLANNED,
     Grant,
     GroupPlan,
-    Record,
-    Recovery,
     Request,
     operation_in_progress,
 )
@@ -663,34 +659,6 @@ def rebuild_operations(
 ) -> tuple[tuple[Op, ...], str]:
     """Return the transaction that rebuilds the ZooKeeper data, and a one-line summary of it."""
     return rebuild_transaction(engine.view, cluster_id, down)
-
-
-def check_recovery(
-    engine: Engine, down: tuple[NodeName, ...], zookeeper_lost_at: Instant, now: Instant
-) -> Reason | None:
-    """Return why this node must not begin to run alone, or None if it may (rule 28.1)."""
-    return recovery.start_refusal(engine.view, down, zookeeper_lost_at, now)
-
-
-def recovery_records(
-    engine: Engine, order: Recovery, maintenance: Mapping[GroupName, Epoch]
-) -> dict[str, Record]:
-    """Return the records with which a recovery begins, by path (rule 28.2)."""
-    return recovery.initial_records(engine.view, order, maintenance)
-
-
-def check_recovery_finish(
-    engine: Engine, stored: Mapping[str, RecordRead], down: tuple[NodeName, ...], now: Instant
-) -> Reason | None:
-    """Return why the recovery cannot end now, or None if it can (rule 28.6)."""
-    return recovery.finish_refusal(engine.view, stored, down, now)
-
-
-def recovery_finish_operations(
-    engine: Engine, stored: Mapping[str, RecordRead], cluster_id: str, by: str, history: list[str]
-) -> tuple[Op, ...]:
-    """Return the transaction that moves the records of a recovery to ZooKeeper (rule 28.6)."""
-    return recovery.finish_transaction(engine.view, stored, cluster_id, by, history)
 
 
 def may_be_in_maintenance(engine: Engine, group: GroupName) -> bool:

@@ -143,7 +143,8 @@ class PendingWrite(NamedTuple):
     write: int
     kind: WriteKind
     record: MemberRecord
-    sent: Instant
+    valid_until: Instant
+    """The end of the ZooKeeper lease that the write can give, by the timing when it was sent."""
 
 
 class LeaseManager:
@@ -177,6 +178,8 @@ class LeaseManager:
         self._leave_reason = ""
         self._unconfirmed = view.incarnation - 1
         """The value for `MemberRecord.unconfirmed`."""
+        self._covered_until: Instant = 0
+        """The latest time until which a write has told the other nodes to wait (rule 24.9)."""
         self._crashed = 0
         """The value for `MemberRecord.crashed`."""
 
@@ -376,7 +379,7 @@ class LeaseManager:
         # The leader's wait starts when it reads this version (rule 17.2). Counted from a late
         # response, the lease could still be valid when the leader declares the node dead. No read
         # extends it, because a server without a quorum can still answer reads (rule 6.3).
-        valid_until = pending.sent + self._view.timing.zk_lease_validity
+        valid_until = pending.valid_until
         if kind is WriteKind.ACQUIRE:
             self.state = LeaseState.ZK_LEASE
             self.generation = generation
@@ -522,12 +525,16 @@ class LeaseManager:
             self._unconfirmed = before.unconfirmed if is_clean else before.incarnation
             has_stopped = is_same_boot or before.state is MemberState.LEFT
             self._crashed = before.crashed if has_stopped else before.incarnation
+        # After a decrease of `lease_ttl`, an earlier renewal can outlast this one. The leader sees
+        # only the newest record, so that must cover both (rule 24.9).
+        self._covered_until = max(self._covered_until, now + view.timing.lease_ttl)
         record = MemberRecord(
             incarnation=view.incarnation,
             generation=generation,
             state=state,
             by=view.node,
             reason=reason,
+            lease_ttl=self._covered_until - now,
             boot=view.boot,
             hardware_id=view.hardware_id.merged_with(before.hardware_id if before else ""),
             crashed=min(self._crashed, view.incarnation - 1),
@@ -540,7 +547,8 @@ class LeaseManager:
             # A plan write that names a successor checks this record, so at most one of the two
             # transactions succeeds (rules 18.6, 19.4).
             ops.append(Op(kind=OpKind.CHECK, path=PLAN, version=view.records.plan_version))
-        self.pending = PendingWrite(self._number(), kind, record, now)
+        valid_until = now + view.timing.zk_lease_validity
+        self.pending = PendingWrite(self._number(), kind, record, valid_until)
         return [Write(write=self.pending.write, ops=tuple(ops))]
 
     def _op(self, record: MemberRecord) -> Op:

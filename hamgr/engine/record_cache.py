@@ -66,17 +66,6 @@ class RecordCache:
         self._conflicted: set[str] = set()
         """Paths that were part of a conflicting write and have not been read since."""
         self._needs_reread = False
-        self._recovering: NodeName = ""
-
-    @property
-    def superseded_by(self) -> NodeName:
-        """The node whose recovery has made the stored plan obsolete, or "" (rule 28.4)."""
-        return self._recovering if self._revision_read < self.revision else ""
-
-    def supersede(self, node: NodeName, revision: int) -> None:
-        """Accept no plan before `revision`, because of a heartbeat from `node` (rule 28.4)."""
-        self._recovering = node
-        self.revision = max(self.revision, revision)
 
     def set_connected(self, connected: bool) -> None:
         """Record whether the ZooKeeper connection is up."""
@@ -100,8 +89,6 @@ class RecordCache:
 
     def zk_problem(self) -> Reason | None:
         """Return why ZooKeeper is not usable, or None if it is (rule 25.2)."""
-        if self.superseded_by:
-            return Code.ZK_RECOVERY(node=self._recovering)
         if not self.connected:
             return Code.ZK_DISCONNECTED()
         if self._unsafe_times:
@@ -244,7 +231,6 @@ class RecordCache:
         if record is not None:
             self.plan = record
             self.plan_version = version
-            self._recovering = self.superseded_by
             self.revision = max(self.revision, record.revision)
         return Applied(changed, record)
 

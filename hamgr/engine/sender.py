@@ -7,7 +7,6 @@ from hamgr.engine.detector import FailureDetector, Peer
 from hamgr.engine.grants import own_grants
 from hamgr.engine.group_report import build_report, has_orphans
 from hamgr.engine.lease import LeaseManager
-from hamgr.engine.recovery import is_recovering
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import SendHeartbeat
 from hamgr.model.heartbeat import Echo, Fragmenter, GroupReport, Heartbeat, Suspicion
@@ -312,7 +311,6 @@ class HeartbeatBuilder:
             disk_failed=view.disk_failed,
             protection_failed=view.protection_failed,
             fallback=view.plan.fallback if view.plan is not None else 0,
-            recovering=is_recovering(view) and not view.records.superseded_by,
         )
 
     def _group_reports(self, now: Instant) -> tuple[GroupReport, ...]:

@@ -88,6 +88,8 @@ class WireFormat(NamedTuple):
 HEARTBEATS = WireFormat(b"hamg", 2, DATAGRAM_MAX)
 AGENT_MESSAGES = WireFormat(b"hams", 3, DATAGRAM_MAX)
 """Status transfers and drills (rules 1.9 and 1.10)."""
+NOTICES = WireFormat(b"hamr", 1, DATAGRAM_MAX)
+"""The cluster IDs that a recovery has replaced, separated by spaces (rule 28.4)."""
 WORKER_MESSAGES = WireFormat(b"hamw", 2, 65507)
 """The reports and operations of database workers. IP may fragment them."""
 

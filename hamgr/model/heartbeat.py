@@ -241,8 +241,6 @@ class Heartbeat(Struct, frozen=True, kw_only=True, array_like=True, dict=True):
     """Writes to the sender's state directory fail or hang."""
     protection_failed: bool = False
     """A configured protection cannot work on the sender. This affects only `hamgr status`."""
-    recovering: bool = False
-    """The sender runs alone on an operator's order, and no other node may run a group (rule 28)."""
     fallback: Number = 0
     """`Plan.fallback` as the sender has read it. The sender follows rule 20.4."""
 

@@ -194,11 +194,6 @@ class Code(Enum):
     ZOOKEEPER_UP = "connected to ZooKeeper"
     ZOOKEEPER_DOWN = "lost the connection to ZooKeeper; this alone does not stop any group", WARNING
     ZOOKEEPER_DATA_UNUSABLE = "ignoring the data in ZooKeeper: {cause}", WARNING
-    RECOVERING = (
-        "{node} runs alone in a recovery that {by} started at {since}, confirming that {down} "
-        "were powered off",
-        WARNING,
-    )
     CONFIGURED = "applied configuration {digest}"
     ELECTED = "became the leader (term {term}): {cause}"
     PLAN_WRITTEN = "wrote plan {revision}: {changes}"
@@ -301,10 +296,6 @@ class Code(Enum):
     ZK_DISCONNECTED = "not connected"
     ZK_NOT_READ = "the cluster data has not been read yet"
     ZK_PLAN_OUTDATED = "the stored plan has revision {stored}, but this node has seen {known}"
-    ZK_RECOVERY = (
-        "{node} has a newer plan from a recovery; run `hamgr recover finish` there, or "
-        "`hamgr rebuild` here if {node} is lost"
-    )
     ZK_ROOT_MISSING = "the cluster's root record is missing"
     ZK_OTHER_CLUSTER = "the stored cluster ID is {stored}, but this cluster's ID is {known}"
     ZK_RECORD_REJECTED = "the record '{path}' is rejected"
@@ -463,7 +454,6 @@ class Code(Enum):
     # Changes to the plan as a whole.
     FIRST_PLAN = "initial plan"
     REBUILT = "rebuilt by an operator"
-    RECOVERY_FINISHED = "{by} finished the recovery of {node}"
     MORE_CHANGES = "and {count} more changes"
     DECLARED_DEAD = "declared {node} dead: {cause}"
     NODE_FENCED = "{node} was fenced"
@@ -554,7 +544,6 @@ class Code(Enum):
     TOO_MANY_VOTERS = "old and new voters together exceed {limit}; change fewer voters at a time"
     VOTER_IS_HOLDER = "{node} is the holder of {group}; put it in standby first"
     NO_TIMING = "the request contains no timing settings"
-    LEASE_TTL_FIXED = "lease_ttl cannot be changed while the cluster is running"
     REBUILD_NOT_NEEDED = "ZooKeeper has this cluster's data; there is nothing to rebuild"
     REBUILD_NO_ZOOKEEPER = "this node cannot read from ZooKeeper; make ZooKeeper available first"
     REBUILD_NO_PLAN = "this node has no copy of the plan; run the rebuild on another node"
@@ -563,17 +552,6 @@ class Code(Enum):
         "{node} is unreachable; verify that it is powered off, then add `--down {node}`"
     )
     REBUILD_NO_MAJORITY = "a majority of the voters must be reachable"
-    RECOVERY_IN_PROGRESS = "a recovery is in progress; end it with `hamgr recover finish` on {node}"
-    RECOVERY_NOT_IN_PROGRESS = "no recovery is in progress on this node"
-    RECOVERY_NOT_NEEDED = (
-        "ZooKeeper has a quorum, so no recovery is needed; confirm that the lost nodes are off "
-        "with `hamgr fence --confirm NODE`"
-    )
-    RECOVERY_NEVER_JOINED = "this node has never joined the cluster; recover another node"
-    RECOVERY_TOO_EARLY = "watching for the other nodes and ZooKeeper for another {seconds} s"
-    RECOVERY_PEER_ACTIVE = (
-        "{node} still has a lease or runs a group; wait until it has stopped, or power it off"
-    )
 
     # What an open request waits for.
     AWAIT_CLUSTER = "waiting for the cluster"

@@ -16,6 +16,7 @@ from hamgr.model.operation import Checkpoint, Operation, OperationState
 from hamgr.model.reasons import Code, Reason
 from hamgr.model.timing import Timing
 from hamgr.model.types import (
+    Duration,
     Epoch,
     GroupName,
     LeaseId,
@@ -97,6 +98,16 @@ class MemberRecord(BaseRecord, frozen=True, kw_only=True):
     """Describes another machine that asks to join as this node (rule 26.3)."""
     duplicate: str = ""
     """The last refused claim, until an operator runs `hamgr clear` (rule 26.4)."""
+    lease_ttl: Duration = 0
+    """A `lease_ttl` that covers every ZooKeeper lease of the node at its last write (rule 24.9)."""
+
+    def lease_wait(self, timing: Timing) -> Duration:
+        """Return how long after this write the node's ZooKeeper lease has certainly expired.
+
+        The reader's `timing` alone would be too short for a node that has missed a decrease. The
+        margin of 10% allows for clock drift (rule 17.2).
+        """
+        return max(timing.lease_ttl, self.lease_ttl) * 11 // 10
 
     @cached_property
     def lease_id(self) -> LeaseId:
@@ -254,23 +265,6 @@ class FenceRecord(Struct, frozen=True, kw_only=True):
         return LeaseId(self.incarnation, self.generation)
 
 
-class Recovery(Struct, frozen=True, kw_only=True):
-    """An operator's order that one node runs alone (protocol rule 28)."""
-
-    node: NodeName
-    by: str
-    since: str
-    """The wall clock time in ISO 8601 format."""
-    down: tuple[NodeName, ...] = ()
-    """The nodes that the operator confirmed to be powered off."""
-
-    def describe(self) -> Reason:
-        """Return the message for the log, the history and the status."""
-        return Code.RECOVERING(
-            node=self.node, by=self.by, since=self.since, down=", ".join(self.down)
-        )
-
-
 class Plan(BaseRecord, frozen=True, kw_only=True):
     """The ZooKeeper record that assigns groups to nodes and holds the cluster-wide settings.
 
@@ -290,8 +284,6 @@ class Plan(BaseRecord, frozen=True, kw_only=True):
     """The node that may acquire a ZooKeeper lease for a generation bump, or empty (rule 19.4)."""
     fallback: int = 0
     """The revision since which voters may fall back to ZooKeeper leases, or 0 (rule 20.3)."""
-    recovery: Recovery | None = None
-    """Set only in a plan that is on the disk of a recovering node, never in ZooKeeper."""
     reason: str = ""
 
 

@@ -52,6 +52,9 @@ class BackupSettings(Struct, frozen=True, kw_only=True):
     """File with the passphrase that encrypts the repository. It cannot be changed later."""
     stanza: str = ""
     """Name of the database in the repository. The default is `CLUSTER-GROUP-SERVICE`."""
+    site: int = 0
+    """Set by `hamgr recover`. PostgreSQL does not archive to a repository that a cluster with a
+    higher value has used."""
     s3_endpoint: str = ""
     """`"HOST[:PORT]"` of the S3 service, which must use HTTPS. The default is Amazon's."""
     s3_region: str = "us-east-1"

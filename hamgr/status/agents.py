@@ -161,7 +161,7 @@ def _web_findings(agent: AgentStatus) -> Iterator[Requirement]:
 def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Problem]:
     reason = snapshot.zookeeper_reason
     code = reason.code if reason is not None else Code.ZK_DISCONNECTED
-    if snapshot.zookeeper or code is Code.ZK_RECOVERY:
+    if snapshot.zookeeper:
         return
     data_unusable = code not in (Code.ZK_DISCONNECTED, Code.ZK_NOT_READ)
     if agent.zookeeper_error:

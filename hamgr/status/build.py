@@ -168,7 +168,7 @@ def _with_agent(status: ClusterStatus, agent: AgentStatus, snapshot: Snapshot) -
         status = replace(status, leader=None, term=None, nodes=nodes)
     return replace(
         status,
-        zookeeper_connected=snapshot.zookeeper and not _is_recovering(snapshot),
+        zookeeper_connected=snapshot.zookeeper,
         zookeeper=_zookeeper_state(agent, snapshot),
         voters=len(snapshot.voters),
         voters_reachable=sum(node.alive for node in voters),
@@ -176,14 +176,7 @@ def _with_agent(status: ClusterStatus, agent: AgentStatus, snapshot: Snapshot) -
     )
 
 
-def _is_recovering(snapshot: Snapshot) -> bool:
-    """Return whether the node's own records replace ZooKeeper's (rule 28.3)."""
-    return snapshot.plan is not None and snapshot.plan.recovery is not None
-
-
 def _zookeeper_state(agent: AgentStatus, snapshot: Snapshot) -> str:
-    if _is_recovering(snapshot):
-        return "not used during the recovery"
     if snapshot.zookeeper:
         return "connected"
     cause = agent.zookeeper_error or snapshot.zookeeper_reason
@@ -296,8 +289,6 @@ def _peer_node(
         and {agent.node, peer.node}.isdisjoint(snapshot.voters)
     )
     state, alive = _peer_state(peer, member, reachable, no_heartbeats_expected)
-    if not alive and _is_recovering(snapshot):
-        state = NodeState.DOWN  # The records of a recovery have no other members.
     age = peer.last_seen_ago
     row = replace(
         row,

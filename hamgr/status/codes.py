@@ -44,7 +44,6 @@ class ProblemCode(StrEnum):
     ZOOKEEPER_FILTER_FAILED = auto()
     RECORD_REJECTED = auto()
     NAME_UNRESOLVED = auto()
-    RECOVERY = auto()
     NO_QUORUM = auto()
     ISOLATED = auto()
     NO_LEADER = auto()
@@ -168,11 +167,6 @@ DESCRIPTIONS = {
     ProblemCode.NAME_UNRESOLVED: Description(
         "Each node resolves the names of the ZooKeeper servers.",
         "check the name and /etc/resolv.conf",
-    ),
-    ProblemCode.RECOVERY: Description(
-        "No node runs alone on an operator's order.",
-        "when ZooKeeper and the other nodes are back, run `hamgr recover finish` on the node that"
-        " runs alone",
     ),
     ProblemCode.NO_QUORUM: Description(
         "This node reaches a majority of the voters.",

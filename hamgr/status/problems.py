@@ -7,7 +7,6 @@ groups and VIPs are in `group_problems`.
 from collections.abc import Iterator, Sequence
 
 from hamgr.control import AgentStatus
-from hamgr.model.reasons import Code
 from hamgr.model.records import Plan
 from hamgr.model.snapshot import Snapshot
 from hamgr.model.spec import ClusterSpec
@@ -54,7 +53,6 @@ def find_problems(
     snapshot = agent.snapshot if agent is not None else None
     yield from _source_problems(inputs)
     if agent is not None and snapshot is not None:
-        yield from _recovery_problems(snapshot)
         yield from _isolation_problems(agent, snapshot)
         yield from _quorum_problems(snapshot, nodes)
     for group in groups:
@@ -146,7 +144,7 @@ def _quorum_problems(snapshot: Snapshot, nodes: Sequence[NodeRow]) -> Iterator[P
     reachable = sum(node.alive for node in nodes if node.name in snapshot.voters)
     if reachable < majority(snapshot.voters):
         remedy = (
-            "check its network first. If all other nodes are lost, `hamgr recover start` runs the "
+            "check its network first. If all other nodes are lost, `hamgr recover` runs the "
             "groups on this node; see docs/how-to/recover-last-node.md"
             if reachable <= 1 and not snapshot.zookeeper
             else ""
@@ -258,18 +256,6 @@ def _ring_problems(agent: AgentStatus) -> Iterator[Problem]:
         )
 
 
-def _recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
-    reason = snapshot.zookeeper_reason
-    if reason is not None and reason.code is Code.ZK_RECOVERY:
-        yield degraded(ProblemCode.RECOVERY, "", f"{snapshot.node} runs no groups: {reason}")
-    elif snapshot.plan is not None and snapshot.plan.recovery is not None:
-        yield degraded(
-            ProblemCode.RECOVERY,
-            "",
-            f"{snapshot.plan.recovery.describe()}; no group can fail over",
-        )
-
-
 def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]:
     for peer in peers.reachable_peers(agent):
         if peers.has_other_config(agent, peer):
@@ -288,7 +274,7 @@ def _config_problems(agent: AgentStatus, plan: Plan | None) -> Iterator[Problem]
         return
     # Outside a change of voters, a plan that differs from the configuration means that
     # `hamgr config apply` was interrupted.
-    if plan is None or plan.voters.outgoing or plan.voters.pending or plan.recovery:
+    if plan is None or plan.voters.outgoing or plan.voters.pending:
         return
     spec = agent.spec
     if {*spec.voters} != {*plan.voters.names}:

@@ -10,11 +10,11 @@ from hamgr.engine import detector, fallback, grants, lease, record_cache, sender
 from hamgr.engine.admission import Admission
 from hamgr.engine.detector import FailureDetector
 from hamgr.engine.engine import Engine
-from hamgr.engine.leader import election, inputs, planner, reconfigure
+from hamgr.engine.leader import planner, reconfigure
 from hamgr.engine.lease import Lease
 from hamgr.engine.view import ClusterView
 from hamgr.model.effects import Effect, SetDeadline
-from hamgr.model.records import Grant, GroupPlan
+from hamgr.model.records import Grant, GroupPlan, MemberRecord
 from hamgr.model.timing import Timing, timing_for_interval
 from hamgr.model.types import NO_LEASE_ID, LeaseState, MemberState, Outcome
 from tests.simulator import scenario as scenarios
@@ -61,8 +61,7 @@ def successor_dropped_with_holder(stack: ExitStack) -> None:
 
 def valid_zk_lease_ignored(stack: ExitStack) -> None:
     """A node is declared dead while its ZooKeeper lease is valid (rule 17)."""
-    for module in (inputs, election):
-        patch_attribute(stack, module, "zk_lease_wait", lambda timing: 0)
+    patch_attribute(stack, MemberRecord, "lease_wait", lambda record, timing: 0)
 
 
 def failure_timeout_below_lease(stack: ExitStack) -> None:

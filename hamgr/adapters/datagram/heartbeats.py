@@ -10,6 +10,7 @@ from hamgr.model.codec import (
     AGENT_MESSAGES,
     DATAGRAM_MAX,
     KEYS,
+    NOTICES,
     DropReason,
     HeartbeatCodec,
     fingerprints,
@@ -37,6 +38,8 @@ class UdpTransport(Endpoint):
         self.channel = Channel(self, AGENT_MESSAGES, wire)
         self.add: Callable[[NodeName, Heartbeat], Heartbeat] = lambda to, heartbeat: heartbeat
         """A hook that adds data, such as attribute updates, to each outgoing heartbeat."""
+        self.on_notice: Callable[[NodeName, list[str]], None] = lambda survivor, ids: None
+        """Gets the cluster IDs that a peer's recovery has replaced (rule 28.4)."""
         self._rings = WindowCounter()
         self._newest: dict[tuple[NodeName, int], tuple[int, int, int]] = {}
         """The incarnation, sequence and fragment of the newest datagram, by peer and ring."""
@@ -92,6 +95,12 @@ class UdpTransport(Endpoint):
     def _dispatch(self, datagram: bytes, ring: int, peer: NodeName) -> None:
         if datagram.startswith(AGENT_MESSAGES.magic):
             self.channel.receive(datagram, ring, peer)
+            return
+        if datagram.startswith(NOTICES.magic):
+            # A notice for the machine that had this address before is no fault of the sender.
+            body = self._wire.verify(datagram, self.node, NOTICES)
+            if isinstance(body, bytes):
+                self.on_notice(peer, body.decode(errors="replace").split())
             return
         heartbeat = self._wire.decode(datagram, self.node)
         if isinstance(heartbeat, DropReason):

@@ -41,6 +41,7 @@ from hamgr.model.records import (
     ROOT,
     Record,
     Request,
+    Root,
 )
 from hamgr.model.records import History as HistoryRecord
 from hamgr.model.types import SECOND, NodeName, Rejection, RequestState
@@ -220,6 +221,19 @@ class Tree:
         except (RecordRejectedError, BadVersionError):
             raise FileExistsError(path) from None
         return 1
+
+    async def start_over(self, root: Root) -> None:
+        """Delete all of the cluster's znodes, and create its root record. No agent may run."""
+        await self._delete_below(ROOT)
+        await self._session().submit(methodcaller("ensure_path_async", BASE))
+        self.codec.adopt(root)
+        await self.create(ROOT, root)
+
+    async def _delete_below(self, path: str) -> None:
+        for name in await self.names(path):
+            await self._delete_below(f"{path}/{name}" if path else name)
+        with contextlib.suppress(NoNodeError):
+            await self._session().submit(methodcaller("delete_async", self.at(path)))
 
     async def create_znode(self, path: str, body: bytes, *, ephemeral: bool = False) -> bool:
         """Create a znode with a signed JSON record. Return False if the znode exists."""

@@ -274,8 +274,7 @@ def session(here: LocalNode, ensemble: EnsembleFacts) -> Iterator[DoctorFinding]
                 server.name,
                 f"grants session timeouts of {least:g} to {most:g} ms, but {requested:g} is "
                 "requested",
-                "change tickTime (a session lasts 2 to 20 ticks), or session_timeout in "
-                "[zookeeper]",
+                "change minSessionTimeout and maxSessionTimeout, or session_timeout in [zookeeper]",
             )
 
 

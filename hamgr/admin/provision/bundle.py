@@ -5,6 +5,7 @@ from pathlib import Path
 
 import msgspec
 
+from hamgr.adapters.recovery_state import load_recovery
 from hamgr.adapters.store import load_seen_revision
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
@@ -41,6 +42,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     admission: PendingJoin | None = None
     cluster_id: str = ""
     """Empty if the bundle was written before the cluster first started."""
+    replaced_ids: tuple[str, ...] = ()
+    """The IDs of the clusters that `hamgr recover` has replaced."""
 
 
 def saved_cluster_id(node: Changes) -> str:
@@ -49,6 +52,14 @@ def saved_cluster_id(node: Changes) -> str:
         return load_seen_revision(node.locate(files.APPLIED).parent).cluster_id
     except OSError as error:
         raise ProvisionError(str(error)) from None
+
+
+def _replaced_ids(node: Changes) -> tuple[str, ...]:
+    try:
+        recovery = load_recovery(node.locate(files.APPLIED).parent)
+    except OSError as error:
+        raise ProvisionError(str(error)) from None
+    return recovery.replaced_ids if recovery else ()
 
 
 def required_files(config: Config) -> dict[str, int]:
@@ -97,6 +108,7 @@ def collect(
         files=texts,
         admission=admission,
         cluster_id=saved_cluster_id(node),
+        replaced_ids=_replaced_ids(node),
     )
 
 

@@ -28,11 +28,17 @@ PRESETS = {
 DEFAULT_NAME = "main"
 SERVERS_MAX = 5
 _INTERVALS_PER_SESSION = 16
+_TIMING_KEYS = {
+    "heartbeat": ("lease", "failure_timeout"),
+    "zookeeper": ("session_timeout", "lease_ttl"),
+    "address": ("lifetime", "renew_interval"),
+}
+"""The keys whose values follow from the interval."""
 _HEADER = """\
 # To change this file on all nodes, run `hamgr config edit` on one of them.
 # `hamgr config show` prints all keys with their defaults.
 """
-_MANAGED_ACCESS = {
+MANAGED_ACCESS = {
     "ca_file": files.CA_CERTIFICATE,
     "cert_file": files.NODE_IDENTITY,
     "key_file": files.NODE_IDENTITY,
@@ -106,7 +112,7 @@ def complete(
     elif not _names_existing_ensemble(tree):
         if "zookeeper" not in _subtable(tree, "cluster"):
             additions["cluster"]["zookeeper"] = _colocated_servers(_nodes(tree))
-        additions["zookeeper"] |= _MANAGED_ACCESS
+        additions["zookeeper"] |= MANAGED_ACCESS
     if interval is not None:
         for table, keys in timing_tables(interval).items():
             additions.setdefault(table, {}).update(keys)
@@ -162,6 +168,24 @@ def timing_tables(interval: TimeSpan) -> dict[str, dict[str, object]]:
         renewal = TimeSpan(lifetime // 4)
         tables["address"] = {"lifetime": str(lifetime), "renew_interval": str(renewal)}
     return tables
+
+
+def with_timing(text: str, interval: TimeSpan) -> str:
+    """Return a valid configuration with the times of a new cluster that has this interval."""
+    import tomlkit
+
+    tree: Any = tomlkit.parse(text)
+    for table, keys in _TIMING_KEYS.items():
+        for key in keys:
+            tree.get(table, {}).pop(key, None)
+    added = ""
+    for table, values in timing_tables(interval).items():
+        if table in tree:
+            tree[table].update(values)
+        else:
+            added += f"\n{_table(table, values)}"
+    changed = tomlkit.dumps(tree) + added
+    return text if tomllib.loads(changed) == tomllib.loads(text) else changed
 
 
 def _names_existing_ensemble(tree: Mapping[str, Any]) -> bool:

@@ -170,6 +170,11 @@ def set_up_applications() -> None:
     _systemctl("restart", APPS_UNIT)
 
 
+def load_filter() -> None:
+    """Admit only the configured nodes to the private ports. The status reports a failure."""
+    systemctl.attempt("restart", "hamgr-zookeeper-filter.service")
+
+
 def stop(unit: str) -> None:
     """Stop a unit until it is started again, or the machine boots."""
     _systemctl("stop", unit)

@@ -14,6 +14,7 @@ from datetime import timedelta
 import msgspec
 
 from hamgr.adapters import certificates
+from hamgr.adapters.recovery_state import GUIDE, RETIRED_FILE
 from hamgr.adapters.store import StoredConfiguration, load_configuration
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.bundle import Bundle, required_files, saved_cluster_id, shared_files
@@ -89,6 +90,12 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     if missing := required_files(config).keys() - bundle.files.keys():
         raise ProvisionError(
             f"the bundle lacks {', '.join(sorted(missing))}", "create a new one with `hamgr bundle`"
+        )
+    is_retired = node.locate(files.APPLIED).with_name(RETIRED_FILE).exists()
+    if is_retired or saved_cluster_id(node) in bundle.replaced_ids:
+        raise ProvisionError(
+            "this machine has its state from before `hamgr recover`, so nothing was changed",
+            f"to use it again, see {GUIDE}",
         )
     kept = config if node.read(files.CONFIG) is None else installed(node)[1]
     if kept.cluster.name != config.cluster.name or name not in kept.node:
@@ -166,6 +173,17 @@ def _update_identity(node: Changes, name: NodeName, config: Config) -> None:
         )
         if not certificates.is_issued_for(identity, issuer, _addresses(config, name)):
             renew(node, name, config, certificates.NODE_LIFETIME)
+
+
+def become_only_server(node: Changes, name: NodeName, config: Config) -> None:
+    """Add the files with which a survivor runs ZooKeeper alone, even if it had no server before."""
+    # The former agents know this server's address, and would write their records to it.
+    node.replace(
+        config.zookeeper.password_file or files.PASSWORD, zookeeper.new_password() + "\n", PRIVATE
+    )
+    _create_secrets(node, config)
+    _update_identity(node, name, config)
+    _add_local_files(node, name, config)
 
 
 def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) -> None:

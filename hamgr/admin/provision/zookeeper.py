@@ -34,8 +34,9 @@ They are not in zoo.cfg, because an upgrade of the package does not change that 
 DATA_DIRECTORY = "/var/lib/hamgr-zookeeper"
 KEY_STORE = f"/run/credentials/{UNIT}/node.pem"
 """Where systemd gives the unprivileged server its copy of the node's key and certificate."""
-_TICK_MIN_MS = 500
-_TICKS_PER_SESSION = 8
+_TICK_MS = 500
+"""The same for every timing. A leader pings twice per tick, so during a change of the timing, a
+follower with a much shorter tick would keep leaving it."""
 
 
 def is_managed(config: Config) -> bool:
@@ -141,13 +142,36 @@ def zoo_cfg(config: Config, number: int, existing: str | None) -> str:
     return "\n".join([*(line for line in lines if line not in present), *addresses, ""])
 
 
+def timing_settings(session_timeout: Duration) -> list[str]:
+    """Return the lines of zoo.cfg that follow from `session_timeout`, in nanoseconds."""
+    session_ms = max(session_timeout // MILLISECOND, 8 * _TICK_MS)
+    longest_ms = session_ms * 5 // 2
+    return [
+        f"tickTime={_TICK_MS}",
+        f"initLimit={longest_ms // _TICK_MS}",
+        f"syncLimit={session_ms // 2 // _TICK_MS}",
+        f"maxSessionTimeout={longest_ms}",
+        # A follower tries an elected leader five times, by default 100 ms apart. A busy leader
+        # opens its port later, and then waits for `initLimit` for the follower that has given up.
+        f"leaderConnectDelayDuringRetryMs={session_ms // 8}",
+    ]
+
+
+def with_timing(zoo_cfg: str, session_timeout: Duration) -> str:
+    """Return a zoo.cfg with the limits for `session_timeout`, unless it was written for that."""
+    lines = zoo_cfg.splitlines()
+    timing = timing_settings(session_timeout)
+    wanted = _properties(timing)
+    if _properties(lines).get("maxSessionTimeout") == wanted["maxSessionTimeout"]:
+        return zoo_cfg
+    kept = (line for line in lines if wanted.keys().isdisjoint(_properties([line])))
+    return "\n".join([*kept, *timing, ""])
+
+
 def server_settings(session_timeout: Duration, data_directory: str) -> list[str]:
     """Return the lines of zoo.cfg for timing and storage. `session_timeout` is in nanoseconds."""
-    tick_ms = session_timeout // MILLISECOND // _TICKS_PER_SESSION
     return [
-        f"tickTime={max(_TICK_MIN_MS, tick_ms)}",
-        "initLimit=20",
-        "syncLimit=4",
+        *timing_settings(session_timeout),
         f"dataDir={data_directory}",
         "preAllocSize=4096",
         "snapCount=10000",
@@ -161,8 +185,8 @@ def server_settings(session_timeout: Duration, data_directory: str) -> list[str]
 
 def _general_settings(config: Config) -> list[str]:
     return [
-        f"# Written by hamgr for {UNIT}. hamgr maintains the addresses at the end",
-        "# of this file, and keeps your changes to the other lines.",
+        f"# Written by hamgr for {UNIT}. hamgr maintains the addresses and time limits",
+        "# in this file, and keeps your changes to the other lines.",
         *server_settings(config.zookeeper.session_timeout, DATA_DIRECTORY),
         *security_settings(KEY_STORE, files.CA_CERTIFICATE),
     ]

@@ -43,7 +43,6 @@ from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import config_state, running_operation
 from hamgr.model.effects import Op
 from hamgr.model.events import ConfigurationApplied, Event, RecordRead
-from hamgr.model.reasons import Code
 from hamgr.model.records import CONFIG, ConfigRecord, Proposal
 from hamgr.model.types import SECOND, GroupName, Instant, OpKind, Outcome
 from hamgr.ports import ConfigRefusedError, Configurator, Coordinator, NodeConfig, Post, RefusalCode
@@ -167,10 +166,6 @@ class ConfigManager:
             raise CommandError(
                 ErrorCode.ZOOKEEPER_UNAVAILABLE,
                 f"this node cannot use ZooKeeper ({problem}); try again later",
-            )
-        if (plan := config_state(engine).plan) is not None and plan.recovery is not None:
-            raise CommandError(
-                ErrorCode.NOT_ALLOWED, str(Code.RECOVERY_IN_PROGRESS(node=plan.recovery.node))
             )
         is_amendment = record.serial > 0 and _content(record) == _content(applied)
         if record.revision != applied.revision + 1 and not is_amendment:

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import hamgr
 from hamgr.adapters.ecs_log import add_ecs_handler
+from hamgr.adapters.recovery_state import load_recovery
 from hamgr.adapters.runtime.lock import RunLock
 from hamgr.adapters.runtime.realtime import RealTime, become_realtime
 from hamgr.adapters.runtime.timer import PreciseTimer
@@ -19,6 +20,7 @@ from hamgr.agent.agent import GRACE, Agent
 from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.reconfigure.reload import loaded_config
+from hamgr.agent.startup.former_nodes import Retirement, keep_announcing, send_notices
 from hamgr.agent.startup.port_filter import maintain_filter
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.agent.startup.wiring import (
@@ -129,6 +131,13 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         adapters.connect_engine(agent.current_engine)
         adapters.rehearsals.start()
         tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
+        retirement = Retirement(
+            startup.state_dir, lambda: adapters.record_codec.cluster_ids, agent.stop
+        )
+        adapters.transport.on_notice = retirement.receive
+        if recovery := load_recovery(startup.state_dir):
+            tasks.append(spawn(send_notices(recovery.notices)))
+            tasks.append(spawn(keep_announcing(adapters.addresses.announce_again)))
         if adapters.notifier.managed:
             tasks.append(spawn(maintain_filter()))
             adapters.prober.on_stalled_server = lambda: spawn(restart_server())
@@ -138,6 +147,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
             finally:
                 for task in tasks:
                     task.cancel()
+                await retirement.finish(adapters.store, is_installed=adapters.notifier.managed)
 
 
 async def _run_cleanup(startup: StartupConfig, store: DirectoryStore, watchdog: Leftover) -> None:

@@ -31,6 +31,7 @@ from hamgr.model.restarts import (
     NOTICE_S,
     WEB,
     ZOOKEEPER,
+    ZOOKEEPER_TIMING,
     Change,
     RestartFacts,
     restart_order,
@@ -163,7 +164,8 @@ class PendingRestarts:
             # systemd copies these credentials when the unit starts.
             WEB: Watched(cgroups=(f"{units}/{WEB}",), start_files=("/etc/hamgr/web/*",)),
             ZOOKEEPER: Watched(
-                cgroups=(f"{units}/{ZOOKEEPER}",), start_files=("/etc/hamgr/tls/node.pem",)
+                cgroups=(f"{units}/{ZOOKEEPER}",),
+                start_files=("/etc/hamgr/tls/node.pem", ZOOKEEPER_TIMING),
             ),
         }
         for name, group in config.group.items():

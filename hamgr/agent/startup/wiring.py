@@ -153,13 +153,14 @@ class Adapters:
         self._current_engine: Callable[[], Engine | None] = lambda: None
         self.addresses = create_addresses(startup, post, self._interfaces_changed, self._is_managed)
         self.fence_tests = FenceTestRecords(fence_device_digests(config))
+        self.record_codec = RecordCodec(config.cluster.name, keys, lambda: self.store.revision()[0])
         self.coordinator = ZooKeeper(
             startup.node,
             tuple(config.node),
             config.cluster.name,
             [str(server) for server in config.cluster.zookeeper],
             self._on_zookeeper_event,
-            codec=RecordCodec(config.cluster.name, keys, lambda: self.store.revision()[0]),
+            codec=self.record_codec,
             session_timeout_s=config.zookeeper.session_timeout / SECOND,
             deadline_s=deadline_for(config.timing),
             access=zookeeper_access(config.zookeeper),

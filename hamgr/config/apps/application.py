@@ -224,6 +224,8 @@ class Application:
         shared = {key: value for key, value in self.table.backup.items() if key in known}
         if place := self.backup.drill_directory:  # That belongs to root, for the copies.
             shared["drill_directory"] = f"{place.rstrip('/')}/hamgr-{self.name}-database"
+        if self.state.site > self.backup.site:
+            shared["site"] = self.state.site
         return {
             "stanza": self.name,
             "point_retention": f"{self.backup.point_days}d",

@@ -266,7 +266,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     secrets: str = ""
     """See `app.secrets`."""
     site: int = 0
-    """The Unix time of `hamgr init --from-backup`. The site with the latest owns the backups."""
+    """The Unix time of the last recovery of the site or a survivor. The latest owns the backups."""
     size: StoredSize = StoredSize()
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
     releases: dict[str, StoredRelease] = field(default_factory=dict)

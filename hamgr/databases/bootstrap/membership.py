@@ -918,6 +918,7 @@ def summarize(
         return replace(
             summary,
             obstacle=_ALL_BEHIND,
+            is_empty=not any(each.server.transactions or any(each.progress) for each in behind),
             newest=max(behind, key=lambda report: report.progress, default=member.report).node,
             all_compared=len(behind) == len(member.members) and not member.absent_voters(now),
         )

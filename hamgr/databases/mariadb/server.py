@@ -65,6 +65,8 @@ _COPY_RESERVE_MB = 64
 """The room that a full copy needs in addition to the tables, the redo log and the cache."""
 _PINNED_WEIGHT = 3
 """The votes with which one member has a majority beside two others (rule M30)."""
+_REJECTED_COPIES_MAX = 2
+"""The donor itself may lack a table's files, so the next such copy is used, with a warning."""
 _STANDALONE = "standalone-"
 _CLIENT_SETTINGS = (
     *("character_set_server", "have_ssl", "lower_case_table_names", "max_allowed_packet"),
@@ -127,6 +129,8 @@ class MariadbServer(SelfElectingServer):
         """Why the present join cannot make a full copy."""
         self._incomplete: set[str] = set()
         """The tables that lacked files at the last join, and still do."""
+        self._rejected_copies = 0
+        """The full copies that have lacked such files since the member last worked."""
         self._is_joining = False
         self._needs_copy = False
         """Galera has begun a full copy since the member last worked."""
@@ -249,6 +253,10 @@ class MariadbServer(SelfElectingServer):
             return self._observe_transfer(member.committed, *applying)
         if self._seen.phase not in WORKING:
             self.is_starting = False  # The idle server must not be killed during a long flush.
+            if table := self._omitted_table():
+                problem = f"the copy lacks the files of the table {table}; hamgr copies again"
+                return BootstrapObservation(phase=ServerPhase.FAILED, problem=problem)
+            self._rejected_copies = 0
             self._directory.finish()
             self._cache_marker.touch()
             self._unreplicated.load()
@@ -280,6 +288,12 @@ class MariadbServer(SelfElectingServer):
             problem = "applying has stalled; check the node's disk, table locks and schema changes"
             return replace(seen, phase=ServerPhase.RECOVERING, problem=problem)
         return seen
+
+    def _omitted_table(self) -> str:
+        """Return a table for whose missing files the new copy counts as failed, or "" (M24)."""
+        if self._rejected_copies >= _REJECTED_COPIES_MAX or not self._directory.is_incomplete():
+            return ""
+        return min(self._directory.incomplete_tables(), default="")
 
     def _observe_transfer(self, *progress: Hashable) -> BootstrapObservation:
         usage = self._scan(every_s=2)
@@ -443,6 +457,11 @@ class MariadbServer(SelfElectingServer):
         is_new = step.is_forced or _STANDALONE in transactions.subtract(
             known, self._ancestors[position.history]
         )
+        # The other members of the last component may have later transactions, if `hamgr recover`
+        # has removed them.
+        alone = (self.config.node,)
+        if known and self.config.policy.members == alone and self._seen.component != alone:
+            is_new = True
         await self.stop()
         if step.is_restore and (staged := self.staged):
             is_new = True
@@ -504,6 +523,8 @@ class MariadbServer(SelfElectingServer):
                 self._needs_copy = True
                 self.kill()
                 await self.stop()
+                if await run_blocking(self._omitted_table):
+                    self._rejected_copies += 1
                 await run_blocking(self._roll_back)  # No start would follow on a full disk.
             raise
 

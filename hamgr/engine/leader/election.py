@@ -7,7 +7,6 @@ from hamgr.engine.leader.inputs import (
     node_ineligibility,
     reported_ineligibility,
     zk_lease_expiry,
-    zk_lease_wait,
 )
 from hamgr.engine.record_cache import KnownMember
 from hamgr.engine.view import ClusterView
@@ -140,7 +139,10 @@ class Election:
             self._confirmed_down_since = NEVER
             return None
         self._confirmed_down_since = min(self._confirmed_down_since, now)
-        due = self._confirmed_down_since + zk_lease_wait(self._view.timing)
+        timing = self._view.timing
+        member = self._view.members.get(leader)
+        wait = member.record.lease_wait(timing) if member else timing.lease_ttl
+        due = self._confirmed_down_since + wait
         self.wake = min(self.wake, due)
         return Code.LEADER_CONFIRMED_DOWN(node=leader) if now >= due else None
 

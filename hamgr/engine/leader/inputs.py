@@ -13,10 +13,8 @@ from hamgr.model.heartbeat import GroupReport, Heartbeat
 from hamgr.model.reasons import Code, Reason, text
 from hamgr.model.records import UNPLANNED, Grant, GroupPlan, Plan
 from hamgr.model.spec import GroupSpec
-from hamgr.model.timing import Timing
 from hamgr.model.types import (
     NEVER,
-    Duration,
     GroupName,
     Instant,
     LeaseId,
@@ -249,23 +247,15 @@ def has_ended(grant: Grant, view: ClusterView, now: Instant) -> bool:
     return not has_zk_lease and bool(evicting_voters(view, grant.node, grant.lease_id, now))
 
 
-def zk_lease_wait(timing: Timing) -> Duration:
-    """Return how long after its last renewal a lease kept in ZooKeeper has certainly expired.
-
-    The margin of 10% allows for clock drift (protocol rule 17.2).
-    """
-    # An eviction does not end a ZooKeeper lease. Without this wait, the leader would name a new
-    # holder while the old one's last renewal is still valid (rules 6.2, 17.2).
-    return timing.lease_ttl * 11 // 10
-
-
 def zk_lease_expiry(member: KnownMember, view: ClusterView) -> Instant:
     """Return the time until which a lease that the node renews in ZooKeeper may be valid.
 
     Return 0 if the node does not renew its lease that way.
     """
     has_zk_lease = member.record.state is MemberState.ZK_LEASE
-    return member.since + zk_lease_wait(view.timing) if has_zk_lease else 0
+    # An eviction does not end a ZooKeeper lease. Without this wait, the leader would name a new
+    # holder while the old one's last renewal is still valid (rules 6.2, 17.2).
+    return member.since + member.record.lease_wait(view.timing) if has_zk_lease else 0
 
 
 def evicting_voters(

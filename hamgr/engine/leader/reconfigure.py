@@ -251,8 +251,6 @@ def change_voters(draft: Draft, request: Request) -> ChangeProgress:
 
 def _voters_error(draft: Draft, requested: tuple[NodeName, ...]) -> Reason | None:
     names = draft.plan.voters.names
-    if draft.plan.recovery is not None:
-        return Code.RECOVERY_IN_PROGRESS(node=draft.plan.recovery.node)
     if len(set(requested)) < len(requested):
         return Code.DUPLICATE_VOTER()
     if len({*requested, *names}) > VOTERS_MAX:
@@ -312,8 +310,6 @@ def change_timing(draft: Draft, request: Request) -> ChangeProgress:
     if target is None:
         return ChangeProgress(RequestState.REFUSED, Code.NO_TIMING())
     errors = [sentence for _, sentence in timing_violations(target)]
-    if target.lease_ttl != times.lease_ttl:
-        errors.append(str(Code.LEASE_TTL_FIXED()))
     if errors:
         return ChangeProgress(RequestState.REFUSED, join(errors))
     if times == target:
@@ -323,7 +319,8 @@ def change_timing(draft: Draft, request: Request) -> ChangeProgress:
     if not all_have_read(draft, revision=draft.view.records.revision):
         return ChangeProgress(RequestState.OPEN, Code.AWAIT_TIMING_READ())
     if times.failure_timeout < target.failure_timeout:
-        step = replace(times, failure_timeout=target.failure_timeout)
+        lease_ttl = max(times.lease_ttl, target.lease_ttl)
+        step = replace(times, failure_timeout=target.failure_timeout, lease_ttl=lease_ttl)
     elif (times.lease, times.interval) != (target.lease, target.interval):
         step = replace(times, lease=target.lease, interval=target.interval)
     else:
@@ -443,7 +440,7 @@ def _rejected_members(view: ClusterView) -> dict[str, int]:
 
 
 def _rebuilt_plan(plan: rec.Plan, by: str, known_revision: int) -> rec.Plan:
-    """Raise the counters of a plan, also above those of a recovery whose node was lost."""
+    """Raise the counters of a plan, also above those of a later one that this node has known."""
     skipped = known_revision - plan.revision + rec.EPOCHS_SKIPPED
     floor = known_revision if known_revision > plan.revision else 0
     groups: dict[str, rec.GroupPlan] = {

@@ -106,6 +106,8 @@ class Summary(Struct, frozen=True, kw_only=True):
     traffic: Traffic = Traffic()
     has_positions: bool = True
     """If false, the data cannot be compared, and `newest` is only a member that can be forced."""
+    is_empty: bool = False
+    """With an `obstacle`, no reporting member has any data."""
     is_strict: bool = False
     """The primary commits only together with a replica."""
     arbitrator: NodeName = ""

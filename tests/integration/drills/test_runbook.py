@@ -4,7 +4,6 @@ import pytest
 
 from tests.integration.drills.crm_site import WAIT_S
 from tests.integration.install import guide
-from tests.integration.install.cluster import problem_codes
 from tests.integration.install.nodes import Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1200)]
@@ -51,19 +50,3 @@ def test_zookeeper_data_is_lost(crm):
     with crm.single_holder():
         follow(crm, "ZooKeeper has lost its data")
     assert crm.holder() == holder
-
-
-def test_two_of_three_nodes_are_lost(crm):
-    survivor = crm.site["n1"]
-    with crm.single_holder():
-        crm.site.each(Node.power_off, crm.others(survivor))
-        wait_for(lambda: "no_quorum" in problem_codes(survivor), "the loss of the majority")
-        follow(crm, "Two of three nodes are lost")
-        follow(crm, "Promote a replicated database")
-        assert crm.holder() == survivor
-        crm.sql("INSERT INTO marker VALUES ('written alone')")
-        for node in crm.others(survivor):
-            node.power_on()
-            node.wait_booted()
-        follow(crm, "Return to three nodes")
-    assert "written alone" in crm.sql("SELECT * FROM marker")

@@ -266,11 +266,6 @@ def test_invalid_changes_are_rejected_without_effect(harness: Harness) -> None:
             UNUSABLE,
             "heartbeat.port: ",
         ),
-        (
-            text.replace("[heartbeat]", '[zookeeper]\nlease_ttl = "9s"\n[heartbeat]'),
-            UNUSABLE,
-            "zookeeper.lease_ttl: ",
-        ),
         (text.replace("cluster.key", "clustre.key"), REFUSED, "cluster.key_file: "),
         (
             text.replace(":2181", ":2182"),

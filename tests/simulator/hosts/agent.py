@@ -7,7 +7,6 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from hamgr.engine import inspect
 from hamgr.model import effects as fx
 from hamgr.model.events import (
     ConfigurationApplied,
@@ -22,8 +21,6 @@ from hamgr.model.events import (
     Tick,
 )
 from hamgr.model.heartbeat import Heartbeat
-from hamgr.model.reasons import Reason
-from hamgr.model.records import Recovery
 from hamgr.model.types import (
     MICROSECOND,
     MILLISECOND,
@@ -41,7 +38,6 @@ from tests.simulator.hosts.config_changes import ConfigFollower, spec_of
 from tests.simulator.hosts.disk import RETRY, DiskWriter
 from tests.simulator.hosts.environment import AgentHost
 from tests.simulator.hosts.network import Datagram
-from tests.simulator.hosts.record_source import SimulatedRecordSource
 from tests.simulator.hosts.services import UPWARD
 from tests.simulator.hosts.session import SimulatedSession
 
@@ -83,7 +79,6 @@ class SimulatedAgent:
         self.version = host.version
         self.disk_writer = DiskWriter(host.world.scheduler, rng, lambda: host.disk, self.in_process)
         self._config_follower = ConfigFollower(self, self._configure)
-        self._records = SimulatedRecordSource(self, self.post)
         self._wire = host.version.wire
         self._mailbox: list[tuple[Action, tuple[Any, ...]]] = []
         self._datagrams = 0
@@ -118,30 +113,6 @@ class SimulatedAgent:
         """Request a clean shutdown, as SIGTERM does."""
         self._stopping = True
         self.in_process(self.post, StopRequested(reason="shutdown requested"))
-
-    def start_recovery(self, down: tuple[NodeName, ...]) -> Reason | None:
-        """Execute `hamgr recover start`, as `hamgr.agent.recovery` does. Return the refusal."""
-        engine, host = self.engine, self.host
-        if refusal := inspect.check_recovery(engine, down, self._records.lost_at, host.clock.now()):
-            return refusal
-        order = Recovery(node=host.name, by="operator", since="2000-01-01T00:00:00Z", down=down)
-        restart = fx.BeginNewIncarnation(incarnation_above=0, reason="a recovery was started")
-        self._records.save(
-            inspect.recovery_records(engine, order, host.disk.maintenance),
-            lambda: self._new_incarnation(restart),
-        )
-        return None
-
-    def finish_recovery(self, down: tuple[NodeName, ...]) -> Reason | None:
-        """Send the transaction of `hamgr recover finish`, or return the refusal."""
-        engine, stored, now = self.engine, self._records.stored, self.host.clock.now()
-        if refusal := inspect.check_recovery_finish(engine, stored, down, now):
-            return refusal
-        cluster_id = self._rng.randbytes(16).hex()
-        self._records.finish(
-            inspect.recovery_finish_operations(engine, stored, cluster_id, "operator", [])
-        )
-        return None
 
     def die(self, flush: bool) -> None:
         """End the process. With `flush`, ZooKeeper requests already sent may still arrive."""
@@ -302,12 +273,11 @@ class SimulatedAgent:
             host.name,
             names,
             host.reaches,
-            self._records.post,
+            self.post,
             self.in_process,
         )
         self._session.slowness = world.zookeeper_slowness.get(host.name, 0)
         self._session.start()
-        self._records.begin(self._session)
         self._due = now
         self._handle(Tick(), now)
         self.report_conditions()
@@ -377,11 +347,11 @@ class SimulatedAgent:
     def _write(self, effect: fx.Write) -> None:
         assert self._session is not None
         self.host.observer.on_write(self.host.name, effect)
-        self._records.write(self.version.convert(effect))
+        self._session.write(self.version.convert(effect))
 
     def _read(self, effect: fx.Read) -> None:
         assert self._session is not None
-        self._records.read(effect.paths)
+        self._session.read(effect.paths)
 
     def _save_cluster_state(self, effect: fx.SaveClusterState) -> None:
         def write() -> None:

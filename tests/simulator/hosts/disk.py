@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from hamgr.model.records import ConfigRecord
 from hamgr.model.types import MILLISECOND, SECOND, Duration, Epoch, GroupName
-from hamgr.ports import LocalRecords
 from tests.simulator.hosts.clock import Scheduler
 
 RETRY: Duration = 1 * SECOND
@@ -30,8 +29,6 @@ class Disk:
         """Whether the host has rebooted since the maintenance state was stored."""
         self.document: ConfigRecord | None = None
         """The configuration that was applied last."""
-        self.recovery: LocalRecords = {}
-        """The records of the recovery in progress (rule 28); empty if there is none."""
 
     def save_maintenance(self, group: GroupName, epoch: Epoch, on: bool) -> None:
         """Store or delete the record that a group is in maintenance on this host."""

@@ -23,7 +23,7 @@ from tests.simulator.hosts.disk import Disk
 from tests.simulator.hosts.kernel import Kernel
 from tests.simulator.hosts.network import Datagram, Network
 from tests.simulator.hosts.services import Services
-from tests.simulator.hosts.zookeeper import Commit, Ensemble, Server
+from tests.simulator.hosts.zookeeper import Ensemble, Server
 
 MakeEngine = Callable[..., Any]
 
@@ -73,9 +73,6 @@ class HostObserver:
 
     def on_write(self, node: NodeName, write: Write) -> None:
         """Record a transaction that the node sends to ZooKeeper."""
-
-    def on_local_commit(self, commit: Commit) -> None:
-        """Check a transaction that a recovering node has saved on its disk."""
 
     def on_start(self, node: NodeName, group: GroupName, epoch: Epoch) -> None:
         """Check that the node may add a group's VIPs or start its service with this epoch (fencing

@@ -86,7 +86,6 @@ def handlers(**overrides: Any) -> ControlHandlers:
             "configuration": dict,
             "apply": fake_apply,
             "rebuild": fake_rebuild,
-            "recover": None,
             "job": None,
             "archive": None,
             "drill": None,

@@ -422,7 +422,7 @@ def test_one_ring_may_change_while_the_other_stays() -> None:
         (
             FILE + '[zookeeper]\nlease_ttl = "5s"\n',
             {},
-            ["zookeeper.lease_ttl.*2000ms"],
+            [],
         ),
         (
             FILE,

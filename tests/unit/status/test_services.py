@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from hamgr.agent.status import encode_for_peers
 from hamgr.model.heartbeat import REASON_MAX, GroupReport
 from hamgr.model.reasons import CUT_MARK, Code, truncate
-from hamgr.model.records import Leader, Recovery
+from hamgr.model.records import Leader
 from hamgr.model.snapshot import ServiceView
 from hamgr.model.spec import ServiceSpec
 from hamgr.model.types import SECOND
@@ -92,16 +92,3 @@ def test_isolated_former_leader_names_no_leader():
     assert not any(node.is_leader for node in isolated.nodes)
     code = ProblemCode.ZOOKEEPER_UNAVAILABLE
     assert cluster.texts(isolated, code) != cluster.texts(connected, code)
-
-
-def test_recovery_shows_the_lost_nodes_as_down_and_zookeeper_as_unused():
-    recovery = Recovery(node="n2", by="root", since="2026-03-01T12:00:00Z", down=("n1", "n3"))
-    view = cluster.snapshot(
-        plan=replace(cluster.plan(), recovery=recovery),
-        members={"n2": cluster.member()},
-        voters=("n2",),
-        peers=(),
-    )
-    result = cluster.from_agent(cluster.status(view), {})
-    assert [node.state for node in result.nodes] == ["down", "online", "down"]
-    assert result.zookeeper_connected is False

@@ -313,7 +313,7 @@ def test_remedy_links_to_the_manual_and_no_other_file_is_served(http, tmp_path, 
     monkeypatch.setattr(pages, "MANUAL", str(Path(__file__).parents[3] / "docs"))
     with serve(SCENES["isolated"], tmp_path) as site:
         [link] = re.findall(r'href="(\./manual/.*?)"', http.get(site.url + "health").text)
-        assert "hamgr recover start" in http.get(urljoin(site.url, link)).text
+        assert "hamgr recover --down" in http.get(urljoin(site.url, link)).text
         for path in ("%2e%2e/README.md", "%2fetc/passwd", "none.md"):
             assert http.get(f"{site.url}manual/{path}").status_code == 404
 

@@ -36,6 +36,7 @@ from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline
 from hamgr.databases.promotion.model import SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
+from hamgr.options.times import format_time
 
 log = logging.getLogger(__name__)
 
@@ -125,6 +126,13 @@ class BackupMonitor(ArchiveMonitor):
         await self.tablespaces.check(session)
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
+        site = await catalog.read_site()
+        if site > repository.settings.site:
+            self.forbid_archiving()
+            raise ServerError(
+                f"another cluster took over the repository at {format_time(site)}",
+                f"send all clients there; if it is lost for good, set backup.site = {site + 1}",
+            )
         if self._begins_history(catalog, primary):
             # Upgrade the stanza only once commits are possible. Until then, the former version can
             # return, and would need the stanza as it is (rule R15).
@@ -136,6 +144,8 @@ class BackupMonitor(ArchiveMonitor):
         if await self.is_foreign(catalog, primary):
             self.forbid_archiving()
             raise ServerError(await self._describe_foreign(session, catalog, primary))
+        if site < repository.settings.site:
+            await catalog.take_over(primary.lineage)
         self._step = "archives its latest commits"
         if primary.lineage.key not in catalog.owners:
             await catalog.record_owner(primary.lineage, is_own=True)

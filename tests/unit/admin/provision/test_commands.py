@@ -281,7 +281,11 @@ def test_zookeeper_and_vips_outlast_a_lease(timing: str) -> None:
     assert read(at("n1", files.CONFIG)).warnings == ()
     config, settings = load(at("n1", files.CONFIG)), zoo_cfg("n1")
     tick = int(settings["tickTime"]) * 1_000_000
-    assert 2 * tick <= config.zookeeper.session_timeout <= 20 * tick
+    assert (
+        2 * tick
+        <= config.zookeeper.session_timeout
+        <= int(settings["maxSessionTimeout"]) * 1_000_000
+    )
     assert tick * int(settings["syncLimit"]) > config.timing.lease
     assert config.address.lifetime - config.address.renew_interval >= config.timing.lease
 
