@@ -200,6 +200,7 @@ def init(
         options["name"] = options["name"] or name
         if not (options["nodes"] or options["witnesses"]):
             options["nodes"] = [NodeEntry(host_names()[-1], (host.main_address(),))]
+            options["ssh"] = True  # There is no machine to join, so no bundle is written.
         return _create_cluster(**options, vips=None)
 
     keys = {**further, "backup.repository": from_backup} | ({"address": vips[0]} if vips else {})
@@ -279,9 +280,8 @@ def _create_cluster(
             screen.echo(f"cluster {config.cluster.name} runs on {', '.join(config.node)}")
             return True
         _write(changes, config, local, no_start)
-        if others:
-            bundles.save(bundle, destination)
-            screen.echo(f"wrote {destination}")
+        bundles.save(bundle, destination)
+        screen.echo(f"wrote {destination}")
         _warn(text, config)
         _start(changes, config, local, no_start)
     if others:

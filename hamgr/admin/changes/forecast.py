@@ -381,7 +381,7 @@ def _times(old: Timing, new: Timing) -> Iterator[Consequence]:
     if old == new:
         return
     yield _effect(
-        "times", f"the timing changes from ({_spans(old)}) to ({_spans(new)}) in two steps"
+        "times", f"the timing changes from ({_spans(old)}) to ({_spans(new)}) in several steps"
     )
 
 

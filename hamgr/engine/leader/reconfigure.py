@@ -321,14 +321,19 @@ def change_timing(draft: Draft, request: Request) -> ChangeProgress:
     if times.failure_timeout < target.failure_timeout:
         lease_ttl = max(times.lease_ttl, target.lease_ttl)
         step = replace(times, failure_timeout=target.failure_timeout, lease_ttl=lease_ttl)
-    elif (times.lease, times.interval) != (target.lease, target.interval):
-        step = replace(times, lease=target.lease, interval=target.interval)
+    elif times.lease < target.lease or times.interval > target.interval:
+        # The short lease of one node would expire between the slow heartbeats of another. All nodes
+        # therefore first use the longer lease with the shorter interval.
+        lease = max(times.lease, target.lease)
+        step = replace(times, lease=lease, interval=min(times.interval, target.interval))
     else:
         due = draft.plan_read_at + times.failure_timeout
         if draft.now < due:
             draft.wake_at(due)
             return ChangeProgress(RequestState.OPEN, Code.AWAIT_OLD_LEASES())
-        step = target
+        step = replace(times, lease=target.lease, interval=target.interval)
+        if step == times:
+            step = target
     draft.set_timing(step, _describe_timing(step))
     return ChangeProgress(RequestState.OPEN, Code.AWAIT_TIMING_READ())
 

@@ -11,7 +11,7 @@ from tests.unit.engine.cluster import NODES, SPEC, Cluster, active, settled
 pytestmark = pytest.mark.quick
 
 FAST = Timing()
-SLOW = replace(timing_for_interval(SECOND // 2), lease_ttl=10 * SECOND)
+SLOW = replace(timing_for_interval(2 * SECOND), lease_ttl=35 * SECOND)
 
 
 def change(cluster: Cluster, times: Timing) -> None:
@@ -25,7 +25,7 @@ def test_timing_changes_in_both_directions_and_ends_no_lease(down: tuple[str, ..
         cluster.crash(node)
     for times in (SLOW, FAST):
         change(cluster, times)
-        cluster.advance(6 * SECOND)
+        cluster.advance(18 * SECOND)
         for node in {*NODES} - {*down}:
             engine = cluster.engines[node]
             assert engine.view.timing == times and engine.lease_manager.generation == 1
@@ -41,7 +41,7 @@ def test_change_continues_after_a_power_cut_between_its_steps() -> None:
     for action in (cluster.crash, cluster.boot):
         for node in NODES:
             action(node)
-    cluster.advance(30 * SECOND)
+    cluster.advance(70 * SECOND)
     assert {engine.view.timing for engine in cluster.engines.values()} == {SLOW}
     assert len(active(cluster)) == 1
 
