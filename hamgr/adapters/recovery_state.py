@@ -21,7 +21,7 @@ class StartForbiddenError(HamgrError):
     """The agent must not run, because of an unfinished recovery or that of another node."""
 
 
-class Stage(StrEnum):
+class RecoveryStage(StrEnum):
     """How far `hamgr recover` has come."""
 
     CONVERTING = auto()
@@ -30,7 +30,7 @@ class Stage(StrEnum):
     FINISHED = auto()
 
 
-class Notice(Struct, frozen=True, kw_only=True):
+class RetirementNotice(Struct, frozen=True, kw_only=True):
     """A datagram that tells a former node that its cluster has been replaced.
 
     It is signed during the recovery, because the former node never gets a later cluster key.
@@ -46,7 +46,7 @@ class Notice(Struct, frozen=True, kw_only=True):
 class Recovery(Struct, frozen=True, kw_only=True):
     """The decisions of the last `hamgr recover`, which a repeated command keeps."""
 
-    stage: Stage = Stage.CONVERTING
+    stage: RecoveryStage = RecoveryStage.CONVERTING
     node: NodeName
     former_document: str
     document: str
@@ -58,7 +58,7 @@ class Recovery(Struct, frozen=True, kw_only=True):
     plan: Plan | None = None
     """The first plan of the new cluster, once the former one has been read."""
     replaced_ids: tuple[str, ...] = ()
-    notices: tuple[Notice, ...] = ()
+    notices: tuple[RetirementNotice, ...] = ()
     """These two include the values of earlier recoveries."""
 
     def save(self, state_dir: Path) -> None:
@@ -74,7 +74,7 @@ def load_recovery(state_dir: Path) -> Recovery | None:
 def check_start(state_dir: Path) -> None:
     """Raise StartForbiddenError if the agent must not run (28.2, 28.5). Raises StoreError."""
     recovery = load_recovery(state_dir)
-    if recovery is not None and recovery.stage is Stage.CONVERTING:
+    if recovery is not None and recovery.stage is RecoveryStage.CONVERTING:
         raise StartForbiddenError("`hamgr recover` has not finished", "repeat that command")
     if (state_dir / RETIRED_FILE).exists():
         raise StartForbiddenError(

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from hamgr.adapters.recovery_state import Recovery, Stage
+from hamgr.adapters.recovery_state import Recovery, RecoveryStage
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_REFUSED, STATE_DIR, down_option, seconds_option, yes_option
 from hamgr.client.agent import RUN_DIR
@@ -45,14 +45,14 @@ def recover(down: tuple[str, ...], from_file: Path | None, yes: bool, timeout: f
             recovery = preparation.prepare(_ROOT, down, from_file)
             for note in recovery.notes:
                 screen.echo(note)
-            if recovery.stage is Stage.CONVERTING:
+            if recovery.stage is RecoveryStage.CONVERTING:
                 if not yes:
                     screen.confirm(_WARNING, retype=recovery.node)
                 with screen.progress("recover", quiet=False) as progress:
                     progress("checking that no other node runs")
                     preparation.require_alone(recovery, RUN_DIR)
                     recovery = conversion.convert(recovery, _ROOT, progress)
-            if recovery.stage is Stage.STARTING:
+            if recovery.stage is RecoveryStage.STARTING:
                 _start(recovery, timeout)
     except (HamgrError, OSError) as error:
         screen.fail(f"error: {error}", EXIT_REFUSED)
@@ -69,7 +69,7 @@ def _start(recovery: Recovery, timeout_s: float) -> None:
         services.start(config, recovery.node, RUN_DIR, timeout_s, progress)
         progress("the groups run, and users can work")
         services.take_over_backups(config, RUN_DIR, timeout_s, progress)
-    replace(recovery, stage=Stage.FINISHED).save(STATE_DIR)
+    replace(recovery, stage=RecoveryStage.FINISHED).save(STATE_DIR)
 
 
 @contextmanager

@@ -15,14 +15,16 @@ from hamgr.model.types import NodeName
 from hamgr.options.values import ZooKeeperAddress
 
 
-class Draft(NamedTuple):
+class SurvivorDraft(NamedTuple):
     """A configuration without `[stored]`, which needs validation, and what it gives up."""
 
     text: str
     notes: tuple[str, ...]
 
 
-def draft(text: str, config: Config, node: NodeName, site: int, *, keeps_ensemble: bool) -> Draft:
+def draft(
+    text: str, config: Config, node: NodeName, site: int, *, keeps_ensemble: bool
+) -> SurvivorDraft:
     """Remove the other nodes, and what cannot work without them.
 
     `site` is the number with which the node takes over the backups. Unless `keeps_ensemble`, the
@@ -51,7 +53,7 @@ def draft(text: str, config: Config, node: NodeName, site: int, *, keeps_ensembl
                 service["backup"]["site"] = site
     if not keeps_ensemble:
         _use_own_server(tree, config, node)
-    return Draft(tomlkit.dumps(tree), tuple(notes))
+    return SurvivorDraft(tomlkit.dumps(tree), tuple(notes))
 
 
 def next_site(config: Config, now: int) -> int:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from hamgr.adapters.recovery_state import RETIRED_FILE, Notice, Recovery, Stage
+from hamgr.adapters.recovery_state import RETIRED_FILE, Recovery, RecoveryStage, RetirementNotice
 from hamgr.adapters.store import DirectoryStore, StoredConfiguration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.config_text import validated
@@ -75,7 +75,7 @@ def convert(recovery: Recovery, root: Path, progress: Progress) -> Recovery:
     # Unlike that of a rebuild, this root follows no earlier one, so no former node can join.
     _when_serving(partial(records.replace_all, config, Root(cluster_id=recovery.cluster_id), plan))
     store.save_revision(recovery.cluster_id, plan.revision)
-    recovery = replace(recovery, stage=Stage.STARTING)
+    recovery = replace(recovery, stage=RecoveryStage.STARTING)
     recovery.save(state_dir)
     return recovery
 
@@ -116,7 +116,9 @@ def _first_plan(config: Config, node: NodeName, former: Plan | None, known_revis
     )
 
 
-def _notices(machine: Changes, recovery: Recovery, ids: Sequence[str]) -> Iterator[Notice]:
+def _notices(
+    machine: Changes, recovery: Recovery, ids: Sequence[str]
+) -> Iterator[RetirementNotice]:
     former = validated(recovery.former_document, None)
     key_file = former.cluster.key_file
     body = " ".join(ids[-_IDS_PER_NOTICE:]).encode()
@@ -126,7 +128,7 @@ def _notices(machine: Changes, recovery: Recovery, ids: Sequence[str]) -> Iterat
         codec = DatagramCodec(former.cluster.name, [key])
         for other in sorted(former.node.keys() - {recovery.node}):
             for source, address in zip(sources, former.node[other].addresses, strict=False):
-                yield Notice(
+                yield RetirementNotice(
                     source=str(source),
                     address=str(address),
                     port=former.heartbeat.port,

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hamgr.adapters.recovery_state import Recovery, Stage, load_recovery
+from hamgr.adapters.recovery_state import Recovery, RecoveryStage, load_recovery
 from hamgr.adapters.store import load_configuration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.bundle import saved_cluster_id
@@ -41,7 +41,7 @@ def prepare(root: Path, down: Collection[NodeName], given: Path | None = None) -
     machine = Changes(root)
     state_dir = machine.locate(files.APPLIED).parent
     last = load_recovery(state_dir)
-    if last is not None and last.stage is Stage.CONVERTING:
+    if last is not None and last.stage is RecoveryStage.CONVERTING:
         return last
     if not (former_id := saved_cluster_id(machine)):
         raise HamgrError("this node has never joined its cluster", _ELSEWHERE)
@@ -96,7 +96,11 @@ def _check_nodes(config: Config, node: NodeName, down: Collection[NodeName]) -> 
 
 
 def _check_draft(
-    machine: Changes, document: str, draft: configuration.Draft, former: Config, node: NodeName
+    machine: Changes,
+    document: str,
+    draft: configuration.SurvivorDraft,
+    former: Config,
+    node: NodeName,
 ) -> None:
     try:
         config = validated(document, DRAFT_FILE)

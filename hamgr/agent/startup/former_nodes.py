@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.process.modules import run_program
-from hamgr.adapters.recovery_state import GUIDE, RETIRED_FILE, Notice
+from hamgr.adapters.recovery_state import GUIDE, RETIRED_FILE, RetirementNotice
 from hamgr.adapters.store import DirectoryStore
 from hamgr.agent.tasks import spawn
 from hamgr.files import write_file
@@ -22,7 +22,7 @@ _REQUEST_S = 30.0
 log = logging.getLogger(__name__)
 
 
-async def send_notices(notices: Sequence[Notice]) -> None:
+async def send_notices(notices: Sequence[RetirementNotice]) -> None:
     """Repeat the notices until cancelled."""
     while notices:
         for notice in notices:

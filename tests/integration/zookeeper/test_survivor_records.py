@@ -1,4 +1,4 @@
-"""The conversion of a survivor, with a real ZooKeeper and real datagrams, but without systemd."""
+"""Rule 28 with a real ZooKeeper and real datagrams, but without systemd."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from hamgr.adapters.datagram.heartbeats import UdpTransport
-from hamgr.adapters.recovery_state import Recovery, Stage, StartForbiddenError, check_start
+from hamgr.adapters.recovery_state import Recovery, RecoveryStage, StartForbiddenError, check_start
 from hamgr.adapters.store import DirectoryStore
 from hamgr.admin.provision import files, host
 from hamgr.admin.provision.config_text import validated
@@ -76,7 +76,7 @@ def former_cluster(root: Path, server: Server) -> Config:
 
 def recover(root: Path) -> Recovery:
     recovery = preparation.prepare(root, LOST)
-    if recovery.stage is Stage.CONVERTING:
+    if recovery.stage is RecoveryStage.CONVERTING:
         return conversion.convert(recovery, root, lambda _: None)
     return recovery
 

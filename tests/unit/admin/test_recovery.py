@@ -1,4 +1,4 @@
-"""The configuration of a survivor, and the rewriting of the times."""
+"""The configuration of a survivor (rule 28), and the rewriting of the times."""
 
 from pathlib import Path
 
