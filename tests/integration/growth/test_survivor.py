@@ -5,9 +5,17 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.app import users
-from tests.integration.app.harness import INSTALL_S, LOCAL_BACKUP, App, formed_cluster
+from tests.integration.app.harness import (
+    INSTALL_S,
+    LOCAL_BACKUP,
+    TIMING,
+    App,
+    formed_cluster,
+    nodes_for,
+)
 from tests.integration.app.products import PRODUCTS
 from tests.integration.install import guide
+from tests.integration.install.cluster import VIP, Cluster
 from tests.integration.install.nodes import STORAGE, Node, wait_for
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
@@ -106,3 +114,23 @@ def test_backups_of_a_survivor_recover_the_site_on_one_machine(app: App):
     session = app.log_in()
     assert "alone" in session.records() and session.download(name) == b"alone"
     fresh.run("hamgr status --wait 200", INSTALL_S)
+
+
+def test_plain_vip_after_a_power_cut_during_the_command():
+    with nodes_for(PRODUCTS["notes"]) as site:
+        survivor, *lost = site.nodes
+        site.each(lambda node: node.run("apt-get update -qq; apt-get install -y hamgr"))
+        nodes = " ".join(f"--node {node}={node.address}" for node in site.nodes)
+        survivor.run(f"hamgr init {nodes} --vip {VIP}/24 --ssh --timing {TIMING}", INSTALL_S)
+        survivor.run("hamgr status --wait 200", INSTALL_S)
+        site.power_off(lost)
+        survivor.run(f"systemd-run {recover_command()}")
+        wait_for(lambda: survivor.read("/etc/hamgr/hamgr.toml.before-recovery"), "the conversion")
+        survivor.power_off()
+        survivor.power_on()
+        survivor.wait_booted()
+        survivor.run(recover_command(), INSTALL_S)
+        with Cluster(site).single_holder():
+            site.heal()
+            site.each(await_retirement, lost)
+        assert survivor.has_address(VIP)

@@ -7,8 +7,11 @@ import pytest
 from hamgr.admin.provision import config_text, files, zookeeper
 from hamgr.admin.provision.config_text import PRESETS, NodeEntry, validated
 from hamgr.admin.provision.files import PUBLIC, Changes
+from hamgr.admin.provision.node import become_only_server, create_cluster
 from hamgr.admin.provision.server_timing import update_server_timing
 from hamgr.admin.recovery import configuration
+from hamgr.config.apps.stored import with_current_profiles, with_stored
+from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 
 pytestmark = pytest.mark.quick
 
@@ -47,3 +50,35 @@ def test_changed_timing_equals_that_of_a_new_cluster(before: str, after: str, tm
     update_server_timing(config, tmp_path)
     assert sorted(file.read_text().split()) == sorted(zookeeper.zoo_cfg(config, 1, None).split())
     assert file.with_name("timing").exists() == (before != after)
+
+
+def test_survivor_gets_a_server_that_the_former_agents_cannot_use(tmp_path: Path) -> None:
+    text = initial("virtual-machine")
+    former = validated(text, None)
+    node = Changes(tmp_path)
+    create_cluster(node, "n2", text, former, in_place=False)
+    password = node.require(files.PASSWORD).strip()
+    draft = configuration.draft(text, former, "n2", 7, keeps_ensemble=False)
+    become_only_server(node, "n2", validated(draft.text, None))
+    assert {*zookeeper.server_hosts(node.require(files.ZOO_CFG))} == {"10.0.0.12"}
+    assert password not in node.require(files.JAAS)
+    assert node.require(files.PASSWORD).strip() in node.require(files.JAAS)
+
+
+@pytest.mark.parametrize("profile", ["tryton", "wordpress"])
+def test_application_keeps_its_groups_and_takes_over_its_backups(profile: str) -> None:
+    text = initial("emulated") + (
+        f'[app.crm]\nprofile = "{profile}"\nhostname = "crm.example.com"\n'
+        'address = "10.0.0.101/24"\n[app.crm.backup]\nrepository = "/srv/backups"\n'
+        'encryption_key_file = "/etc/passphrase"\n'
+    )
+    stored = StoredTables(app={"crm": StoredApp(stage=RUNNING, profile=profile, site=50)})
+    text, _ = with_current_profiles(with_stored(text, stored))
+    text = config_text.with_timing(text, PRESETS["bare-metal"])
+    former = validated(text, None)
+    site = configuration.next_site(former, now=7)
+    draft = configuration.draft(text, former, "n2", site, keeps_ensemble=False)
+    config = validated(configuration.with_state(draft.text, former, site), None)
+    assert config.group.keys() == former.group.keys()
+    assert config.group["crm-db"].service[0].settings.backup.site == site > 50
+    assert config.application("crm").state.site == site
