@@ -221,6 +221,11 @@ class Agent:
         self._runtime.notify("STOPPING=1")
         self.post(StopRequested(reason=reason))
 
+    def retire(self, reason: str) -> None:
+        """Give up the lease at once, and shut down (rule 28.5)."""
+        self.post(StopRequested(reason=reason, ends_lease=True))
+        self.stop(reason)
+
     async def _run_incarnations(self) -> int:
         cause: EndCause = await self._start_adapters() or await self._run_incarnation(above=0)
         while isinstance(cause, BeginNewIncarnation):

@@ -333,8 +333,8 @@ class Engine:
                 self.lease_manager.deadline_set(serial)
             case ev.AttributeChanged() | ev.AttributeDampened() | ev.CheckChanged():
                 self.controller.record_sample(event, now)
-            case ev.StopRequested(reason=reason):
-                self._stop(reason or str(Code.SHUTDOWN_REQUESTED()), now)
+            case ev.StopRequested():
+                self._stop(event, now, effects)
             case ev.ConfigurationApplied(spec=spec, digest=digest, refused=refused):
                 self.view.configure(spec, digest, refused, now)
                 self.controller.configure(now)
@@ -697,8 +697,14 @@ class Engine:
             fx.BeginNewIncarnation(incarnation_above=above, reason=str(reason)),
         ]
 
-    def _stop(self, reason: str, now: Instant) -> None:
-        if not self._stop_request:
+    def _stop(self, event: ev.StopRequested, now: Instant, effects: list[fx.Effect]) -> None:
+        reason = event.reason or str(Code.SHUTDOWN_REQUESTED())
+        if event.ends_lease:
+            if self.lease_manager.state in LEASED_STATES:
+                self._end_generation(Code.SHUTDOWN_REQUESTED(), effects)
+            self._stop_request = reason
+            self._begin_shutdown(now)
+        elif not self._stop_request:
             self._stop_request = reason
             if not self.controller.prepare_shutdown(now):
                 self._begin_shutdown(now)

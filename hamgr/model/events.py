@@ -254,6 +254,8 @@ class StopRequested(Struct, frozen=True, kw_only=True):
     """The agent was asked to stop. The engine begins a clean shutdown (rule 21.5)."""
 
     reason: str = ""
+    ends_lease: bool = False
+    """The groups run elsewhere already, so they stop at once, without a handover (rule 28.5)."""
 
 
 ChangeEvent = (

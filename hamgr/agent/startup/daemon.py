@@ -132,7 +132,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
         adapters.rehearsals.start()
         tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
         retirement = Retirement(
-            startup.state_dir, lambda: adapters.record_codec.cluster_ids, agent.stop
+            startup.state_dir, lambda: adapters.record_codec.cluster_ids, agent.retire
         )
         adapters.transport.on_notice = retirement.receive
         if recovery := load_recovery(startup.state_dir):

@@ -36,8 +36,9 @@ def app(request: pytest.FixtureRequest) -> Iterator[App]:
 
 def await_retirement(node: Node) -> None:
     wait_for(lambda: node.read("/var/lib/hamgr/retired"), f"the notice on {node}")
-    servers = "QuorumPeerMain|hamgr agent|haproxy -|bin/postgres|mariadbd"
-    wait_for(lambda: not node.processes(servers), f"the stop of {node}")
+    units = "hamgr.service hamgr-zookeeper.service 'hamgr-server-*' 'hamgr-app-*'"
+    running = f"systemctl list-units --no-legend --state=running {units}"
+    wait_for(lambda: not node.run(running).strip(), f"the stop of {node}")
 
 
 def replace_machines(app: App, nodes: list[Node]) -> None:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from hamgr.engine.leader.preparation import Preparations
 from hamgr.engine.preparation import RETRY_PAUSE
+from hamgr.model.events import StopRequested
 from hamgr.model.records import REQUESTS, Request
 from hamgr.model.spec import ConstraintSpec, GroupSpec, ServiceSpec
 from hamgr.model.types import MILLISECOND, SECOND, RequestKind, RequestState
@@ -238,3 +239,14 @@ def test_clients_are_held_back_again_after_a_zookeeper_outage() -> None:
     cluster.advance(8 * SECOND)
     assert serving(cluster) == ["n2"]
     expect(count(cluster, HOLD) == 2, "the clients wait while the group moves")
+
+
+@pytest.mark.parametrize("ends_lease", [False, True])
+def test_retired_nodes_stop_serving_without_a_preparation(ends_lease: bool) -> None:
+    cluster = start()
+    for node in NODES:
+        cluster.deliver(node, StopRequested(ends_lease=ends_lease))
+    cluster.advance(10 * MILLISECOND)
+    assert serving(cluster) == ([] if ends_lease else ["n1"])
+    cluster.advance(10 * SECOND)
+    assert not cluster.engines
