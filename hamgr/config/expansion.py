@@ -331,6 +331,10 @@ def _local_proxy(name: str, listen: int, group: str, port: int) -> Table:
     }
 
 
+def _peer_files(app: Application) -> Table:
+    return {"peer_cert_file": app.peer_cert_file, "peer_ca_file": app.peer_ca_file}
+
+
 def _unit(app: Application, name: str) -> Table:
     table: Table = {"name": name, "driver": "systemd", "unit": app.units[name]}
     lists = (f"/var/lib/dpkg/info/{package}[.:]*list" for package in app.profile.packages)

@@ -28,6 +28,7 @@ from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.code_inspection import last_inspection, start_inspection
 from hamgr.app.node.comparison import absent_modules
 from hamgr.app.node.generated import GeneratedFile
+from hamgr.app.node.peer_certificate import peer_files
 from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
@@ -285,7 +286,7 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
             if node in app.nodes:
                 reports[name] = _set_up_member(config, app, node, secrets, may_delete)
             else:
-                _set_up_witness(name, secrets)
+                _set_up_witness(name, secrets, peer_files(app, node, key))
                 if node == app.witness and app.product == MARIADB:
                     _create_arbitrator_user()
         except (HamgrError, OSError) as error:
@@ -315,16 +316,17 @@ def _return_database(app: Application) -> AppReport:
         return AppReport(problems=(explained(cause, error),))
 
 
-def _set_up_witness(name: str, secrets: AppSecrets) -> None:
+def _set_up_witness(name: str, secrets: AppSecrets, identity: dict[str, GeneratedFile]) -> None:
     """Set up a node that does not run the application.
 
-    It gets only the files that list the receivers of alerts, because any node can send an alert.
+    It gets the files that list the receivers of alerts, because any node can send an alert, and
+    its `identity` for the arbiter of the shared files.
     """
     copies = generated.copied_files(secrets).items()
-    if wanted := {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}:
-        own = NodeFiles(name)
-        list(own.write(wanted, 0))
-        _finish(own, wanted, may_delete=False)
+    wanted = identity | {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}
+    own = NodeFiles(name)
+    list(own.write(wanted, 0))
+    _finish(own, wanted, may_delete=False)
 
 
 def _set_up_member(
@@ -361,6 +363,7 @@ def _set_up_member(
         # served users. On other nodes they could contain uploads, so they stay, and `link` reports
         # them as a problem.
         own.keep_shipped(links)
+    wanted = peer_files(app, node, secrets_key(config)) | wanted
     cache_links = links.keys() & caches.outer_links(app)
     own.keep_shipped(cache_links - own.manifest.links.keys())
     # An application can clear a cache by deleting the link to it. Creating the link again here

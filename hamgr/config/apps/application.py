@@ -479,6 +479,16 @@ class Application:
         return f"{self.directory}/ca.pem"
 
     @property
+    def peer_cert_file(self) -> str:
+        """The key and the certificate with which this node proves itself to the others."""
+        return f"{self.directory}/peer.pem"
+
+    @property
+    def peer_ca_file(self) -> str:
+        """The certificate of the CA that has issued each node's `peer_cert_file`."""
+        return f"{self.directory}/peer-ca.pem"
+
+    @property
     def job_secrets(self) -> dict[str, str]:
         """The `secrets` of a job, by which hamgr masks the values in its output."""
         own = (name for name in self.secret_names if name != ADMIN_PASSWORD)
