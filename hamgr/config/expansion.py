@@ -310,6 +310,7 @@ def _data(app: Application) -> Iterator[Table]:
         yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
     files: Table = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
     if app.has_own_files:
+        files |= _peer_files(app)
         files |= {"single_client": True} if app.profile.single_server else {}
         files |= {"copy_only": [*app.copy_only]} if app.copy_only else {}
         yield files | {"driver": "replicated-directory", "port": app.port(names.FILES_OFFSET)}

@@ -56,7 +56,7 @@ from hamgr.drivers.units.definition import SLICE, missing_systemd
 from hamgr.model.effects import RunService
 from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName, ServiceAction
-from hamgr.options.constraints import UNPRIVILEGED_PORT, Pattern
+from hamgr.options.constraints import ABSOLUTE_PATH, UNPRIVILEGED_PORT, Pattern
 from hamgr.options.issues import Issues
 from hamgr.ports import ServiceDetails
 
@@ -102,6 +102,12 @@ class ReplicatedDirectorySettings(MountSettings, frozen=True, kw_only=True):
     copy_only: tuple[NodeName, ...] = ()
     """The nodes that are being added to a group of one. They receive the files, but cannot use
     them. After the removal of this key, the service's next start switches to the copies."""
+    peer_cert_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """This node's key and certificate (PEM), which turn on TLS between the nodes. GlusterFS reads
+    the file only when it starts. Cannot be changed for an existing service."""
+    peer_ca_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """The CA that has issued `peer_cert_file` on each node, and no other certificate. Cannot be
+    changed for an existing service."""
 
 
 Service = ServiceConfig[ReplicatedDirectorySettings]
@@ -159,7 +165,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
     """Creates, mounts and repairs replicated directories. A stop leaves them mounted."""
 
     settings_type = ReplicatedDirectorySettings
-    immutable_keys = ("path", "user", "port", "single_client")
+    immutable_keys = ("path", "user", "port", "single_client", "peer_cert_file", "peer_ca_file")
 
     @classmethod
     def validate(cls, services: Sequence[Service], issues: Issues) -> None:
@@ -174,6 +180,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     "cannot use two machines, because neither could tell whether the other has "
                     "failed or has newer files; add a small third one as a witness, or use one",
                 )
+            if bool(own.peer_cert_file) != bool(own.peer_ca_file):
+                issues.error(service.path, "TLS needs peer_cert_file and peer_ca_file; set both")
             if own.copy_only and _source(service) not in service.nodes[:COPIES]:
                 issues.error(
                     (*service.path, "copy_only"),
@@ -773,6 +781,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             run_dir=str(self.context.run_dir),
             single_client=service.settings.single_client,
             arbiter=service.arbiter,
+            cert_file=service.settings.peer_cert_file,
+            ca_file=service.settings.peer_ca_file,
             source=_source(service) or (self.context.node if is_only_voter else ""),
         )
 

@@ -165,6 +165,9 @@ class Volume(Struct, frozen=True, kw_only=True):
     """The host outside a group of two nodes. Its copy has names and marks, but no contents."""
     source: NodeName = ""
     """The node that must keep using its plain directory while the copies are filled from it."""
+    cert_file: str = ""
+    ca_file: str = ""
+    """With these, all connections use TLS, and both ends need a certificate from this CA."""
 
     @property
     def name(self) -> str:
@@ -230,6 +233,9 @@ def brick_volfile(volume: Volume) -> str:
         # A client must connect from a port below 1024, which only root can do.
         "rpc-auth-allow-insecure": "off",
     }
+    if volume.cert_file:
+        # The CA issues certificates only to the nodes, so the name in them does not matter.
+        server[f"auth.login.{volume.name}.brick.ssl-allow"] = "*"
     return "".join(
         (
             _translator("posix", "storage/posix", posix),
@@ -358,7 +364,16 @@ def _replicas(volume: Volume, nodes: tuple[NodeName, ...], options: dict[str, ob
 
 def _transport(volume: Volume) -> dict[str, object]:
     family = "inet6" if ":" in volume.addresses[volume.node] else "inet"
-    return {"transport-type": "tcp", "transport.address-family": family, **_CONNECTION}
+    options: dict[str, object] = {"transport-type": "tcp", "transport.address-family": family}
+    if volume.cert_file:
+        options |= {
+            "transport.socket.ssl-enabled": "on",
+            "transport.socket.ssl-own-cert": volume.cert_file,
+            "transport.socket.ssl-private-key": volume.cert_file,
+            "transport.socket.ssl-ca-list": volume.ca_file,
+            "transport.socket.ssl-cipher-list": "ECDHE+AESGCM",
+        }
+    return options | _CONNECTION
 
 
 def _translator(name: str, kind: str, options: dict[str, object], *below: str) -> str:

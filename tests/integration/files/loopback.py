@@ -29,6 +29,7 @@ from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
 from tests.integration.install.nodes import wait_for
+from tests.support.peer_files import write_peer_files
 
 Role = Literal["brick", "mount", "heal"]
 PATH = "/srv/files"
@@ -85,6 +86,8 @@ class LoopbackNode:
             addresses=addresses,
             run_dir=str(self.home / "run"),
             arbiter=arbiter,
+            cert_file=str(self.home / "peer.pem"),
+            ca_file=str(self.home / "peer-ca.pem"),
         )
         self.directory = self.disk / self.volume.name
         self.brick = self.directory / "brick"
@@ -98,6 +101,7 @@ class LoopbackNode:
             truncate -s {disk_mib}M image
             mkfs.ext4 -q -b 4096 -I 256 -N {inodes} -E lazy_journal_init=1 image
             mount -o loop,noinit_itable image disk""")
+        write_peer_files(self.home)
         self.run(f"ip link set lo up; ip link set eth0 up; ip addr add {self.address}/24 dev eth0")
         if self.name in self.volume.hosts:
             shell(f"""mkdir -m 700 {self.directory}; cd {self.directory}; chattr +S .
