@@ -92,13 +92,25 @@ def private_ports(documents: Iterable[str]) -> tuple[set[int], set[Address]]:
     return ports, {*_cluster_addresses(configs)}
 
 
-def private_ports_script(ports: Collection[int], admitted: Collection[Address]) -> str:
-    """Return the script that closes TCP ports to other machines than the admitted ones."""
+def tls_targets(documents: Iterable[str]) -> set[int]:
+    """Return the ports that the other nodes reach through TLS, and therefore never directly."""
+    apps = (app for config in _configs(documents) for app in config.applications.values())
+    return {port for app in apps for port in app.tls_targets}
+
+
+def private_ports_script(
+    ports: Collection[int], admitted: Collection[Address], local: Collection[int] = ()
+) -> str:
+    """Return the script that closes TCP ports to other machines than the admitted ones.
+
+    The `local` ports are closed to those too, because any host can take a node's address.
+    """
     if not ports:
         return delete_table(SERVICES_TABLE)
     versions = sorted({each.version for each in admitted})
     rules = [
         "iif lo accept",
+        *(f"tcp dport {port} counter drop" for port in sorted(local)),
         *(f"{_FAMILIES[each]} saddr {_listed(admitted, each)} accept" for each in versions),
         f"tcp dport {{ {', '.join(map(str, sorted(ports)))} }} counter drop",
     ]
@@ -155,8 +167,9 @@ def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str]]:
     except ProvisionError as error:
         raise OSError(str(error)) from error
     # A port must be closed before its service starts, and until it has stopped.
-    ports, admitted = private_ports((*documents, coming, *saved.former))
-    rules += private_ports_script(ports, admitted)
+    revisions = (*documents, coming, *saved.former)
+    ports, admitted = private_ports(revisions)
+    rules += private_ports_script(ports, admitted, ports & tls_targets(revisions))
     if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
         rules = ""
     return rules, sorted(ports), sorted(map(str, admitted))

@@ -22,7 +22,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
-from hamgr.app.node import caches, generated, old_installation, shipped
+from hamgr.app.node import caches, generated, old_installation, shipped, tls_server
 from hamgr.app.node.adoption_files import beside_old_installation
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.code_inspection import last_inspection, start_inspection
@@ -40,6 +40,7 @@ from hamgr.config.apps.application import (
     ROOT,
     SHIPPED_SUFFIX,
     Application,
+    tls_unit,
 )
 from hamgr.config.apps.software import NodeSoftware, software_file
 from hamgr.config.apps.table import INITIALIZING, MARIADB, RETURNING, TESTING
@@ -75,6 +76,7 @@ class NodeFiles:
     """The generated files of one application. Methods raise OSError and AppError."""
 
     def __init__(self, name: str, root: Path = Path("/")) -> None:
+        self.name = name
         self._root = root
         self._file = root / f"{ROOT[1:]}/{name}/{_MANIFEST}"
         try:
@@ -363,7 +365,9 @@ def _set_up_member(
         # served users. On other nodes they could contain uploads, so they stay, and `link` reports
         # them as a problem.
         own.keep_shipped(links)
-    wanted = peer_files(app, node, secrets_key(config)) | wanted
+    tls_files = peer_files(app, node, secrets_key(config)) | tls_server.server_files(app, node)
+    wanted = tls_files | wanted
+    former = dict(own.manifest.hashes)
     cache_links = links.keys() & caches.outer_links(app)
     own.keep_shipped(cache_links - own.manifest.links.keys())
     # An application can clear a cache by deleting the link to it. Creating the link again here
@@ -377,6 +381,9 @@ def _set_up_member(
                 write_file(marker, b"", durable=False)
     _replace_units(app, own.manifest.disabled, is_free)
     _finish(own, {*wanted, *links}, may_delete)
+    if tls_server.unit_file(app.name) in wanted:
+        has_changed = any(former.get(path) != own.manifest.hashes.get(path) for path in tls_files)
+        problems += _start_tls_server(app, has_changed=has_changed)
     try:
         version = _version(app) if is_complete else ""
     except AppError as error:
@@ -404,6 +411,15 @@ def _missing_modules(app: Application) -> tuple[str, ...]:
         return ()
     directories = map(app.render, app.profile.adopt.module_directories)
     return absent_modules(app.adoption.modules, directories)
+
+
+def _start_tls_server(app: Application, *, has_changed: bool) -> Iterator[Finding]:
+    unit = tls_unit(app.name)
+    if not systemctl.attempt("restart" if has_changed else "start", unit).ok:
+        yield Finding(
+            f"the other nodes cannot reach its servers, because {unit} does not start",
+            f"read `journalctl -u {unit}`",
+        )
 
 
 def _may_delete(user: pwd.struct_passwd, name: str) -> bool:
@@ -445,6 +461,9 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
 
 def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:
     if may_delete:
+        unit_file = tls_server.unit_file(own.name)
+        if unit_file in own.manifest.hashes and unit_file not in wanted:
+            systemctl.attempt("stop", tls_unit(own.name))
         own.retain(wanted)
     if not own.is_saved:
         # The manifest is saved last, so that an interrupted run repeats these steps.

@@ -42,6 +42,7 @@ from hamgr.config.apps.table import (
     StoredRelease,
     release_order,
 )
+from hamgr.drivers.balancer.peer_tls import tls_port
 from hamgr.model.types import SECOND, GroupName, NodeName
 from hamgr.options.backup import BackupSettings
 from hamgr.options.convert import convert
@@ -124,6 +125,11 @@ APACHE_SPARE_WORKERS = 4
 def task_report_file(app: str) -> Path:
     """Return the file in memory with the `TaskReport` of an application's last task here."""
     return Path(f"/run/hamgr-task-{app}.json")
+
+
+def tls_unit(app: str) -> str:
+    """Return the unit that accepts TLS for an application's `tls_targets`."""
+    return f"hamgr-tls.{app}.service"
 
 
 @lru_cache(maxsize=16)
@@ -344,13 +350,26 @@ class Application:
         return {name: self.port(offset) for offset, name in numbered}
 
     @property
+    def tls_targets(self) -> list[int]:
+        """The ports that other nodes reach only through `tls_unit`."""
+        ports: list[int] = []
+        # Requests
+
+        # Queues and other services
+
+        # Database sessions
+
+        return ports
+
+    @property
     def internal_ports(self) -> list[int]:
         """All ports that the application opens, except those for users."""
         galera = range(GALERA_OFFSET, FILES_OFFSET) if self.product == MARIADB else ()
         files = [FILES_OFFSET] if self.has_own_files else []
         queue = [] if self.only_address else [QUEUE_OFFSET]
         own = map(self.port, (POOLER_OFFSET, *galera, *files, *queue))
-        return [self.database_port, *own, *self.ports.values(), *self.local_ports.values()]
+        tls = map(tls_port, self.tls_targets)
+        return [self.database_port, *own, *tls, *self.ports.values(), *self.local_ports.values()]
 
     @property
     def public_ports(self) -> list[int]:

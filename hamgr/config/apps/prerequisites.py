@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from hamgr import programs, systemctl
-from hamgr.config.apps.application import SHIPPED_SUFFIX, Application
+from hamgr.config.apps.application import SHIPPED_SUFFIX, Application, tls_unit
 from hamgr.config.apps.table import INITIALIZING, POSTGRESQL
 from hamgr.drivers.replicated_directory.volume import unit_name
 from hamgr.model.errors import Finding
@@ -263,6 +263,7 @@ def occupied_ports(app: Application, own: Collection[int], node: str = "") -> It
             found[int(port)] = unit if unit.endswith(".service") else ""
     replaced = [*app.replaced_units, *(app.adoption.units if node == app.old_server else ())]
     replaced.append(unit_name(app.files, "brick"))  # It outlasts `hamgr app remove` by seconds.
+    replaced.append(tls_unit(app.name))
     replaced += unused_units(app)
     if app.old_server:
         database = f"postgresql@{app.state.database_version}-{app.adoption.cluster}.service"

@@ -36,6 +36,7 @@ from hamgr.config.apps.profile import (
 )
 from hamgr.config.apps.restrictions import check_restrictions, is_valid_path
 from hamgr.config.apps.table import MARIADB, PLAIN_PATH, POSTGRESQL, SECOND_PREFIX, AppBackup
+from hamgr.drivers.balancer.peer_tls import PORT_MAX
 from hamgr.options.backup import validate as validate_backup
 from hamgr.options.convert import convert
 from hamgr.options.issues import ConfigIssue, Issues, KeyPath, closest_match
@@ -297,6 +298,8 @@ def _check_parts(app: Application, issues: Issues) -> None:
         issues.error(("database", "products"), f'must list "{POSTGRESQL}", "{MARIADB}" or both')
     if MAIN_SERVER not in profile.server and not issues.lost_item(("server",)):
         issues.error(("server",), f"nothing serves users; add a table [server.{MAIN_SERVER}]")
+    if max(app.ports.values(), default=0) > PORT_MAX:
+        issues.error(("server",), f"a port leaves no room for its TLS port; stay below {PORT_MAX}")
     if len(app.ports) + len(app.local_ports) > REPORTING_OFFSET - PROCESS_OFFSET:
         issues.error(("server",), "there are too many servers and services; combine some")
     for kind in ("server", "service", "scheduler"):

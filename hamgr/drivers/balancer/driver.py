@@ -244,6 +244,7 @@ class BalancerDriver(UnitDriver[SettingsT], Proxy[SettingsT]):
             provider=self.provider,
             settings=self._settings[service.key],
             group=group,
+            node=self.context.node,
             directory=str(self.context.run_dir / "@".join(service.key)),
             access_log=f"{self._log_directory}/{'@'.join(service.key)}.log",
             unit=self.unit(service),
@@ -387,10 +388,12 @@ class ProxyDriver(BalancerDriver[ProxyT]):
             return
         # `nginx -t` binds the address, which may be a VIP on another node.
         listen = f"0.0.0.0:{parse_endpoint(settings.listen)[1]}"
+        # An application's certificate for the other nodes is generated after this test.
+        changes = {"listen": listen, "peer_cert_file": ""}
         setup = BalancerSetup(
             name=service.name,
             provider=cls.provider,
-            settings=to_builtins(settings, enc_hook=int) | {"listen": listen},
+            settings=to_builtins(settings, enc_hook=int) | changes,
             group=service.backend_group,
             directory=str(directory),
         )

@@ -19,7 +19,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from hamgr.adapters.net.port_owner import tcp_connections
-from hamgr.drivers.balancer import https
+from hamgr.drivers.balancer import https, peer_tls
 from hamgr.drivers.balancer.body_buffer import BodyBuffer
 from hamgr.drivers.balancer.haproxy_queue import (
     BUFFER_SERVER,
@@ -38,7 +38,7 @@ from hamgr.drivers.balancer.proxy import (
     read_text,
     wait_until,
 )
-from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings, PathRoute
+from hamgr.drivers.balancer.settings import Algorithm, HaproxySettings, PathRoute, format_endpoint
 from hamgr.drivers.units import jobs
 from hamgr.drivers.units.processes import send_signal
 from hamgr.files import write_file
@@ -142,7 +142,27 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             peers=self.setup.queue.peers,
             # The worker's unit and the proxy's have the same limit, which a container can lower.
             open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+            tls=self._peer_options,
         )
+
+    @property
+    def _peer_options(self) -> str:
+        files = (self.settings.peer_cert_file, self.settings.peer_ca_file)
+        return peer_tls.tls_options(*files) if all(files) else ""
+
+    def _uses_tls(self, backend: Backend) -> bool:
+        return bool(self._peer_options) and backend.name != self.setup.node
+
+    def port_of(self, backend: Backend) -> int:
+        """Return the TLS port of a backend on another node."""
+        return peer_tls.tls_port(backend.port) if self._uses_tls(backend) else backend.port
+
+    def _peer_comment(self) -> str:
+        """Return a line whose change reloads HAProxy, for a new node or a renewed certificate."""
+        files = (self.settings.peer_cert_file, self.settings.peer_ca_file)
+        version = crc32("".join(read_text(Path(file)) for file in files).encode())
+        known = candidates(self.settings.backends, self.setup.group)
+        return f"# Certificate {version:08x} for {' '.join(map(_name, known))}"
 
     def render(self, pool: Pool) -> str:
         """Return the text of the generated configuration."""
@@ -166,6 +186,8 @@ class Haproxy(ProxyProvider[HaproxySettings]):
             header += https.HTTP2_TUNING
         if settings.is_local_proxy or self._holds_requests:
             header.append(f"lua-load {self._wait_script()}")
+        if self._peer_options:
+            header.append(self._peer_comment())
         sections = {"global": header} | self._sections(pool)
         if settings.redirect_port:
             sections[f"frontend {self._backend}:redirect"] = list(self._redirect_lines())
@@ -323,7 +345,11 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         options.append(f"check inter {check.interval // MILLISECOND}ms")
         options.append(f"rise {check.rise} fall {check.fall}")
         if self.settings.routes:
-            options.append(f"port {backend.port}")
+            options.append(f"port {self.port_of(backend)}")
+        if self._uses_tls(backend):
+            options.append("check-ssl")
+            if not check.path:
+                options.append(f"check-alpn {peer_tls.CHECK_PROTOCOL}")
         if limit := self.settings.max_requests:
             options.append(f"maxconn {limit}")
         if limit and self.settings.sticky_sessions:
@@ -337,9 +363,15 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         return f"{self._address(backend)} track {self._backend}/{_name(backend)}"
 
     def _address(self, backend: Backend) -> str:
-        address = backend.endpoint
+        port = self.port_of(backend)
+        address = format_endpoint(backend.host, port)
         if self.settings.routes:  # An offset makes HAProxy use the port of `set-dst-port`.
-            address = f"{address.rpartition(':')[0]}:+0"
+            address = f"{address.rpartition(':')[0]}:+{port - backend.port}"
+        if self._uses_tls(backend):
+            address += f" {self._peer_options}"
+        if self._peer_options and self.settings.sticky_sessions:
+            # A dynamic value depends on the port, which is another one on the server's own node.
+            address += f" cookie {crc32(backend.name.encode()):08x}"
         # Consistent hashing depends on the ID, which must therefore be the same on all nodes.
         return f"{address} id {crc32(backend.name.encode()) % 2**30 + 1}"
 
@@ -513,17 +545,19 @@ class Haproxy(ProxyProvider[HaproxySettings]):
         if row is None or row["status"].startswith("MAINT"):
             self._joined_at[_name(backend)] = time.monotonic()
         if row is None:
-            if backend.is_active:
+            # The runtime API cannot load a certificate's files, so a reload adds such a server.
+            if backend.is_active and not self._peer_options:
                 yield f"add server {server} {self._server(backend)}"
                 yield f"enable health {server}"
                 yield join
         elif backend.is_active:
             # With routes, the server has no port, and a reload applies a change of the port.
             has_routes = bool(self.settings.routes)
+            port = self.port_of(backend)
             if has_routes and row["addr"].rpartition(":")[0].strip("[]") != backend.host:
                 yield f"set server {server} addr {backend.host}"
-            elif not has_routes and row["addr"] != backend.endpoint:
-                yield f"set server {server} addr {backend.host} port {backend.port}"
+            elif not has_routes and row["addr"] != format_endpoint(backend.host, port):
+                yield f"set server {server} addr {backend.host} port {port}"
             sets_weight = self.settings.has_weights or self.settings.listen
             if sets_weight and row["uweight"] != str(backend.weight):
                 yield f"set server {server} weight {backend.weight}"

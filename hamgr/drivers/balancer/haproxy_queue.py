@@ -101,6 +101,8 @@ class HaproxyQueue:
     """The addresses of the other nodes that share the queue."""
     open_files: int
     """The number of file descriptors that HAProxy may have."""
+    tls: str = ""
+    """The options of both ends of a connection between two nodes."""
 
     @property
     def connections(self) -> int:
@@ -150,7 +152,7 @@ class HaproxyQueue:
         yield from (f"option httpchk GET {_CHECK_PATH}", "timeout check 2s")
         for node, address in self.peers.items():
             endpoint = format_endpoint(address, self.settings.queue_port)
-            yield f"server {node} {endpoint} send-proxy-v2 check inter 1s disabled"
+            yield f"server {node} {endpoint} send-proxy-v2 check inter 1s disabled {self.tls}"
         yield f"server {self.name(QueueStage.ENTRY)} {self._target(QueueStage.ENTRY)}"
 
     def _stream_lines(self) -> Iterator[str]:
@@ -200,7 +202,7 @@ class HaproxyQueue:
         if self.peers:
             is_ipv6 = any(":" in address for address in self.peers.values())
             endpoint = format_endpoint("::" if is_ipv6 else "0.0.0.0", self.settings.queue_port)
-            yield f"bind {endpoint} accept-proxy"
+            yield f"bind {endpoint} accept-proxy {self.tls}"
         yield from ("mode http", f"monitor-uri {_CHECK_PATH}")
         yield f"monitor fail if {{ nbsrv({self.pool}) eq 0 }}"
         yield from self._forwarding_lines()

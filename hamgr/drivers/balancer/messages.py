@@ -43,6 +43,8 @@ class BalancerSetup(Struct, frozen=True, kw_only=True):
     group: BackendGroup | None
     directory: str
     """A directory in memory for this balancer's files."""
+    node: NodeName = ""
+    """The local node."""
     access_log: str = ""
     """The file for the log of HTTP requests."""
     unit: Unit | None = None

@@ -11,7 +11,7 @@ from typing import ClassVar, Generic, NamedTuple, TypeVar
 from msgspec import convert
 
 from hamgr.drivers.balancer.messages import BalancerSetup
-from hamgr.drivers.balancer.pool import Pool
+from hamgr.drivers.balancer.pool import Backend, Pool
 from hamgr.drivers.balancer.settings import BalancerSettings
 from hamgr.model.traffic import ProxyTraffic
 
@@ -85,6 +85,10 @@ class Provider(ABC, Generic[SettingsT]):
         This may be called while another method is running.
         """
         return None
+
+    def port_of(self, backend: Backend) -> int:
+        """Return the port to which the balancer connects."""
+        return backend.port
 
     def problems(self) -> list[str]:
         """Return messages about faults with which the balancer still serves its clients."""

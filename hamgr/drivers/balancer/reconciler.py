@@ -313,7 +313,8 @@ class BalancerReconciler:
             each.endpoint
             for each in pool
             if each.desired is DesiredUse.CLOSE and each.endpoint not in closed
-            if traffic[each.name].connections and not accepts_connection(each.host, each.port)
+            if traffic[each.name].connections
+            if not accepts_connection(each.host, provider.port_of(each))
         }:
             closed |= dead
             traffic = provider.apply(self._checked(with_closed(closed)))

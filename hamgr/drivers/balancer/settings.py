@@ -204,6 +204,11 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     queue_port: Annotated[int, Range(0, 65535)] = 0
     """A private port through which the proxies of a clone share one queue. Without it, each proxy
     applies `max_requests` by itself."""
+    peer_cert_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """This node's key and certificate (PEM). With it, `queue_port` uses TLS, and the backends on
+    other nodes must accept TLS at their port plus 10000. A renewed file is loaded automatically."""
+    peer_ca_file: Annotated[str, ABSOLUTE_PATH] = ""
+    """The CA that has issued `peer_cert_file` on each node, and no other certificate."""
     trusted_proxies: tuple[str, ...] = ()
     """Addresses or subnets of load balancers in front. For their requests, the client is the last
     address in `X-Forwarded-For`."""

@@ -222,6 +222,7 @@ def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> No
     for key in ("queue_timeout", "queue_port"):
         if getattr(settings, key) and not settings.max_requests:
             issues.error((*path, key), "has no effect without max_requests; add that key")
+    _check_peer_files(service, issues)
     for text in settings.trusted_proxies:
         try:
             parse_network(text)
@@ -244,6 +245,20 @@ def check_haproxy(service: ServiceConfig[HaproxySettings], issues: Issues) -> No
             issues.error((*here, "path"), 'is not a path below "/"; write one such as "/websocket"')
         elif paths.count(route.path.rstrip("/")) > 1:
             issues.error((*here, "path"), "has two routes; remove one")
+
+
+def _check_peer_files(service: ServiceConfig[HaproxySettings], issues: Issues) -> None:
+    settings = service.settings
+    path = service.path
+    if bool(settings.peer_cert_file) != bool(settings.peer_ca_file):
+        issues.error(path, "TLS needs peer_cert_file and peer_ca_file; set both")
+    is_generated = settings.listen and settings.backends.group
+    if settings.peer_cert_file and (settings.has_weights or not is_generated):
+        issues.error(
+            (*path, "peer_cert_file"),
+            "needs listen, backends with a group, and another algorithm than least-response-time; "
+            "change these keys",
+        )
 
 
 def check_nginx(service: Service, issues: Issues) -> None:

@@ -15,14 +15,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from hamgr.app.node import tls_server
 from hamgr.drivers.balancer import body_buffer
 from hamgr.drivers.balancer.haproxy import Haproxy
 from hamgr.drivers.balancer.messages import BalancerSetup, SharedQueue
+from hamgr.drivers.balancer.peer_tls import PORT_MAX, tls_options, tls_port
 from hamgr.drivers.balancer.pool import DesiredUse, candidates
 from hamgr.drivers.balancer.proxy import accepts_connection
 from hamgr.drivers.settings import BackendGroup
 from tests.integration.balancers.support import NODES, free_port, process
 from tests.integration.field.support import wait_until
+from tests.support.peer_files import write_peer_files
 
 WORKERS = 2
 CAPACITY = WORKERS * len(NODES)
@@ -37,12 +40,35 @@ STREAMS = {
 """The beginnings of responses that then wait for a line from the client, and repeat it."""
 
 
+def server_port() -> int:
+    """Return a free port whose TLS port is free too."""
+    while True:
+        if (port := free_port()) <= PORT_MAX:
+            with suppress(OSError), socket.create_server(("", tls_port(port))):
+                return port
+
+
+def start_tls_server(
+    stack: ExitStack, address: str, port: int, files: dict[str, str]
+) -> subprocess.Popen[bytes]:
+    """Accept TLS for a server, as its node would."""
+    file = Path(files["peer_cert_file"]).with_name(f"{address}-{port}.conf")
+    file.write_text(
+        tls_server.configuration(address, address, [port], tls_options(*files.values()))
+    )
+    started = stack.enter_context(process(["/usr/sbin/haproxy", "-Ws", "-q", "-f", str(file)]))
+    wait_until(lambda: accepts_connection(address, tls_port(port)), "the TLS port")
+    return started
+
+
 class Application:
     """Counts the running requests. Those for /slow and /routed last until `proceed` is set."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.stack = stack
-        self.port = free_port()
+        self.port = server_port()
+        self.peer_files = write_peer_files(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        self.servers: dict[str, ThreadingHTTPServer] = {}
         self.proceed = threading.Event()
         self.running = Counter[str]()
         self.peak = 0
@@ -65,6 +91,8 @@ class Application:
             server.socket.listen(100)
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
             stack.callback(server.shutdown)
+            self.servers[address] = server
+            start_tls_server(stack, address, self.port, self.peer_files)
         stack.callback(self.proceed.set)
 
     def _serve(self, request: BaseHTTPRequestHandler) -> None:
@@ -125,7 +153,8 @@ class Proxy:
         setup = BalancerSetup(
             name="web",
             provider="",
-            settings=settings | keys,
+            settings=settings | app.peer_files | keys,
+            node=next(node for node in NODES if not queue or node not in queue.peers),
             group=group,
             directory=directory,
             queue=queue or SharedQueue(),
