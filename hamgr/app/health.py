@@ -1,15 +1,34 @@
 """The HTTP health check by which the procedures decide whether an application's server works."""
 
 import http.client
+import ssl
 
 from hamgr.config.apps.application import Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.drivers.balancer.peer_tls import tls_port
 from hamgr.drivers.checks.probes import ProbeError, probe_http
 from hamgr.drivers.checks.settings import Probe
 from hamgr.model.types import NodeName
 
 
-def check_health(app: Application, origin: str) -> str:
+def server_origin(app: Application, node: NodeName) -> str:
+    """Return "SCHEME://ADDRESS:PORT" of a node's main server. HTTPS needs `peer_context`."""
+    address = bracketed(str(app.nodes[node][0]))
+    port = app.ports[MAIN_SERVER]
+    if len(app.nodes) == 1:
+        return f"http://{address}:{port}"
+    return f"https://{address}:{tls_port(port)}"
+
+
+def peer_context(app: Application) -> ssl.SSLContext:
+    """Return the TLS settings for a connection to the application's nodes. Raises OSError."""
+    context = ssl.create_default_context(cafile=app.peer_ca_file)
+    context.check_hostname = False  # Only the nodes have certificates from this CA.
+    context.load_cert_chain(app.peer_cert_file)
+    return context
+
+
+def check_health(app: Application, origin: str, *, is_peer: bool = False) -> str:
     """Send the profile's health request to "SCHEME://ADDRESS:PORT". Return its error, or ""."""
     health = app.profile.health
     request = Probe(
@@ -23,7 +42,7 @@ def check_health(app: Application, origin: str) -> str:
         headers={"X-Forwarded-Proto": "https"},  # Prevents a redirect to HTTPS.
     )
     try:
-        probe_http(request)
+        probe_http(request, context=peer_context(app) if is_peer else None)
     except (ProbeError, OSError, http.client.HTTPException) as error:
         return str(error) or repr(error)
     return ""
@@ -31,6 +50,5 @@ def check_health(app: Application, origin: str) -> str:
 
 def check_server(app: Application, node: NodeName) -> str:
     """Send the health request to a node's main server, not its proxy. Return the error, or ""."""
-    address = bracketed(str(app.nodes[node][0]))
-    error = check_health(app, f"http://{address}:{app.ports[MAIN_SERVER]}")
+    error = check_health(app, server_origin(app, node), is_peer=len(app.nodes) > 1)
     return f"{node} fails the health check: {error}" if error else ""

@@ -423,6 +423,7 @@ def _proxy(app: Application) -> Table:
         ],
         "response_timeout": str(app.response_timeout),
         **_queue(app),
+        **_peer_files(app),
         "trusted_proxies": [*app.table.trusted_proxies],
         "sticky_sessions": proxy.sticky_sessions,
         "directives": [

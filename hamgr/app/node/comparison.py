@@ -11,8 +11,8 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from hamgr.config.apps.application import Application, bracketed
-from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.app.health import peer_context, server_origin
+from hamgr.config.apps.application import Application
 from hamgr.waiting import wait_while
 
 _SETTLE_S = 30
@@ -37,8 +37,7 @@ def lasting_differences(app: Application, nodes: Iterable[str]) -> list[str]:
     """Return `differences`, after waiting for those that a start or a user's change has caused."""
     if not app.adoption.origin:
         return []  # The operator has accepted this in the plan.
-    port = app.ports[MAIN_SERVER]
-    origins = {node: f"http://{bracketed(str(app.nodes[node][0]))}:{port}" for node in nodes}
+    origins = {node: server_origin(app, node) for node in nodes}
     return wait_while(lambda: [*differences(app, origins)], _SETTLE_S, _RETRY_S)
 
 
@@ -75,7 +74,9 @@ def _request(app: Application, origin: str, path: str, pattern: str) -> _Answer:
     host = app.url.removeprefix("https://")
     with closing(connection):
         connection.connect()
-        if target.scheme == "https":
+        if target.scheme == "https" and origin != app.adoption.origin:
+            connection.sock = peer_context(app).wrap_socket(connection.sock)
+        elif target.scheme == "https":
             # The request has no credentials. The name selects one of the server's virtual hosts.
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False

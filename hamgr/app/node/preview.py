@@ -16,6 +16,7 @@ from pathlib import Path
 from hamgr import programs
 from hamgr.config.apps.application import REPORTING_OFFSET, Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER
+from hamgr.drivers.balancer.peer_tls import tls_options, tls_port
 from hamgr.files import sync_directory, write_file
 from hamgr.model.types import MILLISECOND, NodeName
 from hamgr.programs import Unlimited
@@ -87,4 +88,9 @@ def _proxy_lines(app: Application, node: NodeName, port: int) -> Iterator[str]:
     yield f"default_backend {MAIN_SERVER}"
     address = bracketed(str(app.nodes[node][0]))
     for name in app.profile.server:
-        yield from (f"backend {name}", f"server new {address}:{app.ports[name]}")
+        yield f"backend {name}"
+        if len(app.nodes) == 1:
+            yield f"server new {address}:{app.ports[name]}"
+        else:
+            options = tls_options(app.peer_cert_file, app.peer_ca_file)
+            yield f"server new {address}:{tls_port(app.ports[name])} {options}"

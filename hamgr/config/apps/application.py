@@ -354,6 +354,7 @@ class Application:
         """The ports that other nodes reach only through `tls_unit`."""
         ports: list[int] = []
         # Requests
+        ports += (self.ports[name] for name in self.profile.server)
 
         # Queues and other services
 

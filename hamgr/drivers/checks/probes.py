@@ -175,7 +175,9 @@ def _tcp(probe: Probe, register: Register) -> None:
     socket.create_connection((server.host, server.port), probe.timeout_s).close()
 
 
-def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
+def probe_http(
+    probe: Probe, register: Register = lambda _: None, context: ssl.SSLContext | None = None
+) -> None:
     """Send one request. Raises ProbeError, OSError and http.client.HTTPException."""
     secret = read_secret(probe.secret_file) if probe.secret_file else ""
     url = urlsplit(probe.target.replace(SECRET_PLACE, quote(secret, "")))
@@ -194,7 +196,8 @@ def probe_http(probe: Probe, register: Register = lambda _: None) -> None:
         connection.sock = socket.create_connection((hostname, port), probe.timeout_s)
         if is_tls:
             name = urlsplit(f"//{probe.host}").hostname or hostname
-            connection.sock = _tls_context(probe).wrap_socket(connection.sock, server_hostname=name)
+            context = context or _tls_context(probe)
+            connection.sock = context.wrap_socket(connection.sock, server_hostname=name)
         register(connection.sock)
         path = (url.path or "/") + (f"?{url.query}" if url.query else "")
         connection.request("GET", path, headers=headers)
