@@ -319,7 +319,7 @@ def _data(app: Application) -> Iterator[Table]:
     for name, port in app.local_ports.items():
         # The connections to a queue never end by themselves.
         proxy = _local_proxy(name, port, app.group("services"), app.ports[name])
-        yield proxy | {"drain_timeout": "0s"}
+        yield proxy | _peer_files(app) | {"drain_timeout": "0s"}
 
 
 def _local_proxy(name: str, listen: int, group: str, port: int) -> Table:

@@ -357,6 +357,7 @@ class Application:
         ports += (self.ports[name] for name in self.profile.server)
 
         # Queues and other services
+        ports += (self.ports[name] for name in self.profile.service)
 
         # Database sessions
 
