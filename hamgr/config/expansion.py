@@ -247,6 +247,7 @@ def _database(app: Application) -> Table:
             "socket": f"/run/mysqld/{instance}.sock",
         }
     service["cluster"] = instance
+    service["issue_certificate"] = True
     service["pg_hba"] = [
         f"hostssl all {app.database_user} {address}/{address.max_prefixlen} scram-sha-256"
         for addresses in app.nodes.values()
@@ -278,6 +279,7 @@ def _reporting(app: Application) -> Table:
         "protocol": "tcp",
         "listen": f"{app.wildcard}:{app.port(names.REPORTING_OFFSET)}",
         "backends": {"group": app.group("db"), "port": app.database_port},
+        **(_peer_files(app) if app.database_port in app.tls_targets else {}),
         # A planned move must not wait for a report.
         "drain_timeout": "0s",
         "access_log": True,
@@ -307,7 +309,8 @@ def _data(app: Application) -> Iterator[Table]:
             "drain_timeout": "10s",
         }
     else:
-        yield _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
+        proxy = _local_proxy(names.POOLER, listen, app.group("db"), app.database_port)
+        yield proxy | _peer_files(app)
     files: Table = {"name": names.FILES, "path": app.files, "user": app.user, "start_timeout": "3m"}
     if app.has_own_files:
         files |= _peer_files(app)

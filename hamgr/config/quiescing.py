@@ -44,6 +44,12 @@ def pooled_group(config: Config, use: QuiesceUse) -> tuple[QuiescedGroup, ...]:
         vips=vips,
         is_pooled=True,
         ports=tuple((driver, offer.port) for driver, offer in offers if offer.is_database),
+        issuers=tuple(
+            each.name
+            for each in group.service
+            if each.settings is not None
+            and each.driver_class.offer(each.settings).has_issued_certificate
+        ),
         nodes=group.nodes,
         hosts=tuple(
             (name, vips[0] if vips else str(address))

@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from hamgr.config.apps.application import POOLER_OFFSET
 from hamgr.config.probes import uses_vips_of
 from hamgr.config.quiescing import client_rings, pooled_group, quiesce_timeouts, quiesced_groups
 from hamgr.config.schema import Config, Fence, Group, Service
@@ -17,6 +18,7 @@ from hamgr.drivers.settings import (
     BackendGroup,
     DriversConfig,
     Monitor,
+    QuiescedGroup,
     QuiesceUse,
     ServiceConfig,
     ServiceKey,
@@ -136,12 +138,22 @@ def _checks_config(config: Config) -> ChecksConfig:
             name: group.status_checks for name, group in config.group.items() if group.status_checks
         },
         databases={
-            name: QueriedDatabase(*group.ports[0], dict(group.hosts))
+            name: _queried_database(config, group)
             for name in names
             for group in pooled_group(config, QuiesceUse(0, name))
             if group.ports
         },
     )
+
+
+def _queried_database(config: Config, group: QuiescedGroup) -> QueriedDatabase:
+    driver, port = group.ports[0]
+    for app in config.applications.values():
+        if group.name == app.group("db") and port in app.tls_targets:
+            # Only the local proxy can reach a primary on another node.
+            hosts = dict.fromkeys(group.nodes, "127.0.0.1")
+            return QueriedDatabase(driver, app.port(POOLER_OFFSET), hosts)
+    return QueriedDatabase(driver, port, dict(group.hosts), bool(group.issuers))
 
 
 def device_spec(name: DeviceName, fence: Fence) -> DeviceSpec:

@@ -105,6 +105,8 @@ class QuiescedGroup(Struct, frozen=True, kw_only=True):
     """The service is a pooler, and takes part on all of its nodes. Only then is the rest set."""
     ports: tuple[tuple[str, int], ...] = ()
     """The driver and the port of each database in the group."""
+    issuers: tuple[ServiceName, ...] = ()
+    """The databases with `Offer.has_issued_certificate`."""
     nodes: tuple[NodeName, ...] = ()
     hosts: tuple[tuple[NodeName, str], ...] = ()
     """The address of the primary while it is on each node: the first VIP, or the node's own."""
@@ -258,6 +260,8 @@ class Offer(Struct, frozen=True, kw_only=True):
     ends in "/" stands for the files of that directory."""
     is_database: bool = False
     """The driver reports a `summary`, and the primary's detail `last_flush`."""
+    has_issued_certificate: bool = False
+    """Clients get a certificate from the CA that hamgr derives for this database."""
     has_backups: bool = False
     """The primary reports the details of `model.database.backups`."""
     mount_point: str = ""

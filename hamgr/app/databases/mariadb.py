@@ -77,7 +77,9 @@ class LocalMariadb(LocalServer):
 
     @staticmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        login = (f"--host={host}", f"--port={app.database_port}", f"--user={app.database_user}")
+        # Only the local proxy can reach a primary on another node. It shares no sessions.
+        port = app.variables()["database.port"]
+        login = ("--host=127.0.0.1", f"--port={port}", f"--user={app.database_user}")
         contents = ("--single-transaction", "--routines", "--events", "--no-tablespaces")
         encoding = ("--hex-blob", "--default-character-set=utf8mb4", "--max-allowed-packet=1G")
         shell = ("bash", "-o", "pipefail", "-c", _WITHOUT_DEFINERS, "bash")

@@ -111,7 +111,8 @@ class LocalPostgresql(LocalServer):
     def dump_command(app: Application, host: str) -> list[str]:
         # The new server lacks the other roles, and only its owner may comment on an extension.
         portable = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
-        return ["pg_dump", "-w", f"--host={host}", f"--port={app.database_port}", *portable]
+        server = f"host={host} port={app.database_port} channel_binding=require"
+        return ["pg_dump", "-w", f"--dbname={server}", *portable]
 
     @staticmethod
     def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:

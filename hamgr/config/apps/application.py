@@ -360,6 +360,8 @@ class Application:
         ports += (self.ports[name] for name in self.profile.service)
 
         # Database sessions
+        if self.product == MARIADB:  # PgBouncer uses PostgreSQL's own TLS.
+            ports.append(self.database_port)
 
         return ports
 

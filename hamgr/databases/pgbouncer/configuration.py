@@ -17,6 +17,7 @@ from hamgr import programs
 from hamgr.adapters.process import progress
 from hamgr.databases.pgbouncer.messages import PoolerSetup
 from hamgr.databases.pgbouncer.settings import ADMIN, PgbouncerSettings
+from hamgr.databases.runtime.identity import authority_certificate
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.files import write_file
 
@@ -149,9 +150,17 @@ class PoolerFiles:
             "auth_file": self._store(self._users()),
             "admin_users": ADMIN,
             **tls_values(self.settings, self._store),
+            **self._verification(),
             **self.parameters,
         }
         return self._databases() + _section(values)
+
+    def _verification(self) -> dict[str, object]:
+        """PgBouncer has no channel binding, and sends its password to any server that asks."""
+        if self.settings.server_ca_file or not self.setup.authorities:
+            return {}
+        file = self._store(b"".join(map(authority_certificate, self.setup.authorities)))
+        return {"server_tls_sslmode": "verify-ca", "server_tls_ca_file": file}
 
     def with_current_server(self, text: str) -> str:
         """Return a text of `file` in which only the address of the primary is replaced."""

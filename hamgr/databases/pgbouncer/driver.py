@@ -26,6 +26,7 @@ from hamgr.databases.pgbouncer.messages import (
     StartPooler,
 )
 from hamgr.databases.pgbouncer.settings import PgbouncerSettings, Service
+from hamgr.databases.runtime.identity import authority_secret, service_keys
 from hamgr.drivers.balancer.settings import parse_endpoint
 from hamgr.drivers.base import ActionResult, DriverContext
 from hamgr.drivers.protocols import Proxy
@@ -261,6 +262,14 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
             return dict(group.hosts).get(self._primaries[service.key])
         return None if epoch is None else ""
 
+    def _authorities(self, service: Service) -> Iterator[bytes]:
+        """Yield `PoolerSetup.authorities`. A database on only this node needs no verification."""
+        context = self.context
+        [group] = service.quiesced_groups
+        for name in group.issuers if group.nodes != (context.node,) else ():
+            own = service_keys(context.cluster_keys(), context.cluster, f"{group.name}.{name}")
+            yield from map(authority_secret, own)
+
     async def _call(self, service: Service, action: Action | None, timeout_s: float) -> str | None:
         context = self.context
         ports = keys.server_ports(service)
@@ -271,6 +280,7 @@ class PgbouncerDriver(UnitDriver[PgbouncerSettings], Proxy[PgbouncerSettings]):
             settings=to_builtins(service.settings, enc_hook=int),
             host=self._host(service, epoch),
             port=ports[0],
+            authorities=tuple(self._authorities(service)),
             passwords=context.secrets.values(service),
             secret_error=context.secrets.error(service),
             directory=str(context.run_dir / "@".join(service.key)),

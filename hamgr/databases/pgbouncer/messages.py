@@ -22,6 +22,8 @@ class PoolerSetup(Struct, frozen=True, kw_only=True):
     secret_error: str | None = None
     """Why a role is missing from `passwords`."""
     in_maintenance: bool = False
+    authorities: tuple[bytes, ...] = ()
+    """The secrets of the CAs from which the server's certificate must be, if hamgr issues it."""
 
 
 class StartPooler(Struct, frozen=True, tag="Start"):

@@ -173,6 +173,7 @@ class PoolerServer:
                 connect_timeout=ANSWER_S,
                 sslmode="verify-ca" if settings.server_ca_file else "require",
                 sslrootcert=settings.server_ca_file or None,
+                channel_binding="require" if files.setup.authorities else "prefer",
             ).close()
 
         await _limited(query)

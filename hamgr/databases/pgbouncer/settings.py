@@ -58,7 +58,8 @@ class PgbouncerSettings(Struct, frozen=True, kw_only=True):
     """Private key of `cert_file`, unless that file contains it."""
     server_ca_file: Annotated[str, ABSOLUTE_PATH] = ""
     """Certificate of the authority that must have issued the database's certificates. Without it,
-    connections to the database are encrypted, but the server is not verified."""
+    connections to the database are encrypted, but only a server with `issue_certificate` is
+    verified."""
     parameters: dict[str, Scalar] = {}
     """Further settings for the section `[pgbouncer]`."""
     limits: dict[str, int] = {}

@@ -331,7 +331,9 @@ class ServerFiles:
             managed |= backup_keys.archive_parameters(backup, self.directory, stanza)
         if self.has_linked_wal:
             managed["wal_recycle"] = "off"
-        if tls is None and not default_tls.is_enabled(layout, self._parameters):
+        if tls is None and (
+            settings.issue_certificate or not default_tls.is_enabled(layout, self._parameters)
+        ):
             managed |= default_tls.issue(self.directory, self.service)
         else:
             # A renewal changes this file, and so reloads the server.
@@ -363,6 +365,8 @@ class ServerFiles:
             return parameter_value(line).lower() not in SAFE_COMMIT_LEVELS
         if name in ("ssl", "update_process_title"):
             return not default_tls.is_true(parameter_value(line))
+        if name in ("ssl_cert_file", "ssl_key_file") and self.settings.issue_certificate:
+            return True
         if name in backup_keys.ARCHIVE_PARAMETERS:
             return self.settings.backup is not None
         return name in MANAGED_PARAMETERS

@@ -114,6 +114,7 @@ class PostgresqlDriver(BackupDriver[PostgresqlSettings]):
             port=settings.port,
             certificates=(*files, backup.cert_file) if backup and backup.cert_file else files,
             is_database=True,
+            has_issued_certificate=settings.issue_certificate and not settings.tls,
             has_backups=backup is not None,
         )
 

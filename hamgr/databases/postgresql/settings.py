@@ -95,6 +95,9 @@ class PostgresqlSettings(Struct, frozen=True, kw_only=True):
     tls: PostgresqlTls | None = None
     """Your own certificates, for clients and replication. Members verify each other without
     them too."""
+    issue_certificate: bool = False
+    """Whether hamgr's certificate replaces that of `postgresql.conf`, so that the poolers can
+    verify the server. It has no effect with `tls`."""
     backup: BackupSettings | None = None
     """[Backups](../how-to/backups.md) with pgBackRest."""
     archive_budget: str = "auto"

@@ -1,6 +1,7 @@
 """How members verify each other without a `tls` table.
 
-A server has one certificate, on which clients may depend, so hamgr issues one only if TLS is off.
+A server has one certificate, on which clients may depend, so hamgr issues one only if TLS is off
+or `issue_certificate` is set.
 Members verify either kind by SCRAM channel binding (RFC 5802, section 6): both ends prove that they
 know the replication password and see the same certificate, and neither sends the password.
 """

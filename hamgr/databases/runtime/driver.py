@@ -1,12 +1,11 @@
 """The part of a replicated database's driver that runs in the agent."""
 
 import asyncio
-import hmac
 import logging
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache, partial
+from functools import partial
 from pkgutil import resolve_name
 from typing import Any, ClassVar
 
@@ -26,6 +25,7 @@ from hamgr.control import CommandError, ErrorCode
 from hamgr.databases.promotion.actions import Result
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.client_hold import ClientHold
+from hamgr.databases.runtime.identity import service_keys
 from hamgr.databases.runtime.messages import Act, Configure, Operate, RunTask, Status
 from hamgr.databases.runtime.unit_worker import UnitWorker
 from hamgr.drivers.base import ActionResult, DriverContext
@@ -362,7 +362,6 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
     def _configuration(self, service: ServiceConfig[SettingsT], *, may_pause: bool) -> Configure:
         context = self.context
         name = ".".join(service.key)
-        label = f"replication {context.cluster} {name}".encode()
         unit = self._unit(service)
         return Configure(
             cluster=context.cluster,
@@ -371,7 +370,7 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             policy=self.policy(service),
             addresses=dict(service.addresses),
             port=self.report_port(service.settings),
-            keys=_derived_keys(context.cluster_keys(), label),
+            keys=service_keys(context.cluster_keys(), context.cluster, name),
             state_file=f"{context.state_dir}/{name}",
             cgroup=unit.cgroup,
             paused=may_pause and service.group in context.topology().maintenance,
@@ -419,11 +418,6 @@ class ReplicatedDriver(UnitDriver[SettingsT], Database[SettingsT]):
             self.report_score(key, -1, reason)
         elif not self.self_electing:
             self._resuming.add(key)
-
-
-@lru_cache
-def _derived_keys(keys: tuple[bytes, ...], label: bytes) -> tuple[bytes, ...]:
-    return tuple(hmac.digest(key, label, "sha256") for key in keys)
 
 
 def member_details(member: MemberSummary, status: Status) -> ServiceDetails:

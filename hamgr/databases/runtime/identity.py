@@ -10,6 +10,7 @@ import hmac
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 
 from hamgr.databases.runtime.messages import Configure
@@ -21,9 +22,30 @@ ISSUER_MODULE = "hamgr.adapters.certificates"
 """It takes 10 MiB, so a worker imports it only to issue a certificate."""
 
 
+@lru_cache
+def service_keys(keys: tuple[bytes, ...], cluster: str, name: str) -> tuple[bytes, ...]:
+    """Return a key of the database "GROUP.SERVICE" for each cluster key."""
+    label = f"replication {cluster} {name}".encode()
+    return tuple(hmac.digest(key, label, "sha256") for key in keys)
+
+
+def authority_secret(service_key: bytes) -> bytes:
+    """Return the secret of the CA that belongs to one of `service_keys`."""
+    return hmac.digest(service_key, b"certificate authority", "sha256")
+
+
+@lru_cache
+def authority_certificate(secret: bytes) -> bytes:
+    """Return the certificate (PEM) with which a client verifies the members."""
+    from hamgr.adapters import certificates
+
+    key = certificates.derive_key(secret)
+    return certificates.authority(key, valid_from=_VALID_FROM).certificate.encode()
+
+
 def authority_secrets(configure: Configure) -> list[bytes]:
     """Return the secret of a CA for each cluster key. It does not reveal the service's key."""
-    return [hmac.digest(key, b"certificate authority", "sha256") for key in configure.keys]
+    return [authority_secret(key) for key in configure.keys]
 
 
 class Identity:

@@ -56,6 +56,7 @@ def _postgresql(probe: QueryProbe, password: str) -> tuple[object, ...] | None:
             password=password,
             sslmode="verify-ca" if probe.ca_file else "require",
             sslrootcert=probe.ca_file or None,
+            channel_binding="require" if probe.binds_channel else "prefer",
             connect_timeout=math.ceil(probe.timeout_s),
             keepalives_idle=math.ceil(probe.timeout_s),
             tcp_user_timeout=limit_ms,

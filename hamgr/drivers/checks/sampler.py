@@ -78,6 +78,7 @@ class CheckSampler:
             driver=database.driver,
             host=database.hosts.get(node, node),
             port=database.port,
+            binds_channel=database.binds_channel,
             query=check.query,
             database=check.database,
             user=check.user,

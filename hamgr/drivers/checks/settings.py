@@ -143,6 +143,8 @@ class QueriedDatabase(NamedTuple):
     port: int
     hosts: Mapping[NodeName, str]
     """The address of the primary while it is on each node."""
+    binds_channel: bool = False
+    """PostgreSQL must prove that it knows the password before it gets anything (RFC 5802)."""
 
 
 class PrimaryRun(NamedTuple):
@@ -195,6 +197,7 @@ class QueryProbe(Struct, frozen=True, kw_only=True, tag=True):
     ca_file: str
     max_age_s: float
     timeout_s: float
+    binds_channel: bool = False
 
 
 class CheckSample(Struct, frozen=True):

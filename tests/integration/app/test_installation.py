@@ -168,7 +168,7 @@ def test_node_whose_pooler_cannot_reach_the_database_gets_no_requests(app: App) 
 
     node.run(
         "nft 'add table inet cut; add chain inet cut out { type filter hook output priority 0; }; "
-        "add rule inet cut out oifname != lo tcp dport 7500 drop'"
+        "add rule inet cut out oifname != lo tcp dport { 7500, 17500 } drop'"
     )
     try:
         wait_for(lambda: backends().get(node.name, "up") != "up", "the removal of the backend")
