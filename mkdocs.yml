@@ -32,6 +32,7 @@ nav:
       - explanation/concepts.md
   - Prepare for production:
       - how-to/production-checklist.md
+      - how-to/rented-servers.md
       - how-to/backups.md
       - how-to/alerts.md
       - how-to/monitoring.md
