@@ -1,0 +1,49 @@
+"""The proxies, the TLS server and the packet filter of an application agree on its ports."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from hamgr.admin.provision.filter_rules import private_ports, tls_targets
+from hamgr.app.node.peer_certificate import peer_files
+from hamgr.app.node.tls_server import server_files
+from hamgr.config.apps import application
+from hamgr.config.specs import service_configs
+from hamgr.drivers.balancer.peer_tls import tls_port
+from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mariadb"])
+def test_every_connection_to_another_node_is_verified(database: str) -> None:
+    text = stored_text(f'{TABLE}database = "{database}"\n', COMPLETE)
+    config = valid(text)
+    app = config.applications["crm"]
+    node = next(iter(app.nodes))
+    served = "".join(file.text for file in server_files(app, node).values())
+    for service in service_configs(config):
+        settings = service.settings
+        if service.driver == "pgbouncer":
+            assert service.quiesced_groups[0].issuers
+        if service.driver in ("haproxy", "replicated-directory"):
+            assert settings.peer_cert_file == app.peer_cert_file
+        if service.driver == "haproxy":
+            for port in (settings.backends.port, *(each.port for each in settings.routes)):
+                assert f":{tls_port(port)} ssl" in served
+                assert port in tls_targets([text]) & private_ports([text])[0]
+    assert not server_files(replace(app, nodes={node: app.nodes[node]}), node)
+
+
+def test_certificate_changes_only_with_the_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = valid(stored_text(TABLE, COMPLETE)).applications["crm"]
+    monkeypatch.setattr(application, "ROOT", str(tmp_path))
+    Path(app.directory).mkdir()
+    first = peer_files(app, "n1", b"key")
+    for path, file in first.items():
+        Path(path).write_text(file.text)
+    assert peer_files(app, "n1", b"key") == first
+    assert {*peer_files(app, "n1", b"other").values()}.isdisjoint(first.values())
