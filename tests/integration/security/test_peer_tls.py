@@ -172,5 +172,7 @@ def test_the_tls_server_feeds_its_watchdog(tmp_path: Path, monkeypatch: pytest.M
         systemd.settimeout(20)
         monkeypatch.setenv("NOTIFY_SOCKET", str(directory / "notify"))
         start_tls_server(stack, NODES["n1"], server_port(), write_peer_files(tmp_path))
-        messages = sorted(systemd.recv(100).splitlines()[0] for _ in range(3))
-        assert messages == [b"READY=1", b"WATCHDOG=1", b"WATCHDOG=1"]
+        messages: list[bytes] = []
+        while messages.count(b"WATCHDOG=1") < 3:
+            messages.append(systemd.recv(100).splitlines()[0])
+        assert [each for each in messages if each != b"WATCHDOG=1"][-1] == b"READY=1"

@@ -60,6 +60,7 @@ BACKENDS = 'backends = { group = "db", port = 5433 }'
 PROXY = f'{BACKENDS}\nlisten = "0.0.0.0:80"'
 CERTIFICATE = 'cert_file = "/etc/cert.pem"\nkey_file = "/etc/key.pem"'
 TLS = f'ca_file = "/etc/ca.pem"\n{CERTIFICATE}'
+PEER = 'peer_cert_file = "/etc/peer.pem"\npeer_ca_file = "/etc/ca.pem"'
 LIMITS = "limits.open_files = 65536"
 
 PLACES: dict[str, tuple[tuple[str | int, ...], str]] = {
@@ -140,7 +141,7 @@ VALUES: dict[str, list[str]] = {
     "Heartbeat": ['lease = "250ms"', 'failure_timeout = "400ms"'],
     "ZooKeeper": ['lease_ttl = "3s"', TLS, 'user = "hamgr"\npassword_file = "/etc/password"'],
     "Web": ['host_names = ["crm.example.com"]', CERTIFICATE],
-    "replicated-directory": ['copy_only = ["n2", "n3"]'],
+    "replicated-directory": [PEER, 'copy_only = ["n2", "n3"]'],
     "Probes": ['disable = ["ping"]'],
     "Alerts": ['command = "/bin/true"'],
     "Consul": [
@@ -257,6 +258,7 @@ VALUES: dict[str, list[str]] = {
         'config_file = "/etc/mongod.conf"',
     ],
     "haproxy": [
+        PEER,
         'acme_thumbprint_file = "/etc/thumbprint"',
         *PROXIES,
         'directives = ["option dontlognull"]',
