@@ -235,7 +235,7 @@ class LocalMariadb(LocalServer):
             f"FROM mysql.user WHERE user = '{login}';"
         )
         end = f"KILL USER '{login}';"
-        self.sql(f"{change}\n{end if is_locked else ''}")
+        repeat_until_accepted(lambda: self.sql(f"{change}\n{end if is_locked else ''}"))
 
     def _local_client(self) -> list[str]:
         server = f"--socket={self.settings.socket}"

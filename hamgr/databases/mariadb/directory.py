@@ -234,6 +234,10 @@ class DataDirectory:
             and _ARIA_DEFINITION.match(path.read_bytes())
         }
 
+    def has_only_transactional_tables(self) -> bool:
+        """Return whether the users have no MyISAM or Aria table, which a crash can set back."""
+        return all(path.parent.name in ("mysql", "sys") for path in self._path.glob("*/*.M[AY]D"))
+
     def usage(self) -> Usage:
         """Return the size of the tables, and when a table or a state transfer last changed."""
         size = modified = 0

@@ -30,6 +30,7 @@ from hamgr.databases.bootstrap.membership import (
     ServerPhase,
 )
 from hamgr.databases.mariadb import adoption, checks, options, state
+from hamgr.databases.mariadb.backup import binlog
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
 from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError
@@ -386,13 +387,24 @@ class MariadbServer(SelfElectingServer):
         """Create or recover the data, and start the server outside the cluster."""
         await run_blocking(self._check_supported)
         await self._initialize()
+        logs = await run_blocking(lambda: binlog.files(self.data))
         position = await self._recover()
+        # A state transfer could repeat an interrupted schema change in the log, so only a member
+        # without peers continues its logs after a crash.
+        if logs and len(self.config.policy.members) == 1:
+            await run_blocking(lambda: self._continue_log(logs[-1], position))
         if self.settings.backup is None:  # Later logs would seem to continue these.
             await run_blocking(lambda: self._directory.remove(f"{options.BINARY_LOG}.*"))
         # The two names are unused without Galera, and let a later worker read these values.
         values = f"--wsrep_node_name={position}", f"--wsrep_cluster_name={secrets.token_hex(8)}"
         outside = "--wsrep_on=OFF", "--skip_log_bin", options.READ_ONLY_DATA, *values
         await self.launch([*await run_blocking(lambda: options.offline(self.settings)), *outside])
+
+    def _continue_log(self, last: Path, position: GaleraPosition) -> None:
+        # An error must not prevent the start. It leaves a gap, which a new backup ends.
+        with suppress(OSError):
+            if self._directory.has_only_transactional_tables():
+                binlog.close_if_complete(last, position.number)
 
     def is_initialized(self) -> bool:
         """Return whether the directory has a database. A restored backup can lack `lock_file`."""

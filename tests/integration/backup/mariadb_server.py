@@ -51,6 +51,18 @@ class Writer:
         self.session = MariadbSession(self.settings, None, is_local=False)
         self.day = 0
         """By how many days the clock is ahead."""
+        self.command: tuple[str, ...] = ()
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def start(self, *arguments: str) -> None:
+        self.process = subprocess.Popen([*self.command, *arguments])
+        wait_for(self.is_ready, "the server")
+
+    def kill(self) -> None:
+        self.session.close()
+        if self.process:
+            self.process.kill()
+            self.process.wait()
 
     def is_ready(self) -> bool:
         with suppress(MariadbStatementError):
@@ -100,15 +112,15 @@ def writer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Writer]:
         place = (f"--defaults-file={settings.config_file}", f"--datadir={settings.data_directory}")
         subprocess.run(["mariadb-install-db", *place, "--skip-test-db"], check=True)
         provider = f"gmcast.listen_addr=tcp://127.0.0.1:{settings.port};gcache.size=4M"
-        argv = (
+        found.command = (
             *(settings.program, *options.offline(settings), "--read_only=OFF", "--wsrep_on=ON"),
             *(f"--wsrep_provider={settings.provider}", f"--wsrep_provider_options={provider}"),
             *("--wsrep_cluster_address=gcomm://", "--wsrep_node_address=127.0.0.1"),
         )
         settings.run_directory.mkdir()
-        with subprocess.Popen(argv) as server, closing(found.session):
+        with closing(found.session):
             try:
-                wait_for(found.is_ready, "the server")
+                found.start()
                 state.write(found.session, state.HEARTBEAT)
                 found.query("CREATE DATABASE crm")
                 found.query("CREATE TABLE crm.t (n int PRIMARY KEY)")
@@ -116,5 +128,5 @@ def writer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Writer]:
                 found.archive.restic.create()
                 yield found
             finally:
-                server.kill()
+                found.kill()
                 shutil.rmtree(settings.run_directory)

@@ -1,15 +1,25 @@
-"""Mass deletions and wrong clocks, with one real Galera member, restic, and no agent."""
+"""Mass deletions, crashes and wrong clocks, with one real Galera member, restic, and no agent."""
 
+import asyncio
+import subprocess
 import time
+from contextlib import closing, suppress
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from hamgr.databases.mariadb.backup.archive import RESTORED
 from hamgr.databases.mariadb.backup.rows import count_rows, count_table
-from hamgr.databases.mariadb.session import MariadbStatementError
+from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition
+from hamgr.databases.mariadb.driver import MariadbDriver
+from hamgr.databases.mariadb.server import MariadbServer
+from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
+from hamgr.databases.promotion.model import Policy
+from hamgr.databases.runtime.messages import Configure
 from hamgr.model.retention import ACCEPT_DELETION
 from tests.integration.backup import mariadb_server
 from tests.integration.backup.mariadb_server import Writer
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 writer = mariadb_server.writer
@@ -63,3 +73,51 @@ def test_counting_runs_no_function_of_the_application(writer: Writer) -> None:
     with pytest.raises(MariadbStatementError):
         count_table(writer.session, "crm", "v")
     assert writer.session.query("SELECT @ran") == [(None,)]
+
+
+def recover_and_start(writer: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the driver recover the data of a single member, without systemd."""
+    configure = Configure(
+        cluster="test",
+        name="db",
+        node="n1",
+        policy=Policy(members=("n1",), voters=("n1",)),
+        addresses={"n1": ("127.0.0.1",)},
+        port=writer.settings.port,
+        keys=(b"key",),
+        state_file="",
+        cgroup="",
+        paused=False,
+        settings=MariadbDriver.worker_settings(writer.settings),
+    )
+    server = MariadbServer(configure, Mock(start=AsyncMock(side_effect=subprocess.check_call)))
+    monkeypatch.setattr(server, "launch", AsyncMock())
+    for name in ("pid", "begin_start", "_check_supported"):
+        monkeypatch.setattr(server, name, lambda: 0)
+    asyncio.run(server.start())
+    log = (writer.settings.run_directory / "recovery.log").read_text()
+    position = GaleraPosition.find("Recovered position: {}:{}", log)
+    assert position
+    DataDirectory(server.data).permit_bootstrap(position)
+    writer.start(f"--wsrep_start_position={position}")
+
+
+def test_logs_of_a_single_member_continue_after_a_crash(writer: Writer, monkeypatch) -> None:
+    writer.back_up(0)
+    writer.query("INSERT crm.t VALUES (-1)")
+    writer.kill()
+    recover_and_start(writer, monkeypatch)
+    writer.query("INSERT crm.t VALUES (-2)")
+    assert writer.restored_rows(None) == 2002
+
+
+@known_limitation("L372")
+def test_schema_change_waits_for_the_lock_of_a_backup(writer: Writer) -> None:
+    with closing(MariadbSession(writer.settings, None, is_local=False)) as backup:
+        backup.query("BACKUP STAGE START")
+        backup.query("BACKUP STAGE BLOCK_COMMIT")
+        # The server ends this idle session, and so releases the lock.
+        backup.query("SET wait_timeout = 20")
+        with suppress(MariadbStatementError):
+            writer.query("CREATE TABLE crm.added (n int PRIMARY KEY)")
+    expect(writer.session.query("SHOW TABLES FROM crm LIKE 'added'"), "the table exists")

@@ -44,8 +44,10 @@ def test_trial_replaces_neither_the_old_settings_nor_the_old_cache(tmp_path):
 
 
 def test_backup_cannot_begin_during_a_schema_change(tmp_path):
+    (tmp_path / "mysql").mkdir()
     program, *arguments = with_schema_lock(tmp_path)
     backup = [program, "--nonblock", *arguments, "true"]
     with schema_lock(tmp_path):
         assert subprocess.call(backup) == 1
-    assert subprocess.call(backup) == 0
+    # Every user can open the data directory, so a lock on that must not delay a backup.
+    assert subprocess.call(["flock", tmp_path, *backup]) == 0

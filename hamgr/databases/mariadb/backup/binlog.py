@@ -4,7 +4,7 @@ All members log the same transactions in the same order, but in different files 
 transfer, with different GTIDs. A *marker* is a transaction with a random name, which identifies the
 same point in the log of every member.
 
-Sources: "Binlog Event Header" and "GTID_EVENT" in the MariaDB documentation.
+Sources: "Binlog Event Header", "GTID_EVENT" and "XID_EVENT" in the MariaDB documentation.
 """
 
 import os
@@ -12,6 +12,7 @@ import re
 import secrets
 import shutil
 import struct
+import zlib
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -22,8 +23,13 @@ from hamgr.databases.mariadb.options import BINARY_LOG
 _MAGIC = b"\xfebin"
 _HEADER = struct.Struct("<IB4xI6x")
 """The time, the type and the size of an event."""
+_WHOLE_HEADER = struct.Struct("<IBIIIH")
+"""The time, the type, the server's ID, the size, the next event's offset, and the flags."""
+_CHECKSUM_BYTES = 4
 _STOP = 3
 _ROTATE = 4
+_FORMAT = 15
+_COMMIT = 16
 _WRITE_ROWS = 23
 _GTID = 162
 _GTID_FLAGS_OFFSET = 12
@@ -117,6 +123,47 @@ def truncate(directory: Path, end: LogPosition) -> list[Path]:
         if _number(file) > _number(end.file):
             file.unlink()
     return files(directory)
+
+
+def close_if_complete(path: Path, recovered: int) -> None:
+    """End the log of a crashed server as a shutdown does, if it agrees with the recovered data.
+
+    `recovered` is Galera's number of the data's last transaction. Each commit in the log has that
+    number as its XID. The next log continues a closed one, so the backups have no gap.
+    """
+    with open(path, "r+b") as file:
+        if not (event := _last_event(file)):
+            return
+        time, kind, server, _, end, _ = _WHOLE_HEADER.unpack_from(event)
+        if kind != _COMMIT or int.from_bytes(event[_HEADER.size :], "little") != recovered:
+            return
+        size = _HEADER.size + _CHECKSUM_BYTES
+        stop = _WHOLE_HEADER.pack(time, _STOP, server, size, (end + size) % 2**32, 0)
+        file.seek(0, os.SEEK_END)
+        file.write(stop + _checksum(stop))
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _last_event(file: BinaryIO) -> bytes:
+    """Return the last event without its checksum, or nothing if any part of the file is torn."""
+    length = os.fstat(file.fileno()).st_size
+    event = b""
+    end = 0
+    for offset, _, kind, size in _events(file, len(_MAGIC)):
+        end = offset + size
+        if end > length:
+            return b""
+        file.seek(offset)
+        event = file.read(size - _CHECKSUM_BYTES)
+        # The first event's checksum omits the flag that marks a log as being in use.
+        if kind != _FORMAT and file.read(_CHECKSUM_BYTES) != _checksum(event):
+            return b""
+    return event if end == length else b""
+
+
+def _checksum(event: bytes) -> bytes:
+    return zlib.crc32(event).to_bytes(_CHECKSUM_BYTES, "little")
 
 
 def _number(file: Path) -> int:

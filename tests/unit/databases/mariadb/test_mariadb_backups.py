@@ -2,6 +2,7 @@
 
 import asyncio
 import struct
+import zlib
 from contextlib import nullcontext
 from unittest.mock import AsyncMock
 
@@ -161,3 +162,26 @@ def test_aria_table_needs_both_of_its_files(tmp_path, definition, suffixes, is_i
     for suffix in suffixes.split():
         (tmp_path / f"mysql/t.{suffix}").touch()
     assert DataDirectory(tmp_path).incomplete_tables() == ({"mysql.t"} if is_incomplete else set())
+
+
+@pytest.mark.parametrize(
+    ("recovered", "damage", "continues"),
+    [
+        (7, lambda log: log, True),
+        (6, lambda log: log, False),
+        (8, lambda log: log, False),
+        (7, lambda log: log[:-1], False),
+        (7, lambda log: log + bytes(30), False),
+        (7, lambda log: log.replace(b"data", bytes(4)), False),
+    ],
+)
+def test_crashed_log_continues_only_if_it_equals_the_data(tmp_path, recovered, damage, continues):
+    name, content = binlog.new_marker(), b"\xfebin"
+    for kind, body in ((GTID, b"data"), (WRITE_ROWS, name.encode()), (16, struct.pack("<Q", 7))):
+        event = struct.pack("<IB4xI6x", 0, kind, 23 + len(body)) + body
+        content += event + struct.pack("<I", zlib.crc32(event))
+    crashed = tmp_path / "hamgr-bin.000001"
+    crashed.write_bytes(damage(content))
+    write_log(tmp_path, 2, GTID)
+    binlog.close_if_complete(crashed, recovered)
+    assert bool(binlog.locate(tmp_path, name)) == continues
