@@ -57,6 +57,7 @@ nav:
       - how-to/leave.md
       - how-to/overload.md
       - how-to/disaster-recovery.md
+      - how-to/break-in.md
       - how-to/recover-last-node.md
       - how-to/rebuild-zookeeper.md
   - VIPs and your own services:

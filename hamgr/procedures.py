@@ -27,6 +27,7 @@ from hamgr.app.recover import RecoverApp
 from hamgr.app.reporting import SetReporting
 from hamgr.app.restart import RestartApp, StopApp
 from hamgr.app.restore import RestoreApp
+from hamgr.app.rotate import RotateSecrets
 from hamgr.app.upgrade import DowngradeApp, UpgradeApp
 
 PROCEDURES: tuple[type[Procedure], ...] = (
@@ -48,6 +49,7 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     AdoptApp,
     SetReporting,
     RecoverApp,
+    RotateSecrets,
     RestoreApp,
     UpgradeApp,
     DowngradeApp,

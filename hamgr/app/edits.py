@@ -6,6 +6,8 @@ from typing import Any
 import tomlkit
 from msgspec.structs import replace
 
+from hamgr.app.secrets import rotated, seal, unseal
+from hamgr.config.apps.application import backup_file
 from hamgr.config.apps.stored import with_stored, without_stored
 from hamgr.config.apps.table import RUNNING, StoredRelease
 from hamgr.config.load import parse
@@ -55,6 +57,30 @@ def with_stage(text: str, name: str, stage: str) -> str:
     state = replace(config.stored.app[name], stage=stage)
     if stage == RUNNING:
         state = replace(state, profile=config.app[name].profile)
+    if stage == RUNNING and state.next_repository:
+        # One revision admits the users and changes the repository, so that none of their new data
+        # is saved with the exposed passphrase.
+        keys = {
+            "backup.repository": state.next_repository,
+            "backup.encryption_key_file": backup_file(name, "encryption_key_file"),
+        }
+        text = with_keys(text, ("app", name), keys)
+        state = replace(state, next_repository="")
+    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
+
+
+def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> str:
+    """Return the configuration with new secrets, unless the operation with this ID has made them.
+
+    `key` encrypts the secrets. Raises AppError.
+    """
+    config = _parsed(text)
+    app = config.application(name)
+    secrets = unseal(app.state.secrets, key, name)
+    if secrets.rotated_by == operation:
+        return text
+    secrets = replace(rotated(app, secrets, keeps_accounts=True), rotated_by=operation)
+    state = replace(app.state, secrets=seal(secrets, key, name))
     return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
 
 

@@ -24,8 +24,10 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         install = InstallSteps(self.request, InstallState(), self.cluster, self.save)
         restore = self._restore
         yield Step("setting up the nodes and starting the database", install.start_database)
+        if self.request.is_rehearsal:
+            return
         yield Step(
-            "restoring the latest data",
+            "restoring the data",
             restore.stage,
             undo={"removing the restored copy": restore.discard},
         )
@@ -37,12 +39,17 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
     @property
     def _restore(self) -> RestoreSteps:
         request = RestoreApp(
-            self.request.app, accepts_version=self.request.accepts_version, is_old_site_down=True
+            self.request.app,
+            self.request.target,
+            accepts_version=self.request.accepts_version,
+            is_old_site_down=True,
         )
         return RestoreSteps(request, self.state, self.cluster, self.save)
 
     def after_success(self) -> str:
         """Say to which time the data was restored."""
+        if self.request.is_rehearsal:
+            return "the nodes are set up"
         return self._restore.after_success()
 
     def after_undo(self) -> str:
@@ -58,3 +65,8 @@ class RecoverApp(InstallApp, frozen=True):
     state_type = RestoreState
     accepts_version: bool = False
     """Whether to restore data even if another version of the application has written it."""
+    target: float | None = None
+    """The Unix time to restore, or None for the last archived commit."""
+    is_rehearsal: bool = False
+    """Whether to stop before the restore. The command then restores into an isolated copy, so that
+    no process with the site's data can reach the network."""

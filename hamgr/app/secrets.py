@@ -12,15 +12,20 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from pathlib import Path
 
-from msgspec import Struct, field, json
+from msgspec import Struct, field, json, structs
 
 from hamgr.adapters.encryption import decrypt, encrypt
-from hamgr.config.apps.application import KEY_FILE, OPTION_PREFIX
+from hamgr.config.apps.application import ADMIN_PASSWORD, KEY_FILE, OPTION_PREFIX, Application
+from hamgr.config.apps.options import CODE
 from hamgr.config.keys import read_keys
 from hamgr.config.schema import Config
 from hamgr.model.errors import Finding, HamgrError
 from hamgr.options.secrets import SecretFileError
 
+PASSPHRASE = "backup"
+ACME_ACCOUNT = "secret.acme account"
+_IDENTITY = "backup.identity"
+"""Names for `AppSecrets.value`."""
 _KEY_PURPOSE = b"hamgr app key"
 
 
@@ -51,6 +56,8 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """The key and the certificate of the CA, if hamgr has ever issued `certificate`."""
     copies: dict[str, str] = {}
     """The text of each file that hamgr copies to all nodes, such as backup credentials, by path."""
+    rotated_by: str = ""
+    """The ID of the last operation that has replaced `seed`."""
 
     @property
     def identity(self) -> str:
@@ -58,7 +65,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 
         The passphrase cannot serve as an ID, because two installations may use the same one.
         """
-        return self.value("backup.identity")
+        return self.value(_IDENTITY)
 
     def value(self, name: str) -> str:
         """Return the value of a secret variable."""
@@ -70,6 +77,24 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
             )
         derived = hmac.digest(bytes.fromhex(self.seed), name.encode(), "sha256").hex()
         return self.values.get(name) or derived[: 64 if name.startswith("secret.") else 32]
+
+
+def lasting_secrets(app: Application) -> list[str]:
+    """Return the secret variables that may encrypt data, or that only the operator can change."""
+    profile = app.profile
+    own = (f"secret.{name}" for name in profile.secrets if name not in profile.replaceable_secrets)
+    return [ADMIN_PASSWORD, *own, *(OPTION_PREFIX + name for name in app.table.secret_options)]
+
+
+def rotated(app: Application, secrets: AppSecrets, *, keeps_accounts: bool) -> AppSecrets:
+    """Return the secrets with a new seed, and so with new values for all but `lasting_secrets`.
+
+    `keeps_accounts` also keeps the generated passphrase of the backups and the ACME account.
+    """
+    accounts = (PASSPHRASE, ACME_ACCOUNT) if keeps_accounts else ()
+    names = (_IDENTITY, *accounts, *lasting_secrets(app), *(secrets.values.keys() & {CODE}))
+    values = {name: secrets.value(name) for name in names if secrets.values.get(name) != ""}
+    return structs.replace(secrets, seed=AppSecrets().seed, values=values)
 
 
 def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:

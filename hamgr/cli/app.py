@@ -23,7 +23,8 @@ from hamgr.app.install import InstallApp
 from hamgr.app.node.caches import empty_caches
 from hamgr.app.node.old_installation import OldFacts, database_server
 from hamgr.app.restart import RestartApp, StopApp
-from hamgr.app.secrets import AppError
+from hamgr.app.rotate import RotateSecrets
+from hamgr.app.secrets import AppError, lasting_secrets
 from hamgr.cli import (
     app_adoption,
     app_backup,
@@ -572,6 +573,21 @@ def _installed_name(name: str, run_dir: Path) -> str:
 def restart(name: str, **options: Any) -> None:
     """Restart the servers one node at a time without failing a request, and then the scheduler."""
     run_operation(RestartApp(_installed_name(name, options["run_dir"])), **options)
+
+
+@app.command("rotate-secrets", epilog=EXIT_HELP, short_help="Replace passwords and cookie keys.")
+@name_argument
+@operation_options
+def rotate_secrets(name: str, **options: Any) -> None:
+    """Replace the database's passwords and the profile's `replaceable_secrets`.
+
+    The application restarts behind the maintenance page. The command names the secrets that stay.
+    """
+    with app_changes(options["run_dir"]) as cluster:
+        found = installed(cluster.applied()[1], name)
+    if not options["as_json"]:
+        screen.echo(f"not replaced: {', '.join(lasting_secrets(found))}")
+    run_operation(RotateSecrets(found.name), **options)
 
 
 @app.command(epilog=EXIT_HELP, short_help="Stop the servers and the scheduler.")

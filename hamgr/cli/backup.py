@@ -51,7 +51,8 @@ accept_deletion_option = click.option(
 )
 
 
-def _time(_: click.Context, __: click.Parameter, text: str | None) -> float | None:
+def parse_time(_: click.Context, __: click.Parameter, text: str | None) -> float | None:
+    """Convert an option to a Unix time, or to None for `latest`. Raises click.BadParameter."""
     if text is None or text == "latest":
         return None
     try:
@@ -186,7 +187,7 @@ def time_option(*, required: bool) -> Option:
         "--to",
         required=required,
         metavar="TIME",
-        callback=_time,
+        callback=parse_time,
         help="A time with its zone, such as `2026-03-01 14:30:00+01`, or `latest`.",
     )
 

@@ -1,48 +1,90 @@
 """The dialogue of `hamgr init --from-backup`."""
 
+import math
 import os
+import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import click
+from msgspec import structs
 
-from hamgr.app.drafts.changes import BACKUP_FILE_KEYS, AppDraft, hosts_of
+from hamgr.adapters.rclone import ObjectStore
+from hamgr.admin.provision import host
+from hamgr.admin.provision.files import APPLIED
+from hamgr.app.drafts.changes import BACKUP_FILE_KEYS, AppDraft, hosts_of, validated
 from hamgr.app.drafts.lost_site import OLD_CONFIGURATION, AppRecovery, LostSite
+from hamgr.app.drafts.old_repository import (
+    WorkingCopy,
+    access_to,
+    backup_settings,
+    require_unused,
+    silence_s,
+)
+from hamgr.app.drafts.root_access import carried_items
+from hamgr.app.node import copy as copies
+from hamgr.app.node import modules
+from hamgr.app.node.applied import STATE_DIR, current_configuration, read_application
+from hamgr.app.node.copy import AppCopy
+from hamgr.app.node.repository import AppRepository
 from hamgr.app.recover import RecoverApp
-from hamgr.app.secrets import AppError
+from hamgr.app.secrets import AppError, lasting_secrets
 from hamgr.cli import screen
-from hamgr.cli.app import ask_s3_keys, complete_installation, summary
+from hamgr.cli.app import ask_s3_keys, complete_installation, obtain_certificate, summary
 from hamgr.cli.app_access import app_changes
 from hamgr.cli.operation import await_earlier
 from hamgr.client.agent import RUN_DIR
+from hamgr.config.apps.table import RUNNING, AppFiles
 from hamgr.options.times import format_time
 
 _PREFIX = "backup."
+_ARRIVAL_S = 900
+"""By default, the log and the files of a time have reached the repository this much later."""
+_COPY_PORT = 8443
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecoveryOptions:
+    """The options of `hamgr init` that need --from-backup. Times are Unix times."""
+
+    old_site_down: bool = False
+    accept_version: bool = False
+    rehearse: bool = False
+    backup: str | None = None
+    to: float | None = None
+    as_of: float | None = None
+    """Infinity selects the present state."""
+
+    def __post_init__(self) -> None:
+        if (self.to is not None or self.rehearse) and not self.backup:
+            raise click.UsageError("--to and --rehearse need an empty place; give it as --backup")
+        if self.as_of is not None and not self.backup:
+            raise click.UsageError("--as-of needs --backup")
+        if self.to and self.as_of and self.as_of <= self.to:
+            raise click.UsageError("--as-of must be after --to, because backups arrive later")
+
+    def version_time(self, store: ObjectStore) -> float | None:
+        """Return the time as of which a repository is read, or None for its present state."""
+        if self.as_of is not None:
+            return self.as_of if math.isfinite(self.as_of) else None
+        if self.to is None or not store.is_bucket:
+            return None
+        if self.to + _ARRIVAL_S > time.time():
+            raise click.UsageError("--to is very recent; give --as-of a time before the damage")
+        return self.to + _ARRIVAL_S
 
 
 def recover_site(
-    keys: dict[str, Any],
-    create_cluster: Callable[[str], bool],
-    *,
-    old_site_down: bool,
-    accept_version: bool,
+    keys: dict[str, Any], create_cluster: Callable[[str], bool], options: RecoveryOptions
 ) -> None:
     """Install the application of a repository. `keys` are those of its table.
 
     `create_cluster` gets the old cluster's name, and returns whether all nodes have joined.
     """
     with app_changes(RUN_DIR) as changes:
-        lost = _read(keys)
-        screen.echo("\n".join(_description(lost)))
-        if not old_site_down:
-            if not screen.is_interactive():
-                raise AppError("verify that all old nodes are down for good; add --old-site-down")
-            screen.confirm(
-                "The new cluster takes over the repository. Verify that all old nodes are down and "
-                "cannot start, or users could work at two sites.",
-                retype=lost.saved.app,
-            )
+        lost = examine_site(keys, options)
         if not create_cluster(lost.config.cluster.name):
             screen.echo("Then repeat this command without --node and --witness.")
             return
@@ -58,14 +100,102 @@ def recover_site(
             cluster.check(draft)
             lost.keep_configuration()
             cluster.store(draft)
+            if lost.next_repository:
+                draft = with_new_repository(draft)
             procedure = RecoverApp(
-                draft.name, enables_alerts=draft.enables_alerts, accepts_version=accept_version
+                draft.name,
+                enables_alerts=draft.enables_alerts,
+                accepts_version=options.accept_version,
+                target=options.to,
+                is_rehearsal=options.rehearse,
             )
             problems = complete_installation(cluster, draft, procedure)
+        if options.rehearse:
+            _start_copy(draft, options)
+            return
+        problems = [*problems, *obtain_certificate(draft.app, cluster.run_dir)]
     screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
 
 
-def _read(keys: dict[str, Any]) -> LostSite:
+def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
+    """Read and show what will be recovered, and get consent. Raises HamgrError or OSError."""
+    present = current_configuration(STATE_DIR)[0].applications if os.path.exists(APPLIED) else {}
+    if options.rehearse and any(each.is_installed for each in present.values()):
+        raise AppError("this cluster has an application", "rehearse on a spare machine")
+    access, texts = _credentials(keys)
+    old = ObjectStore(backup_settings(access_to(access["repository"], access)), texts)
+    unfinished = None
+    if options.backup:
+        as_of = options.version_time(old)
+        purpose = "rehearsal" if options.rehearse else "recovery"
+        copy = WorkingCopy(
+            source=replace(old, as_of=as_of),
+            parent=ObjectStore(backup_settings(access_to(options.backup, access)), texts),
+            name=f"{purpose}-{int(as_of)}" if as_of else purpose,
+        )
+        used = {each.backup.repository for each in present.values() if each.backup}
+        if used.isdisjoint((copy.location, options.backup)):
+            state = f"as it was at {format_time(as_of)}" if as_of else "as it is now"
+            screen.echo(f"copying {old} {state} to {copy.location}")
+            copy.fill()
+            unfinished = copy if as_of is None else None
+        access = access_to(copy.location, access)
+    lost = replace(LostSite.read(access, texts, options.to), is_rehearsal=options.rehearse)
+    if options.backup and not options.rehearse:
+        lost = replace(lost, next_repository=options.backup)
+        lost.require_new_access()
+    name = lost.saved.app
+    if name in present and present[name].is_installed and options.backup:
+        screen.echo(f"{name} is installed here already, so nothing is restored or replaced")
+    screen.echo("\n".join(_description(lost)))
+    if options.rehearse:
+        return lost
+    if not options.old_site_down:
+        request = "Verify this list, and that all old nodes are down and cannot start"
+        if not screen.is_interactive():
+            raise AppError(request.lower(), "then add --old-site-down")
+        screen.confirm(f"{request}, or users could work at two sites.", retype=name)
+    # When the command is repeated, this cluster itself can be the writer.
+    if name not in present or present[name].table.backup.get("repository") != str(old):
+        within_s = silence_s(lost.config.application(name))
+        screen.echo(f"watching for {within_s:.0f} s whether a site still writes to {old}")
+        require_unused(old, within_s)
+    if unfinished:  # The old site may have run until the operator's confirmation.
+        unfinished.fill()
+    return lost
+
+
+def with_new_repository(draft: AppDraft) -> AppDraft:
+    """Create the repository for a stored draft's new keys, and return the draft that uses it."""
+    text = draft.at_stage(RUNNING)
+    draft = replace(draft, text=text, config=validated(text))
+    assert draft.app.backup is not None
+    AppRepository(draft.app.backup, draft.secrets.copies, draft.app).create()
+    return draft
+
+
+def _start_copy(draft: AppDraft, options: RecoveryOptions) -> None:
+    config, app, secrets = read_application(draft.name)
+    address = config.node[host.local_node(config, None)].addresses[0]
+    copies.remove(app)
+    with screen.progress("starting an isolated copy", quiet=False) as show:
+        listener = (str(address), _COPY_PORT)
+        copy = AppCopy(config=config, app=app, secrets=secrets, progress=show, listener=listener)
+        with copy.created():
+            missing = copy.restore_files(options.to, accepts_version=options.accept_version)
+            # On this machine, only the restored files have the archive of the modules.
+            table = structs.replace(app.table, files=AppFiles(mount=str(copy.files)))
+            modules.provide(replace(app, table=table), app.modules_id)
+            copy.restore_database(options.to)
+            copy.start()
+    screen.echo(f"the rehearsal has succeeded: a copy without a network is at {copy.app.url}")
+    if missing and options.to:
+        screen.echo(f"  warning: {missing}")
+    screen.echo(f"  afterwards, erase this machine and {options.backup}")
+
+
+def _credentials(keys: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the keys of the `backup` table, and the texts of the files that they name."""
     access = {k.removeprefix(_PREFIX): value for k, value in keys.items() if k.startswith(_PREFIX)}
     texts = {}
     asked = ask_s3_keys(keys) if screen.is_interactive() else {}
@@ -80,7 +210,7 @@ def _read(keys: dict[str, Any]) -> LostSite:
         elif key in access:
             path = access[key] = os.path.abspath(str(access[key]))
             texts[path] = Path(path).read_text(errors="replace")
-    return LostSite.read(access, texts)
+    return access, texts
 
 
 def _description(lost: LostSite) -> Iterator[str]:
@@ -91,9 +221,15 @@ def _description(lost: LostSite) -> Iterator[str]:
     yield f"  each node needs {application.table.profile} {saved.version}, which ran with:"
     yield from (f"    {name} {version}".rstrip() for name, version in saved.packages.items())
     yield from (f"    the image {image}" for image in application.images)
+    yield "  root will apply these settings, run their commands, and write these files:"
+    yield from (f"    {line}" for line in carried_items(lost))
 
 
 def _omissions(lost: LostSite, draft: AppDraft) -> Iterator[str]:
+    if lost.next_repository:
+        yield "  the passphrase, the keys, the CAs and the database's passwords are new"
+        yield f"  still exposed: {', '.join(lasting_secrets(draft.app))}, and the listed files"
+        yield f"  delete {lost.access['repository']} once `hamgr drill restore` has passed"
     if names := lost.omitted(hosts_of(draft.config)):
         yield f"  not taken over: {', '.join(names)}"
         yield f"    copy what applies here from {OLD_CONFIGURATION} with `hamgr config edit`"

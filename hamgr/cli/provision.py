@@ -3,6 +3,7 @@
 `hamgr.admin.provision.node` is imported on first use, because it loads the cryptography library.
 """
 
+import math
 import os
 import shlex
 import sys
@@ -20,6 +21,7 @@ from hamgr.admin.provision import config_text, files, host, zookeeper
 from hamgr.admin.provision.config_text import DEFAULT_NAME, ExistingEnsemble, NodeEntry
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
 from hamgr.cli import screen
+from hamgr.cli.backup import parse_time, time_option
 from hamgr.cli.node import bundle_option, node_changes
 from hamgr.cli.options import EXIT_REFUSED, EXIT_UNKNOWN, assignments, run_dir_option, with_options
 from hamgr.cli.ssh import checked_machines, join_machine, ssh_options
@@ -30,6 +32,7 @@ from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
 from hamgr.options.values import TimeSpan
 
+_RECOVERY_OPTIONS = ("old_site_down", "accept_version", "rehearse", "backup", "to", "as_of")
 _JOIN_TIMEOUT_S = 120
 _SYSTEM_ROOT = Path("/")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -80,6 +83,12 @@ def parse_interval(_: click.Context, __: click.Parameter, text: str | None) -> T
         raise click.BadParameter(
             f'"{text}" is not {", ".join(config_text.PRESETS)} or an interval such as 250ms'
         ) from None
+
+
+def _version_time(
+    context: click.Context, option: click.Parameter, text: str | None
+) -> float | None:
+    return None if text is None else parse_time(context, option, text) or math.inf
 
 
 node_options = with_options(
@@ -150,6 +159,19 @@ node_options = with_options(
     callback=assignments,
     help="With --from-backup: set a key of the [app] table, such as backup.s3_region=eu-west-1.",
 )
+@time_option(required=False)
+@click.option(
+    "--as-of",
+    metavar="TIME",
+    callback=_version_time,
+    help="Read a versioned bucket as it was then, or `latest`. Default: 15 minutes after --to.",
+)
+@click.option(
+    "--backup",
+    metavar="REPOSITORY",
+    help="An empty place for a copy of the old repository, and for backups with a new passphrase.",
+)
+@click.option("--rehearse", is_flag=True, help="Only start an isolated copy on a spare machine.")
 @click.option("--old-site-down", is_flag=True, help="Confirm that the lost site will stay down.")
 @click.option("--accept-version", is_flag=True, help="Recover with another version installed.")
 @ssh_options
@@ -160,8 +182,6 @@ node_options = with_options(
 def init(
     from_backup: str | None,
     further: dict[str, Any],
-    old_site_down: bool,
-    accept_version: bool,
     **options: Any,
 ) -> None:
     """Create a cluster, with this machine as its first node.
@@ -172,20 +192,23 @@ def init(
     formed. On a terminal, it asks for what no option gives. Without a VIP, there is no group yet.
 
     With --from-backup, it then installs the application that the repository has, with its latest
-    data. It needs only the repository's credentials and the passphrase.
+    data. It needs only the repository's credentials and the passphrase. With --backup, it only
+    reads the old repository, and replaces the secrets; --to then selects the data and the
+    configuration from before a break-in.
 
     The command can be repeated, and never replaces a key or data. Without options on a configured
     node, it updates the ZooKeeper server's files from the configuration.
 
     Exit status: 0 done; 1 refused or failed; 3 not finished, so repeat the command.
     """
+    recovery = {name: options.pop(name) for name in _RECOVERY_OPTIONS}
     if from_backup is None:
-        if further or old_site_down or accept_version:
-            raise click.UsageError("--set, --old-site-down and --accept-version need --from-backup")
+        if further or any(recovery.values()):
+            raise click.UsageError("--set and the options of a recovery need --from-backup")
         _create_cluster(**options)
         return
     from hamgr.admin.provision import node as setup
-    from hamgr.cli.lost_site import recover_site
+    from hamgr.cli.lost_site import RecoveryOptions, recover_site
 
     vips = options.pop("vips")
     if vips[1:] or options["from_file"] or options["no_start"] or options["root"] != _SYSTEM_ROOT:
@@ -204,7 +227,7 @@ def init(
         return _create_cluster(**options, vips=None)
 
     keys = {**further, "backup.repository": from_backup} | ({"address": vips[0]} if vips else {})
-    recover_site(keys, create, old_site_down=old_site_down, accept_version=accept_version)
+    recover_site(keys, create, RecoveryOptions(**recovery))
 
 
 def _create_cluster(

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from hamgr.config.apps.application import (
     CERTIFICATE_JOB,
     FILES_JOB,
+    POINT_JOB,
     PROTECTION_JOB,
     SECOND_REPOSITORY_JOB,
     TASK_JOB,
@@ -131,6 +132,8 @@ def _repository_jobs(app: Application) -> Iterator[JobConfig]:
     if not (app.backup and app.is_installed):
         return
     modules = {PROTECTION_JOB: "hamgr.app.node.history_protection"}
+    if app.backup.point_days:
+        modules[POINT_JOB] = "hamgr.app.node.point_check"
     if app.backup.second:
         modules[SECOND_REPOSITORY_JOB] = "hamgr.app.node.second_repository"
     for name, module in modules.items():

@@ -37,7 +37,7 @@ OPERATOR_PAGES = [
     page for page in sorted((ROOT / "docs").rglob("*.md")) if page.parent.name != "developer"
 ]
 WORD_LIMIT = 45_000
-COMMAND_LIMIT = 81
+COMMAND_LIMIT = 83
 LINK = re.compile(r"\[[^\]]*\]\(([^)#\s]*)(?:#([^)\s]+))?\)")
 
 

@@ -22,6 +22,7 @@ from hamgr.admin.provision import files
 from hamgr.app import edits
 from hamgr.app.cluster.checks import reports, running_on
 from hamgr.app.health import check_server
+from hamgr.app.secrets import secrets_key
 from hamgr.config.apps.application import GROUP_SUFFIXES, Application
 from hamgr.config.apps.table import RUNNING, TESTED
 from hamgr.config.revisions import split_header
@@ -94,6 +95,15 @@ class SetupActions:
     def enable_alerts(self) -> None:
         """Enable alerts, by setting `alerts.urls_file` to the file from the option --alerts."""
         self._apply(edits.with_alerts)
+
+    def rotate_secrets(self) -> None:
+        """Store new secrets, once in each operation, and wait until the running nodes have them."""
+
+        def change(text: str) -> str:
+            key = secrets_key(valid_config(text))
+            return edits.with_rotated_secrets(text, self.name, key, self.run.id)
+
+        self._apply(change)
 
     def await_groups(self, *suffixes: str) -> None:
         """Wait until the application's groups with these suffixes run.

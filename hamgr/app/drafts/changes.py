@@ -32,7 +32,15 @@ from hamgr.app.edits import ALERTS_FILE, with_alerts, with_keys, with_release, w
 from hamgr.app.node import acme
 from hamgr.app.node.repository import AppRepository, database_key, prepare_directory
 from hamgr.app.restart import RestartApp
-from hamgr.app.secrets import AppError, AppSecrets, seal, sealed_key, secrets_key, unseal
+from hamgr.app.secrets import (
+    PASSPHRASE,
+    AppError,
+    AppSecrets,
+    seal,
+    sealed_key,
+    secrets_key,
+    unseal,
+)
 from hamgr.client.agent import AgentRefused, Progress
 from hamgr.client.operator_requests import current_operator, new_request_id
 from hamgr.config import sizing
@@ -479,7 +487,7 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
     A file of the `backup` table is read from this node if possible. Otherwise its stored copy is
     used.
     """
-    generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value('backup')}\n"}
+    generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value(PASSPHRASE)}\n"}
     known = generated | secrets.copies
     for path in (str(app.table.backup[k]) for k in _COPIED_KEYS if k in app.table.backup):
         with suppress(OSError, UnicodeError):
@@ -510,7 +518,7 @@ def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
                 f"the passphrase in {app.backup.encryption_key_file} is too short",
                 f"write at least {PASSPHRASE_CHARS_MIN} random characters",
             )
-        copies[backup_file(app.name, "database_key")] = f"{database_key(passphrase)}\n"
+        copies[app.database_key_file] = f"{database_key(passphrase)}\n"
     return copies
 
 

@@ -22,19 +22,26 @@ from hamgr.app.drafts.changes import (
     hosts_of,
     validated,
 )
+from hamgr.app.drafts.old_repository import backup_settings
 from hamgr.app.edits import ALERTS_FILE, with_keys
-from hamgr.app.node.repository import AppRepository, SavedConfiguration
-from hamgr.app.secrets import AppError, seal, sealed_key, secrets_key, unseal
+from hamgr.app.node.repository import AppRepository, SavedConfiguration, database_key
+from hamgr.app.secrets import (
+    PASSPHRASE,
+    AppError,
+    AppSecrets,
+    rotated,
+    seal,
+    sealed_key,
+    secrets_key,
+    unseal,
+)
 from hamgr.config.apps.application import backup_file
 from hamgr.config.apps.stored import with_stored, without_stored
-from hamgr.config.apps.table import REMOVED, SECOND_PREFIX, AppBackup, StoredAdoption, StoredApp
+from hamgr.config.apps.table import REMOVED, SECOND_PREFIX, StoredAdoption, StoredApp
 from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.files import write_file
-from hamgr.options.backup import validate
-from hamgr.options.convert import convert
-from hamgr.options.issues import Issues
 
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
 _PORTABLE_TABLES = ("alerts", "log", "upgrades")
@@ -58,17 +65,17 @@ class LostSite:
     site: int
     """The number of the new site, which is higher than the lost site's. Only the site with the
     highest number may write backups, so the lost site cannot write any if it comes back."""
+    next_repository: str = ""
+    """If set, the lost site's secrets count as exposed, and new backups go to this place."""
+    is_rehearsal: bool = False
 
     @classmethod
-    def read(cls, access: Mapping[str, Any], texts: Mapping[str, str]) -> "LostSite":
-        """Read the repository without changing it. Raises AppError or OSError."""
-        issues = Issues({})
-        if backup := convert(AppBackup, dict(access), issues, ("backup",)):
-            validate(backup, ("backup",), issues)
-        if backup is None or issues.errors:
-            raise AppError("\n".join(f"{each.key}: {each.text}" for each in issues.errors))
-        repository = AppRepository(backup, texts)
-        saved = repository.configuration()
+    def read(
+        cls, access: Mapping[str, Any], texts: Mapping[str, str], at: float | None = None
+    ) -> "LostSite":
+        """Read the configuration of a Unix time, or the latest. Raises HamgrError or OSError."""
+        repository = AppRepository(backup_settings(access), texts)
+        saved = repository.configuration() if at is None else repository.configuration(at)
         if (config := parse(saved.document, placeholders=True).config) is None:
             version = saved.packages.get("hamgr")
             raise AppError("the saved configuration is not valid here", f"install hamgr {version}")
@@ -79,6 +86,45 @@ class LostSite:
     def tree(self) -> dict[str, Any]:
         """The lost site's configuration as parsed TOML, without the `stored` section."""
         return tomllib.loads(without_stored(self.saved.document))
+
+    @property
+    def access_files(self) -> dict[str, str]:
+        """Where the new nodes keep the files that `access` names, by its key."""
+        name = self.saved.app
+        paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
+        if self.next_repository:
+            paths["encryption_key_file"] = backup_file(name, "former_passphrase")
+        return paths
+
+    @property
+    def carried_files(self) -> dict[str, str]:
+        """The saved files that root writes on the new nodes, by path."""
+        app = self.config.application(self.saved.app)
+        # Leave out the lost site's backup credentials, because the operator has given new ones.
+        unused = (*app.table.backup.values(), app.database_key_file)
+        copies = {k: v for k, v in self.saved.secrets.copies.items() if k not in unused}
+        copies |= self.saved.files
+        if receivers := self.saved.files.get(self.config.alerts.urls_file):
+            copies[ALERTS_FILE] = receivers
+        return {} if self.is_rehearsal else copies
+
+    def new_secrets(self) -> AppSecrets:
+        """Return the secrets for the new site. Exposed ones are replaced anew by each call."""
+        if not self.next_repository:
+            return self.saved.secrets
+        app = self.config.application(self.saved.app)
+        fresh = rotated(app, self.saved.secrets, keeps_accounts=False)
+        return AppSecrets(seed=fresh.seed, values=fresh.values)
+
+    def require_new_access(self) -> None:
+        """Raise AppError if new backups would use the lost site's S3 key or passphrase."""
+        app = self.config.application(self.saved.app)
+        old = {text.strip() for text in self.saved.secrets.copies.values()}
+        if (path := self.access.get("s3_secret_file")) and self.texts[path].strip() in old:
+            raise AppError("the old nodes had this S3 key", "revoke it, and give a new one")
+        file = self.access["encryption_key_file"]
+        if file == backup_file(app.name, "encryption_key_file"):
+            raise AppError(f"{file} is needed for the new passphrase", "move the file elsewhere")
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
         """Return the tables that the new cluster takes over, by path, without fence devices."""
@@ -91,10 +137,16 @@ class LostSite:
             for key, value in own["backup"].items()
             if key not in BACKUP_FILE_KEYS and not key.startswith(("s3_", SECOND_PREFIX))
         }
-        paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
-        own |= {"nodes": hosts, "backup": {**policy, **self.access, **paths}}
+        own |= {"nodes": hosts, "backup": {**policy, **self.access, **self.access_files}}
         if app.adoption.port and isinstance(own.get("database"), dict):
             own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
+        if self.is_rehearsal:
+            # Leave out all that the running site still uses: its address, its shared mount, its
+            # receivers of alerts, and whatever its own jobs and services reach.
+            shared = ("address", "files", "certificate", "certificate_key", "acme")
+            own = {key: value for key, value in own.items() if key not in shared}
+            hostname = "rehearsal.invalid" if ":" in app.hostname else app.hostname
+            return {("app", name): own | {"hostname": hostname}}
         tables: dict[tuple[str, ...], dict[str, Any]] = {("app", name): own}
         tables |= {(key,): tree[key] for key in _PORTABLE_TABLES if key in tree}
         # Omit `urls_file` for now. The recovery's last step adds it, once the nodes have that file.
@@ -146,6 +198,7 @@ class LostSite:
             user_id=app.state.user_id,
             database_version=app.state.database_version,
             site=self.site,
+            next_repository=self.next_repository,
             adoption=adoption,
         )
 
@@ -162,6 +215,7 @@ class AppRecovery(AppChanges):
         name = lost.saved.app
         key = secrets_key(old)
         state = lost.state()
+        secrets = lost.new_secrets()
         if present := old.stored.app.get(name):
             known = unseal(present.secrets, key, name)
             if known.identity != lost.saved.secrets.identity:
@@ -169,6 +223,12 @@ class AppRecovery(AppChanges):
             if name in old.app and old.application(name).is_installed:
                 return AppDraft(name, text, old, known, revision)
             state = structs.replace(state, stage=present.stage)
+            if bool(present.next_repository) != bool(lost.next_repository):
+                raise AppError(
+                    "another kind of recovery has begun here", "repeat that, or use fresh nodes"
+                )
+            # The new repository may exist already, and needs the first attempt's passphrase.
+            secrets = known if lost.next_repository else secrets
         tree: Any = tomlkit.parse(without_stored(text))
         for path, table in lost.tables(hosts_of(old)).items():
             parent = (
@@ -185,21 +245,18 @@ class AppRecovery(AppChanges):
             profile=old.stored.profile | {profile: lost.config.stored.profile[profile]},
         )
         app = validated(with_stored(text, stored)).application(name)
-        paths = ((k, lost.access[k]) for k in BACKUP_FILE_KEYS if k in lost.access)
-        given = {backup_file(name, k): lost.texts[path] for k, path in paths}
-        secrets = lost.saved.secrets
-        # Leave out the lost site's backup credentials, because the operator has given new ones.
-        unused = lost.config.app[name].backup.values()
-        copies = {path: text for path, text in secrets.copies.items() if path not in unused}
-        copies |= lost.saved.files
+        given = {path: lost.texts[lost.access[k]] for k, path in lost.access_files.items()}
+        copies = lost.carried_files
         # Prefer the files at this site to the saved copies: the operator may have put new
         # credentials at the old paths.
-        for file in lost.saved.files:
+        for file in copies.keys() & lost.saved.files.keys() - {ALERTS_FILE}:
             with suppress(OSError, UnicodeError):
                 copies[file] = Path(file).read_text()
         copies |= given
-        if receivers := lost.saved.files.get(lost.config.alerts.urls_file):
-            copies[ALERTS_FILE] = receivers
+        if lost.next_repository:
+            passphrase = secrets.value(PASSPHRASE)
+            copies[backup_file(name, "encryption_key_file")] = f"{passphrase}\n"
+            copies[backup_file(name, "database_key")] = f"{database_key(passphrase)}\n"
         secrets = structs.replace(secrets, copies=copies | backup_copies(app, copies))
         try:
             secrets = with_certificate(app, secrets, renew=False)

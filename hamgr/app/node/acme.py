@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from hamgr import programs
 from hamgr.adapters import certificates
-from hamgr.app.secrets import AppError, AppSecrets
+from hamgr.app.secrets import ACME_ACCOUNT, AppError, AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.files import make_directory, write_file
 
@@ -116,7 +116,7 @@ def _variables(path: str, texts: dict[str, str]) -> dict[str, str]:
 
 def _account_key(secrets: AppSecrets) -> ec.EllipticCurvePrivateKey:
     # No secret of a profile has a space in its name, so the application cannot get this value.
-    text = certificates.derive_key(bytes.fromhex(secrets.value("secret.acme account")))
+    text = certificates.derive_key(bytes.fromhex(secrets.value(ACME_ACCOUNT)))
     key = serialization.load_pem_private_key(text.encode(), password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     return key

@@ -1,22 +1,29 @@
 """The job that tests whether root on a node could destroy the history of the backups.
 
-Usage: python -m hamgr.app.node.history_protection NAME
+Usage: python -m hamgr.app.node.history_protection NAME [accept]
 
-The test deletes only an object of its own, and changes no setting of the bucket.
+The test deletes only an object of its own, and changes no setting of the bucket. The job fails,
+and so raises an alert, if a repository has lost its protection.
 """
 
 import sys
+from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
 
 from hamgr.adapters import s3
 from hamgr.adapters.rclone import ObjectStore
-from hamgr.app.node.applied import read_application
+from hamgr.app.node.applied import STATE_DIR, read_application
 from hamgr.app.node.progress import show
+from hamgr.config.apps.application import PROTECTION_JOB
+from hamgr.files import write_file
 from hamgr.model.database.backups import PROTECTION, SECOND_PROTECTION, HistoryProtection
 from hamgr.model.errors import HamgrError
 
 TEST_OBJECT = "hamgr-protection-test"
+ACCEPT = "accept"
+"""The argument with which an operator ends the alert."""
+_MARKER = "hamgr-was-protected"
 _SETTINGS = ("policy", "lifecycle", "versioning")
 """Whoever can change one of these can permit a deletion, or have the service perform it."""
 _BYPASS = {"x-amz-bypass-governance-retention": "true"}
@@ -44,8 +51,36 @@ def examine(store: ObjectStore) -> ProtectionVerdict:
     return ProtectionVerdict(HistoryProtection.PROTECTED, "the keys cannot remove versions")
 
 
+def has_lost_protection(store: ObjectStore, state: HistoryProtection, *, accepts: bool) -> bool:
+    """Record the state, and return whether a deletable store was once protected. Raises OSError.
+
+    A marker in the bucket informs the node that runs the job after a failover. Another is on this
+    node, because whoever removes the protection can delete the first.
+    """
+    if not store.is_bucket or state is HistoryProtection.UNVERIFIED:
+        return False
+    file = STATE_DIR / f"{_MARKER}-{store.settings.checksum}"
+    key = _key(store, _MARKER)
+    is_marked = s3.request(store, "HEAD", key).ok
+    if state is HistoryProtection.PROTECTED:
+        if not is_marked:
+            _successful(s3.request(store, "PUT", key, body=b"yes"))
+        with suppress(OSError):
+            write_file(file, b"")
+        return False
+    if accepts:
+        _successful(s3.request(store, "DELETE", key))
+        file.unlink(missing_ok=True)
+        return False
+    return is_marked or file.exists()
+
+
+def _key(store: ObjectStore, name: str) -> str:
+    return f"{store.settings.url.path.rstrip('/')}/{name}".lstrip("/")
+
+
 def _version_weakness(store: ObjectStore) -> str:
-    key = f"{store.settings.url.path.rstrip('/')}/{TEST_OBJECT}".lstrip("/")
+    key = _key(store, TEST_OBJECT)
     written = _successful(s3.request(store, "PUT", key, body=b"test"))
     marker = _successful(s3.request(store, "DELETE", key))
     if not (written.version and marker.version):
@@ -80,7 +115,7 @@ def _successful(response: s3.S3Response) -> s3.S3Response:
     return response
 
 
-def main(name: str) -> None:
+def main(name: str, *arguments: str) -> None:
     """Run the job. It succeeds without a repository too, because the backups report that."""
     try:
         _, app, secrets = read_application(name)
@@ -90,11 +125,21 @@ def main(name: str) -> None:
     results = []
     for detail, settings in ((PROTECTION, app.backup), (SECOND_PROTECTION, second)):
         if settings:
-            verdict = examine(ObjectStore(settings, secrets.copies))
+            store = ObjectStore(settings, secrets.copies)
+            verdict = examine(store)
+            try:
+                is_lost = has_lost_protection(store, verdict.state, accepts=ACCEPT in arguments)
+            except OSError as error:
+                sys.exit(f"cannot record the protection of {store}: {error}; check the service")
+            if is_lost:
+                sys.exit(
+                    f"{store} is no longer protected: {verdict.reason}; correct the bucket, or run "
+                    f"`hamgr job run {app.group('backup')}/{PROTECTION_JOB} {ACCEPT}`"
+                )
             show(f"hamgr-value {detail}={verdict.state}")
             results.append(f"{settings.repository} is {verdict.state}: {verdict.reason}")
     show("; ".join(results))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

@@ -349,7 +349,7 @@ class AppRepository:
         if target is not None:
             count = _written_until(files, target, self.app.backup.files_interval / SECOND)
         older, base, newer = [None, None, *files, None][count : count + 3]
-        if base and newer and is_expired_between(base, newer):
+        if base and newer and (is_expired_between(base, newer) or _is_jump(files[:count], newer)):
             base = base if int(at) == int(base.began) else None
             newer = base
         if base is None:
@@ -487,6 +487,16 @@ def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
         return False
     step = later.value("step")
     return bool(step) and abs(later.began - float(step) - earlier.began) > _THINNED_MAX_S
+
+
+def _is_jump(earlier: Sequence[ResticSnapshot], later: ResticSnapshot) -> bool:
+    """Return whether the last of `earlier` was dated by a clock that was far behind.
+
+    The time up to `later` then looks like a pause of the backups. But both snapshots were written
+    after that time, so they must not stand in for its expired backups.
+    """
+    start = earlier[-1].began + _THINNED_MAX_S
+    return any(start < each.began < later.began for each in earlier)
 
 
 def covering_paths(paths: Iterable[str]) -> list[str]:

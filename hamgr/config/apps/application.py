@@ -92,6 +92,7 @@ GROUP_SUFFIXES = (
 )
 FILES_JOB = "files"
 """The job of the group "backup", which saves the directories and the configuration."""
+POINT_JOB = "weekly-point"
 PROTECTION_JOB = "protection"
 SECOND_REPOSITORY_JOB = "second-repository"
 ALLOW_EMPTY = "allow-empty"
@@ -237,8 +238,18 @@ class Application:
             "point_retention": f"{self.backup.point_days}d",
             **shared,
             "repository": f"{self.backup.repository.rstrip('/')}/database",
-            "encryption_key_file": backup_file(self.name, "database_key"),
+            "encryption_key_file": self.database_key_file,
         }
+
+    @property
+    def database_key_file(self) -> str:
+        """The file with the key of the database's backups.
+
+        An exposed key has a path of its own. The agent caches a secret by its path, and could
+        otherwise create the next repository with that key.
+        """
+        is_exposed = bool(self.state.next_repository)
+        return backup_file(self.name, "former_database_key" if is_exposed else "database_key")
 
     @property
     def saved_directories(self) -> list[str]:
@@ -691,6 +702,8 @@ def backup_file(app: str, key: str) -> str:
     names = {
         "encryption_key_file": "backup.key",
         "database_key": "database-backup.key",
+        "former_passphrase": "former-backup.key",
+        "former_database_key": "former-database-backup.key",
         "s3_key_file": "s3.key",
         "s3_secret_file": "s3.secret",
         "ca_file": "s3-ca.pem",

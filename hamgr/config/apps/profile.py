@@ -290,6 +290,9 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """Units of those packages that hamgr stops and disables when it installs the application."""
     secrets: tuple[str, ...] = ()
     """Names of random values that all nodes share, each available as `{{secret.NAME}}`."""
+    replaceable_secrets: tuple[str, ...] = ()
+    """Those of `secrets` that encrypt no data, and that hamgr replaces after a
+    [break-in](../how-to/break-in.md)."""
     settings: dict[str, Scalar] = field(default_factory=dict)
     """Defaults for `{{settings.NAME}}`, which `settings` in the `[app]` table overrides."""
     environment: dict[str, str] = field(default_factory=dict)

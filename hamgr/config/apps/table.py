@@ -267,6 +267,8 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """See `app.secrets`."""
     site: int = 0
     """The Unix time of the last recovery of the site or a survivor. The latest owns the backups."""
+    next_repository: str = ""
+    """During a recovery with new keys: where the backups go from the stage RUNNING on."""
     size: StoredSize = StoredSize()
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
     releases: dict[str, StoredRelease] = field(default_factory=dict)

@@ -317,6 +317,8 @@ def _check_parts(app: Application, issues: Issues) -> None:
 
 
 def _check_combinations(profile: AppProfile, issues: Issues) -> None:
+    for name in sorted({*profile.replaceable_secrets} - {*profile.secrets}):
+        issues.error(("replaceable_secrets",), f"{name} is not in `secrets`; correct the name")
     for name in profile.service if profile.single_server else ():
         issues.error(
             ("service", name),

@@ -1,9 +1,7 @@
 """Versioning, object lock and the second repository, with a real S3 server, restic and rclone."""
 
 import os
-import secrets
 import shutil
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,37 +15,13 @@ from hamgr.app.node.history_protection import examine
 from hamgr.app.node.second_repository import SecondRepository
 from hamgr.model.database.backups import HistoryProtection
 from hamgr.model.errors import HamgrError
-from hamgr.options.backup import BackupSettings
 from tests.integration.app.backups import moment
+from tests.integration.backup import buckets
 from tests.support import s3
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
+authority, store, protected = buckets.authority, buckets.store, buckets.protected
 administer = partial(s3.request, "127.0.0.1", ())
-
-
-@pytest.fixture(scope="module")
-def authority(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    with s3.s3_server(tmp_path_factory.mktemp("s3"), "localhost", "127.0.0.1") as ca_file:
-        yield ca_file
-
-
-@pytest.fixture
-def store(authority: Path) -> ObjectStore:
-    """A repository whose bucket does not exist yet."""
-    settings = BackupSettings(
-        repository=f"s3://b{secrets.token_hex(4)}/crm",
-        s3_endpoint=f"localhost:{s3.PORT}",
-        s3_key_file="/key",
-        s3_secret_file="/secret",
-        ca_file=str(authority),
-    )
-    return ObjectStore(settings, {"/key": s3.NODES_KEY, "/secret": s3.NODES_SECRET})
-
-
-@pytest.fixture
-def protected(store: ObjectStore) -> ObjectStore:
-    s3.protect("127.0.0.1", (), store.settings.url.netloc)
-    return store
 
 
 def restic(store: ObjectStore) -> Restic:

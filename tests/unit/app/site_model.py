@@ -65,6 +65,7 @@ class Site:
     has_replicas: bool = False
     replaced_files: set[int] | None = None
     installed: set[str] = field(default_factory=set)
+    has_stale_password: bool = False
     migrations: int = 0
     is_pinned: bool = False
     is_independent: bool = False
@@ -89,6 +90,7 @@ class Site:
         """Have a user check the data and add to it, if anybody is served."""
         require(not (self.is_new_served and self.is_old_running), "two installations serve")
         if self.is_served:
+            require(not self.has_stale_password, "the servers cannot log in to the database")
             files = self.old_files if self.is_old_running else self.files
             require(files == self.rows, "the files do not match the database")
             require(self.schema in (None, self.software), "the software does not match the data")
@@ -136,6 +138,9 @@ class Setup(_Part):
         require(self.site.stage == RETURNING, "two servers use one data directory")
         self.site.is_database_taken = False
         self.site.is_old_running = True
+
+    def rotate_secrets(self) -> None:
+        self.site.has_stale_password = True
 
     def settled_stage(self) -> str:
         self.site.late_write = None
@@ -319,7 +324,10 @@ class Nodes(_Part):
     def _without_effect(self, task: object) -> None: ...
 
     _CreateRepository = _AddLogin = _CompareVersion = _without_effect
-    _StageFiles = _DiscardStagedFiles = _SetPassword = _without_effect
+    _StageFiles = _DiscardStagedFiles = _without_effect
+
+    def _SetPassword(self, request: object) -> None:
+        self.site.has_stale_password = False
 
 
 @dataclass

@@ -1,55 +1,27 @@
 """What a new cluster takes from the configuration of a lost site."""
 
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
 
 import pytest
 from msgspec import structs
 
 from hamgr.app.drafts import lost_site
-from hamgr.app.drafts.changes import ALERTS_FILE, AppDraft, validated
-from hamgr.app.drafts.lost_site import AppRecovery, LostSite
-from hamgr.app.node.repository import SavedConfiguration, database_key
-from hamgr.app.secrets import AppError, AppSecrets
-from hamgr.config.apps.stored import with_stored
-from hamgr.config.apps.table import RUNNING, StoredAdoption, StoredSize
-from hamgr.config.load import parse
-from tests.unit.config.applications import CLUSTER, TABLE, stored_text
+from hamgr.app.drafts.changes import ALERTS_FILE, validated
+from hamgr.app.drafts.root_access import carried_items
+from hamgr.app.edits import with_rotated_secrets
+from hamgr.app.node.repository import database_key
+from hamgr.app.secrets import AppError, AppSecrets, rotated
+from hamgr.config.apps.table import RUNNING
+from tests.support.lost_sites import PASSPHRASE, ROOT_JOB, draft, site
+from tests.unit.config.applications import shipped_app
 
 pytestmark = pytest.mark.quick
-
-PASSPHRASE = "a passphrase of sufficient length"
-BACKUP = 'backup = { repository = "/old", encryption_key_file = "/old.key", retention = "30d" }\n'
-NEW = CLUSTER.replace("n1", "m1").replace("n2", "m2").replace("n3", "m3")
-
-
-def site(tables: str = "", **adoption: Any) -> LostSite:
-    text = stored_text(TABLE + BACKUP + tables)
-    stored = parse(stored_text(TABLE)).config.stored  # type: ignore[union-attr]
-    state = structs.replace(stored.app["crm"], adoption=StoredAdoption(**adoption))
-    state = structs.replace(state, size=StoredSize(cores=64, memory_mib=1 << 18, cache_mib=1 << 15))
-    text = with_stored(text, structs.replace(stored, app={"crm": state}))
-    files = {ALERTS_FILE: "json://host\n", "/etc/pg.key": "own\n"}
-    secrets = AppSecrets(copies={"/old.key": PASSPHRASE})
-    saved = SavedConfiguration(
-        app="crm", document=text, secrets=secrets, files=files, version="1", packages={}
-    )
-    access = {"repository": "/new", "encryption_key_file": "/given"}
-    return LostSite(access, {"/given": PASSPHRASE}, saved, validated(text), 0, 1000)
 
 
 @pytest.fixture(autouse=True)
 def keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lost_site, "secrets_key", lambda _: bytes(32))
     monkeypatch.setattr(lost_site, "sealed_key", lambda *_: "sealed")
-
-
-def draft(lost: LostSite, text: str = NEW, **keys: object) -> AppDraft:
-    class Recovery(AppRecovery):
-        def applied(self) -> Any:
-            return text, validated(text), 1
-
-    return Recovery(Path(), 1, lambda _: None).recovery_draft(lost, keys)
 
 
 def test_the_application_returns_without_what_only_the_old_machines_had() -> None:
@@ -85,3 +57,63 @@ def test_an_adopted_database_keeps_its_names_but_not_the_old_server() -> None:
     found = draft(site(node="n1", product="postgresql", port=5432, database="a", user="b")).app
     assert (found.database_name, found.database_user, found.old_server) == ("a", "b", "")
     assert found.database_port != 5432
+
+
+def test_planted_jobs_and_files_are_listed() -> None:
+    lost = site(ROOT_JOB)
+    lost.saved.files["/etc/cron.d/one"] = ""
+    lost.saved.secrets.copies["/etc/cron.d/two\x1b[2K"] = ""
+    listed = " ".join(carried_items(lost))
+    assert all(each in listed for each in ("/run/canary", "cron.d/one", "cron.d/two", "/bin/serve"))
+    assert listed.isprintable() and PASSPHRASE not in listed
+
+
+def test_users_are_admitted_only_with_new_keys() -> None:
+    old = draft(site()).secrets
+    lost = replace(site(), next_repository="/next")
+    lost = replace(lost, saved=structs.replace(lost.saved, secrets=old))
+    found = draft(lost)
+    new = found.secrets
+    for stage, is_exposed in (("initializing", True), (RUNNING, False)):
+        config = validated(found.at_stage(stage))
+        own = config.application("crm").backup
+        database = config.group["crm-db"].service[0].settings.backup
+        passphrase = new.copies[own.encryption_key_file].strip()
+        assert (passphrase == PASSPHRASE) is is_exposed
+        assert own.repository == ("/new" if is_exposed else "/next")
+        assert new.copies[database.encryption_key_file].strip() == database_key(passphrase)
+    assert new.authority_key not in ("", old.authority_key)
+    assert new.value("database.password") != old.value("database.password")
+    assert draft(lost, found.at_stage("initializing")).secrets == new
+    with pytest.raises(AppError):
+        draft(replace(lost, next_repository=""), found.text)
+
+
+def test_exposed_s3_key_is_refused() -> None:
+    lost = site()
+    lost.require_new_access()
+    lost.saved.secrets.copies["/old.secret"] = "hush\n"
+    access = {**lost.access, "s3_secret_file": "/secret"}
+    with pytest.raises(AppError):
+        replace(lost, access=access, texts={"/secret": "hush"}).require_new_access()
+
+
+def test_rehearsal_takes_no_address_job_or_receiver() -> None:
+    lost = site(f'{ROOT_JOB}[alerts]\nurls_file = "{ALERTS_FILE}"\n')
+    found = draft(replace(lost, is_rehearsal=True))
+    assert not (found.app.vip or found.enables_alerts or "canary" in found.text)
+
+
+def test_rotation_keeps_what_encrypts_data() -> None:
+    app = shipped_app("creme", {})
+    old = AppSecrets(values={"secret.queue": "adopted", "reporting.password": "own"})
+    new = rotated(app, old, keeps_accounts=True)
+    names = (*app.secret_names, "backup", "backup.identity", "reporting.password")
+    changed = {name for name in names if new.value(name) != old.value(name)}
+    assert changed == {"secret.queue", "database.password", "reporting.password"}
+
+
+def test_repeated_step_rotates_once() -> None:
+    first = with_rotated_secrets(draft(site()).text, "crm", bytes(32), "one")
+    assert with_rotated_secrets(first, "crm", bytes(32), "one") == first
+    assert with_rotated_secrets(first, "crm", bytes(32), "two") != first

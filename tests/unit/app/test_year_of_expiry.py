@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from hamgr.adapters.restic import ResticSnapshot
+from hamgr.app.node.point_check import is_missed
 from hamgr.app.node.point_list import list_points
 from hamgr.app.secrets import AppError
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
@@ -106,3 +107,10 @@ def test_point_has_the_size_of_the_backups_that_restore_it() -> None:
     ]
     [point] = list_points(Mock(configured_at=0), [Period(FIRST, FIRST + WEEK_S)], backups)
     assert point.database_bytes == 1001
+
+
+def test_point_in_a_gap_of_either_part_is_missed() -> None:
+    whole = [Period(0, 100)]
+    broken = [Period(10, 40), Period(60, 100)]
+    assert is_missed(50, (whole, broken)) and is_missed(50, (broken, []))
+    assert not any(is_missed(at, (whole, broken)) for at in (5, 40, 70))

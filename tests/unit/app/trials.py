@@ -17,6 +17,7 @@ from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
 from hamgr.app.restore import RestoreApp
+from hamgr.app.rotate import RotateSecrets
 from hamgr.app.upgrade import DowngradeApp, UpgradeApp
 from hamgr.config.apps.table import REMOVED, RUNNING, StoredRelease
 from hamgr.model.operation import Checkpoint, OperationState
@@ -31,6 +32,7 @@ SCENARIOS = {
     "install": (InstallApp("crm", enables_alerts=True), Site(**EMPTY, acknowledged=set())),
     "adopt": (AdoptApp("crm"), ADOPTED),
     "recover": (RecoverApp("crm"), Site(**EMPTY)),
+    "rotate": (RotateSecrets("crm"), Site()),
     "restore": (RestoreApp("crm", TARGET), Site()),
     "restore when stopped": (RestoreApp("crm", TARGET), Site(order=StopOrder())),
     "restore without a primary": (RestoreApp("crm", TARGET), Site(has_primary=False)),

@@ -58,8 +58,8 @@ def test_recovery_asks_for_the_credentials_and_the_passphrase(monkeypatch):
     def read(access, texts):
         given.update({key: texts.get(value, value).strip() for key, value in access.items()})
 
-    monkeypatch.setattr(lost_site.LostSite, "read", read)
-    command = click.Command("", callback=lambda: lost_site._read({"backup.repository": "s3://b"}))
+    keys = {"backup.repository": "s3://b"}
+    command = click.Command("", callback=lambda: read(*lost_site._credentials(keys)))
     output = CliRunner().invoke(command, input="id\nhush\nopen sesame\n").output
     assert given == {
         "repository": "s3://b",

@@ -130,7 +130,7 @@ def test_one_backup_table_covers_all_parts_with_separate_keys() -> None:
     config = valid(stored_text(TABLE + BACKUP, COMPLETE))
     own = config.group["crm-db"].service[0].settings.backup
     assert own.repository == "s3://b/database" and own.encryption_key_file not in ("", "/key")
-    [job, _] = (each for each in job_configs(config) if each.group == "crm-backup")
+    [job, *_] = (each for each in job_configs(config) if each.group == "crm-backup")
     assert (job.user, next_time(job.schedule, "UTC", 0)) == ("root", 150)
 
 
