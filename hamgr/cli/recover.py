@@ -18,6 +18,9 @@ _ROOT = Path("/")
 _WARNING = """\
 This node will become a cluster of its own. The other nodes can never rejoin with their data.
 They must be powered off: a node that runs and cannot reach this one may still serve users."""
+_REPAIR_WARNING = """\
+All groups will restart with their present data, and this machine will take over the backups. If it
+is a clone, its original must be powered off."""
 
 
 @click.command()
@@ -36,6 +39,8 @@ def recover(down: tuple[str, ...], from_file: Path | None, yes: bool, timeout: f
     is running, or another host answers for a VIP. Repeat it after an interruption. See
     docs/how-to/recover-last-node.md.
 
+    On a cluster of one node, it repairs a changed address and damaged ZooKeeper data.
+
     Exit status: 0 done; 1 refused, cancelled or not finished.
     """
     from hamgr.admin.recovery import conversion, preparation
@@ -47,7 +52,7 @@ def recover(down: tuple[str, ...], from_file: Path | None, yes: bool, timeout: f
                 screen.echo(note)
             if recovery.stage is RecoveryStage.CONVERTING:
                 if not yes:
-                    screen.confirm(_WARNING, retype=recovery.node)
+                    screen.confirm(_WARNING if down else _REPAIR_WARNING, retype=recovery.node)
                 with screen.progress("recover", quiet=False) as progress:
                     progress("checking that no other node runs")
                     preparation.require_alone(recovery, RUN_DIR)

@@ -181,6 +181,8 @@ def _zookeeper_problems(agent: AgentStatus, snapshot: Snapshot) -> Iterator[Prob
     else:
         impact = "without it, groups keep running, but a cluster with two voters cannot fail over"
     remedy = DESCRIPTIONS[ProblemCode.ZOOKEEPER_DATA_LOST].remedy if data_unusable else ""
+    if agent.spec.has_one_node:
+        remedy = "see `journalctl -u hamgr-zookeeper`; if this lasts, run `hamgr recover`"
     kind = (
         ProblemCode.ZOOKEEPER_DATA_LOST if code in _DATA_LOST else ProblemCode.ZOOKEEPER_UNAVAILABLE
     )

@@ -23,21 +23,25 @@ class SurvivorDraft(NamedTuple):
 
 
 def draft(
-    text: str, config: Config, node: NodeName, site: int, *, keeps_ensemble: bool
+    text: str, config: Config, node: NodeName, site: int, *, keeps_ensemble: bool, address: str = ""
 ) -> SurvivorDraft:
     """Remove the other nodes, and what cannot work without them.
 
     `site` is the number with which the node takes over the backups. Unless `keeps_ensemble`, the
-    node gets a ZooKeeper server of its own.
+    node gets a ZooKeeper server of its own. `address` replaces the node's addresses.
     """
     editor = NodeEditor(without_stored(split_header(text).document), config, 0)
     editor.give_vote(node, is_witness=False)
     for other in config.node.keys() - {node}:
         editor.remove(other)
+    if address:
+        editor.set_addresses(node, [address])
     tree: Any = tomlkit.parse(editor.text)
     notes = [*_remove_unplaced(tree, config, node)]
+    if address:
+        notes.append(f"{node} gets the address {address}. Update the users' DNS records.")
     for app in config.applications.values():
-        if node in app.nodes and not app.vip:
+        if node in app.nodes and not app.vip and not config.has_one_node:
             notes.append(f"{app.name} has no VIP. Send its users only to {node}.")
     tree.pop("fence", None)
     if config.fence:
@@ -52,7 +56,7 @@ def draft(
             if service.get("driver") == "postgresql" and "backup" in service:
                 service["backup"]["site"] = site
     if not keeps_ensemble:
-        _use_own_server(tree, config, node)
+        _use_own_server(tree, config, node, address)
     return SurvivorDraft(tomlkit.dumps(tree), tuple(notes))
 
 
@@ -86,11 +90,13 @@ def _remove_unplaced(tree: Any, config: Config, node: NodeName) -> Iterator[str]
             yield f"Group {name} is removed, because it does not run on {node}."
 
 
-def _use_own_server(tree: Any, config: Config, node: NodeName) -> None:
+def _use_own_server(tree: Any, config: Config, node: NodeName, new_address: str) -> None:
     servers = config.cluster.servers
     number = zookeeper.server_id(config, node)
     address = str(config.node[node].addresses[0])
     server = servers[number] if number else ZooKeeperAddress(address, zookeeper.CLIENT_PORT)
+    if new_address:
+        server = ZooKeeperAddress(new_address, server.port)
     tree["cluster"]["zookeeper"] = [str(server)]
     # With a new ID, the server's unit discards the recorded members, and the former servers do not
     # count this one. `hamgr node` assigns IDs from the low end.

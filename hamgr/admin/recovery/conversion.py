@@ -4,6 +4,7 @@ Every step can be repeated, and the agent refuses to start between the first and
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -22,6 +23,7 @@ from hamgr.config.apps.application import NEXT_REVISION
 from hamgr.config.keys import parse_keys
 from hamgr.config.revisions import with_header
 from hamgr.config.schema import Config
+from hamgr.files import sync_directory
 from hamgr.model.codec import NOTICES, DatagramCodec
 from hamgr.model.errors import HamgrError
 from hamgr.model.records import (
@@ -64,7 +66,7 @@ def convert(recovery: Recovery, root: Path, progress: Progress) -> Recovery:
     progress("replacing the records in ZooKeeper")
     plan = recovery.plan
     if plan is None:
-        former_root, former_plan = _when_serving(partial(records.read_remains, config))
+        former_root, former_plan = _former_records(Changes(root), recovery, config, progress)
         plan = _first_plan(config, recovery.node, former_plan, store.revision()[1])
         stored_ids = (*former_root.follows, former_root.cluster_id) if former_root else ()
         ids = tuple(dict.fromkeys((*recovery.replaced_ids, *stored_ids)))
@@ -92,6 +94,25 @@ def _replace_files(machine: Changes, recovery: Recovery, config: Config) -> None
     host.load_filter()
     if zookeeper.is_managed(config):
         host.start([zookeeper.UNIT])
+
+
+def _former_records(
+    machine: Changes, recovery: Recovery, config: Config, progress: Progress
+) -> tuple[Root | None, Plan | None]:
+    """Read the records. The repair of a single node gives up those with which no server starts."""
+    read = partial(_when_serving, partial(records.read_remains, config))
+    if validated(recovery.former_document, None).has_one_node and zookeeper.is_managed(config):
+        with suppress(HamgrError):
+            return read()
+        data = machine.locate(f"{zookeeper.DATA_DIRECTORY}/version-2")
+        kept = data.with_name(f"damaged-{recovery.cluster_id}")
+        if data.exists() and not kept.exists():
+            progress(f"ZooKeeper does not start; moving its data to {kept}")
+            host.stop(zookeeper.UNIT)
+            data.rename(kept)
+            sync_directory(data.parent)
+            host.start([zookeeper.UNIT])
+    return read()
 
 
 def _first_plan(config: Config, node: NodeName, former: Plan | None, known_revision: int) -> Plan:

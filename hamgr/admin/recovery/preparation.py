@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hamgr.adapters.recovery_state import Recovery, RecoveryStage, load_recovery
-from hamgr.adapters.store import load_configuration
+from hamgr.adapters.store import load_configuration, load_seen_revision
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.bundle import saved_cluster_id
 from hamgr.admin.provision.config_text import validated
@@ -19,7 +19,8 @@ from hamgr.admin.provision.files import PRIVATE, Changes, File
 from hamgr.admin.recovery import configuration
 from hamgr.client import agent
 from hamgr.client.addresses import inspect_local_node
-from hamgr.client.zookeeper import ZooKeeperUnavailable, read_applied
+from hamgr.client.zookeeper import ZooKeeperUnavailable, read_applied, read_remains
+from hamgr.config.load import local_node_addresses
 from hamgr.config.schema import Config
 from hamgr.drivers.replicated_directory.plain import possible_loss
 from hamgr.model.errors import HamgrError
@@ -28,6 +29,10 @@ from hamgr.status.peers import is_reachable
 
 DRAFT_FILE = f"{files.CONFIG}.alone"
 _ELSEWHERE = "use another node, or recover the site with `hamgr init --from-backup`"
+_LOST_ORDERS = (
+    "If ZooKeeper's data is lost, all groups will start, even those that you or an unfinished "
+    "upgrade had stopped."
+)
 _ANSWER_S = 2.0
 _PROBES = 3
 """How often each VIP is probed, because a probe or its reply can be lost."""
@@ -48,13 +53,24 @@ def prepare(root: Path, down: Collection[NodeName], given: Path | None = None) -
     saved = load_configuration(state_dir)
     text = saved.document or machine.require(files.CONFIG)
     config = validated(text, "the applied configuration")
-    if last is not None and config.has_one_node:
-        return last
-    node = host.local_node(config, None)
-    _check_nodes(config, node, down)
-    losses = [*_possible_losses(config, node)]
+    address = ""
+    if config.has_one_node:
+        (node,) = config.node
+        if config.node[node].addresses[0] not in local_node_addresses(config):
+            address = host.main_address()
+        elif last is not None and (down or _has_records(config, state_dir)):
+            return last
+        elif _has_records(config, state_dir):
+            raise HamgrError("the only node has its address and its records", "see `hamgr status`")
+        losses = [_LOST_ORDERS]
+    else:
+        node = host.local_node(config, None)
+        _check_nodes(config, node, down)
+        losses = [*_possible_losses(config, node)]
     site = configuration.next_site(config, int(time.time()))
-    draft = configuration.draft(text, config, node, site, keeps_ensemble=_has_ensemble(config))
+    draft = configuration.draft(
+        text, config, node, site, keeps_ensemble=_has_ensemble(config), address=address
+    )
     if given is not None:
         draft = draft._replace(text=files.read_text(given))
     document = configuration.with_state(draft.text, config, site)
@@ -84,9 +100,9 @@ def require_alone(recovery: Recovery, run_dir: Path) -> None:
 
 def _check_nodes(config: Config, node: NodeName, down: Collection[NodeName]) -> None:
     others = [name for name in config.node if name != node]
-    if not others:
-        raise HamgrError("the cluster has only this node", "see `hamgr status`")
-    if config.node[node].witness or node in config.stored.copy_only:
+    # A node that is idle during a growth is in no group, so it would drop every application.
+    is_idle = config.stored.pinned_to and not config.node[node].voter
+    if config.node[node].witness or node in config.stored.copy_only or is_idle:
         raise HamgrError(f"{node} has no complete copy of the data", _ELSEWHERE)
     if {*down} != {*others}:
         options = " ".join(f"--down {name}" for name in others)
@@ -132,6 +148,16 @@ def _possible_losses(config: Config, node: NodeName) -> Iterator[str]:
                 )
 
 
+def _has_records(config: Config, state_dir: Path) -> bool:
+    seen = load_seen_revision(state_dir)
+    with suppress(ZooKeeperUnavailable):
+        root, plan = read_remains(config)
+        if root is not None and plan is not None:
+            # A damaged log can leave older records, which the agent refuses.
+            return root.cluster_id == seen.cluster_id and plan.revision >= seen.revision
+    return False
+
+
 def _has_ensemble(config: Config) -> bool:
     """Return whether ZooKeeper runs on other machines than the nodes, and still works."""
     if zookeeper.is_managed(config):
@@ -144,6 +170,8 @@ def _has_ensemble(config: Config) -> bool:
 
 
 def _heartbeats(config: Config, node: NodeName, run_dir: Path) -> Iterator[str]:
+    if config.has_one_node:
+        return
     watch_s = config.timing.failure_timeout / SECOND + _ANSWER_S
     try:
         before = agent.status(run_dir)
@@ -177,13 +205,15 @@ def _datagrams(config: Config, node: NodeName, watch_s: float) -> Iterator[str]:
 
 
 def _answers(config: Config, node: NodeName) -> Iterator[str]:
-    for other in config.node.keys() - {node}:
+    # A machine that lacks its node's address may be a clone, whose original still runs.
+    has_address = config.node[node].addresses[0] in local_node_addresses(config)
+    for other in config.node.keys() - ({node} if has_address else set()):
         if number := zookeeper.server_id(config, other):
             server = config.cluster.servers[number]
             with suppress(OSError):
                 socket.create_connection((server.host, server.port), _ANSWER_S).close()
                 yield f"the ZooKeeper server of {other} runs"
-    for _ in range(_PROBES):
+    for _ in range(_PROBES if has_address else 0):
         if (vips := inspect_local_node(config, {})) is None:
             raise HamgrError("cannot list the addresses of this node", "see `hamgr doctor`")
         for vip in vips.addresses:

@@ -140,3 +140,25 @@ def test_restore_returns_records_and_files(app: App, node: Node):
     node.run(restore_command(at), INSTALL_S)
     ledger.assert_state(app.log_in(), at)
     app.cluster.wait_healthy()
+
+
+@only_notes
+def test_maintenance_keeps_the_database_through_a_restart_of_the_agent(app: App, node: Node):
+    database = node.processes(DATABASE)
+    with app.judged() as staff:
+        node.run("hamgr maintenance on --yes")
+        node.run("systemctl restart hamgr")
+        wait_for(lambda: not node.attempt("hamgr maintenance off").returncode, "the new agent")
+    staff.assert_no_failure()
+    assert {*database} & {*node.processes(DATABASE)}
+
+
+@only_notes
+def test_one_command_repairs_damaged_zookeeper_data(app: App, node: Node):
+    app.log_in().write("before-damage")
+    node.run("systemctl stop hamgr-zookeeper")
+    node.run("find /var/lib/hamgr-zookeeper/version-2 -maxdepth 1 -type f -exec shred {} +")
+    node.reboot()
+    node.run("hamgr recover --yes", INSTALL_S)
+    app.cluster.wait_healthy()
+    assert "before-damage" in app.log_in().records()

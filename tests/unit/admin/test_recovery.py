@@ -1,17 +1,21 @@
 """The configuration of a survivor (rule 28), and the rewriting of the times."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from hamgr.admin.provision import config_text, files, zookeeper
+from hamgr.adapters.store import DirectoryStore
+from hamgr.admin.provision import config_text, files, host, zookeeper
 from hamgr.admin.provision.config_text import PRESETS, NodeEntry, validated
 from hamgr.admin.provision.files import PUBLIC, Changes
 from hamgr.admin.provision.node import become_only_server, create_cluster
 from hamgr.admin.provision.server_timing import update_server_timing
-from hamgr.admin.recovery import configuration
+from hamgr.admin.recovery import configuration, conversion, preparation
+from hamgr.client import zookeeper as records
 from hamgr.config.apps.stored import with_current_profiles, with_stored
 from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
+from hamgr.model.errors import HamgrError
 
 pytestmark = pytest.mark.quick
 
@@ -82,3 +86,40 @@ def test_application_keeps_its_groups_and_takes_over_its_backups(profile: str) -
     assert config.group.keys() == former.group.keys()
     assert config.group["crm-db"].service[0].settings.backup.site == site > 50
     assert config.application("crm").state.site == site
+
+
+@pytest.mark.parametrize("fault", ["address", "records"])
+def test_single_node_is_repaired_once(fault: str, tmp_path: Path, monkeypatch) -> None:
+    text = config_text.complete(config_text.compose("acme", NODES[:1], ()), "", None, None)
+    machine = Changes(tmp_path)
+    create_cluster(machine, "n1", text, validated(text, None), in_place=False)
+    list(machine.write())
+    state = machine.locate(files.APPLIED).parent
+    data = machine.locate(f"{zookeeper.DATA_DIRECTORY}/version-2")
+    for directory in (state, data):
+        directory.mkdir(parents=True)
+    DirectoryStore(state).save_revision("old", 9)
+    address = "10.0.0.77" if fault == "address" else "10.0.0.11"
+    write = Mock()
+
+    def read(config):
+        if fault == "records" and data.exists():
+            raise records.ZooKeeperUnavailable("no answer")
+        return write.call_args.args[1:] if write.called else (None, None)
+
+    for name in ("check", "start", "stop", "load_filter"):
+        monkeypatch.setattr(host, name, Mock())
+    monkeypatch.setattr(host, "main_address", lambda: address)
+    monkeypatch.setattr("hamgr.config.load._is_here", lambda each: str(each) == address)
+    monkeypatch.setattr(conversion, "_SERVER_START_S", 0)
+    monkeypatch.setattr(records, "replace_all", write)
+    for module in (records, preparation):
+        monkeypatch.setattr(module, "read_remains", read)
+
+    recovery = conversion.convert(preparation.prepare(tmp_path, ()), tmp_path, Mock())
+    assert {*zookeeper.server_hosts(Changes(tmp_path).require(files.ZOO_CFG))} == {address}
+    assert data.exists() == (fault == "address")
+    assert preparation.prepare(tmp_path, ()) == recovery
+    (state / "survivor.json").unlink()
+    with pytest.raises(HamgrError):
+        preparation.prepare(tmp_path, ())
