@@ -16,7 +16,7 @@ from pathlib import Path
 from hamgr.adapters.net.nftables import PORT_TABLES, delete_table, filter_chain, replace_table
 from hamgr.adapters.net.source_address import source_address
 from hamgr.adapters.store import load_configuration
-from hamgr.admin.provision import files, host, zookeeper
+from hamgr.admin.provision import app_filter, files, host, zookeeper
 from hamgr.admin.provision.files import ProvisionError
 from hamgr.config.apps.application import NEXT_REVISION
 from hamgr.config.load import parse
@@ -99,11 +99,15 @@ def tls_targets(documents: Iterable[str]) -> set[int]:
 
 
 def private_ports_script(
-    ports: Collection[int], admitted: Collection[Address], local: Collection[int] = ()
+    ports: Collection[int],
+    admitted: Collection[Address],
+    local: Collection[int] = (),
+    outgoing: Collection[str] = (),
 ) -> str:
     """Return the script that closes TCP ports to other machines than the admitted ones.
 
     The `local` ports are closed to those too, because any host can take a node's address.
+    `outgoing` has the rules of `app_filter`. Each application has private ports.
     """
     if not ports:
         return delete_table(SERVICES_TABLE)
@@ -116,7 +120,20 @@ def private_ports_script(
     ]
     # Other packets pass, because an outgoing connection can have one of the ports as its source.
     only_new = "tcp flags & (syn | ack) != syn accept"
-    return replace_table(SERVICES_TABLE, [filter_chain("input", 0, [only_new, *rules])])
+    chains = [filter_chain("input", 0, [only_new, *rules])]
+    if outgoing:
+        chains.append(filter_chain("output", 0, outgoing))
+    return replace_table(SERVICES_TABLE, chains)
+
+
+def application_rules(document: str) -> tuple[list[str], list[int]]:
+    """Return the rules of `app_filter` for this node, and the users without a metadata service."""
+    config = parse(document, placeholders=True).config
+    if config is None or not config.applications:
+        return [], []
+    addresses = {address for node in config.node.values() for address in node.addresses}
+    users = app_filter.confined_users(config, addresses & {*_source_addresses(addresses)})
+    return [*app_filter.output_rules(config, users)], app_filter.without_metadata(users)
 
 
 def _output_chain(servers: Collection[Address], user: int) -> str:
@@ -147,7 +164,7 @@ def _source_addresses(peers: Iterable[Address]) -> Iterator[Address]:
     return (ip_address(source) for peer in peers if (source := source_address(str(peer))))
 
 
-def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str]]:
+def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str], list[int]]:
     """Return the fields of `quorum_filter.FilterRules`. Raises OSError or ValueError.
 
     `quorum_filter` must know each file that this reads.
@@ -169,7 +186,8 @@ def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str]]:
     # A port must be closed before its service starts, and until it has stopped.
     revisions = (*documents, coming, *saved.former)
     ports, admitted = private_ports(revisions)
-    rules += private_ports_script(ports, admitted, ports & tls_targets(revisions))
+    outgoing, confined = application_rules(coming or saved.document)
+    rules += private_ports_script(ports, admitted, ports & tls_targets(revisions), outgoing)
     if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
         rules = ""
-    return rules, sorted(ports), sorted(map(str, admitted))
+    return rules, sorted(ports), sorted(map(str, admitted)), confined

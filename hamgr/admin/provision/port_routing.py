@@ -15,16 +15,24 @@ from hamgr import programs
 from hamgr.programs import Unlimited
 
 # The priorities. An admitted address skips to `_END`, so that all other rules still apply.
+_METADATA = 89
 _ADMIT = 90
 _PROHIBIT = 91
 _END = 92
 
+_METADATA_SERVICE = {4: "169.254.169.254", 6: "fd00:ec2::254"}
+"""These give out the keys of the backups, for which a moment without the filter would suffice."""
 _SETTINGS = Path("/proc/sys/net")
 
 
-def restrict(ports: Collection[int], admitted: Collection[IPv4Address | IPv6Address]) -> None:
+def restrict(
+    ports: Collection[int],
+    admitted: Collection[IPv4Address | IPv6Address],
+    confined_users: Collection[int] = (),
+) -> None:
     """Let these TCP ports answer only the admitted addresses, and this machine's own.
 
+    The IDs in `confined_users` cannot reach the usual metadata service.
     Replaces the rules of an earlier call. Raises OSError, ValueError or ProgramError.
     """
     _reserve(ports)
@@ -36,6 +44,7 @@ def restrict(ports: Collection[int], admitted: Collection[IPv4Address | IPv6Addr
             *([_rule(_END)] if ports else ()),
             *(_rule(_ADMIT, address) for address in addresses if ports),
             *(_rule(_PROHIBIT, port) for port in ports),
+            *(_metadata_rule(version, user) for user in confined_users),
         ]
         present = _present(version)
         commands = [f"rule add {rule}\n" for rule in wanted if rule not in present]
@@ -52,9 +61,14 @@ def _rule(priority: int, value: object = None) -> str:
         _ADMIT: f"to {value} goto {_END}",
         _PROHIBIT: f"ipproto 6 sport {value} prohibit",
         _END: "nop",
+        _METADATA: f"{value} ipproto 6 dport 80 prohibit",
     }
     # systemd-networkd deletes the rules of every other protocol when it configures a link.
     return f"priority {priority} protocol kernel iif lo {selection[priority]}"
+
+
+def _metadata_rule(version: int, user: int) -> str:
+    return _rule(_METADATA, f"to {_METADATA_SERVICE[version]} uidrange {user}-{user}")
 
 
 def _present(version: int) -> list[str]:
@@ -62,8 +76,10 @@ def _present(version: int) -> list[str]:
     command = ["ip", f"-{version}", "-json", "-details", "rule", "show"]
     rules = json.loads(programs.run(command, limit_s=Unlimited.LIMITED_ELSEWHERE).stdout or "[]")
     return [
-        _rule(priority, rule.get("dst") or rule.get("sport"))
-        for priority in (_PROHIBIT, _ADMIT, _END)
+        _metadata_rule(version, rule["uid_start"])
+        if priority == _METADATA
+        else _rule(priority, rule.get("dst") or rule.get("sport"))
+        for priority in (_PROHIBIT, _ADMIT, _END, _METADATA)
         for rule in rules
         if (rule["priority"], rule.get("protocol"), rule.get("iif")) == (priority, "kernel", "lo")
     ]

@@ -8,6 +8,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -41,6 +42,8 @@ class FilterRules(NamedTuple):
     ports: list[int]
     admitted: list[str]
     """The addresses that may connect to the private `ports`."""
+    confined_users: Sequence[int] = ()
+    """The IDs that may not use a cloud's metadata service."""
 
 
 def current_rules(state_dir: Path) -> FilterRules:
@@ -78,7 +81,8 @@ def main(state_dir: Path) -> None:
             programs.run(
                 ["nft", "--file", "-"], limit_s=Unlimited.LIMITED_ELSEWHERE, input=rules.script
             ).check()
-            port_routing.restrict(set(rules.ports), set(map(ip_address, rules.admitted)))
+            admitted = set(map(ip_address, rules.admitted))
+            port_routing.restrict(set(rules.ports), admitted, rules.confined_users)
     except (OSError, ValueError, programs.ProgramError) as error:
         cause = error.cause if isinstance(error, programs.ProgramError) else error
         sys.exit(

@@ -78,6 +78,9 @@ def configured_items(app: Application) -> Iterator[InventoryItem]:
     yield InventoryItem(ItemTopic.OPTIONS, ItemOutcome.REPLACED, text)
     units = ", ".join(sorted({*found.units, *app.replaced_units}))
     yield InventoryItem(ItemTopic.UNITS, ItemOutcome.REPLACED, f"{units}, disabled for good")
+    text = "access to the machine, by a sandbox: read-only code, no sudo, D-Bus or cloud metadata"
+    remedy = "if the application needs more, set local_paths or cloud_metadata"
+    yield InventoryItem(ItemTopic.UNITS, ItemOutcome.REPLACED, text, remedy)
     for path, networks in table.restrict.items():
         text = f"the rules for {path}, which admits {', '.join(networks) or 'nobody'}"
         yield InventoryItem(ItemTopic.WEB_SERVER, ItemOutcome.REPLACED, text)

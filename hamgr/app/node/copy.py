@@ -23,7 +23,7 @@ from hamgr.adapters.process.syscalls import setns
 from hamgr.admin import backups
 from hamgr.app import databases
 from hamgr.app.health import check_health
-from hamgr.app.node import caches, generated, modules
+from hamgr.app.node import caches, confinement, generated, modules
 from hamgr.app.node import staged_files as restore
 from hamgr.app.node.applied import RUN_DIR
 from hamgr.app.node.database_client import await_pooler
@@ -47,6 +47,7 @@ from hamgr.config.apps.profile import MAIN_SERVER, ProfileStep
 from hamgr.config.apps.restrictions import restriction_rules
 from hamgr.config.schema import Config
 from hamgr.databases.backup.scratch import copy_reserve
+from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.files import make_directory, write_file
 from hamgr.model.database.backups import TaskKind
 from hamgr.model.errors import Finding
@@ -213,7 +214,12 @@ class AppCopy:
         place = {"directory": str(directory), "port": port, "serves_app": True}
         task = backups.new_task(TaskKind.COPY, target=target, backup=backup, **place)
         copy, _ = backups.complete(database, agent.status(RUN_DIR).node, task)
-        own = (f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes")
+        own = [f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes"]
+        settings = self._server.settings
+        if isinstance(settings, PostgresqlSettings):  # MariaDB's command has its own sandbox.
+            own += confinement.postgresql_copy_settings(
+                directory.resolve(), settings.socket_directory
+            )
         self._start_part("database", copy.start_command, *_READ_ONLY, *own)
 
         def database_obstacle() -> str:

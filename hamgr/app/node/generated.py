@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from hamgr import systemctl
 from hamgr.app import databases
-from hamgr.app.node import acme, caches, scheduler_lock
+from hamgr.app.node import acme, caches, confinement, scheduler_lock
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import (
     ADMIN_PASSWORD,
@@ -177,6 +177,7 @@ def environment(app: Application, secrets: Mapping[str, str]) -> dict[str, str]:
     """Return the environment variables with which all of the application's commands run."""
     own = {name: app.render(text, "", secrets) for name, text in app.profile.environment.items()}
     basic = {"HOME": app.home, "USER": app.user, "LANG": "C.UTF-8"}
+    basic |= confinement.ENVIRONMENT
     client = databases.product(app).client_environment(app, secrets[DATABASE_PASSWORD])
     return basic | client | own | option_variables(app, secrets)
 
@@ -248,11 +249,15 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         argv = ("/opt/hamgr/bin/python3", "-I", "-m", "hamgr.app.node.modules", app.name)
         unpack = shlex.join(systemctl.in_unit(argv, "--wait", "--pipe"))
         yield from (f"[ -d {app.modules} ] || {unpack} </dev/null", f"[ -d {app.modules} ]")
-    yield from launching_lines(app, process)
+    yield from confinement.preparing_lines(app, _AS_USER)
+    yield from launching_lines(app, process, f"{confinement.command_prefix(app)} {_AS_USER}")
 
 
-def launching_lines(app: Application, process: str) -> Iterator[str]:
-    """Yield the end of a script that runs its arguments as the IDs `$user` and `$group`."""
+def launching_lines(app: Application, process: str, as_user: str = _AS_USER) -> Iterator[str]:
+    """Yield the end of a script that runs its arguments as the IDs `$user` and `$group`.
+
+    `as_user` has the words that change to these IDs, unless a container does that.
+    """
     if not (image := app.image(process)):
         yield f"cd {app.home}"
         # Read the environment only after dropping privileges: with a variable such as
@@ -261,7 +266,7 @@ def launching_lines(app: Application, process: str) -> Iterator[str]:
         if app.has_scheduler_lock:
             script = f"{scheduler_lock.holding_script(scheduler_lock.lock_file(app))}; {script}"
         script = shlex.quote(script)
-        yield f'exec {_AS_USER} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
+        yield f'exec {as_user} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
     # Leave the caller's directory: Podman's monitor creates files as root where it is started.
     yield "cd /"
@@ -286,6 +291,8 @@ def launching_lines(app: Application, process: str) -> Iterator[str]:
         # --cgroups=disabled keeps the container in the caller's control group, so that hamgr kills
         # it together with the caller when this node's lease ends.
         "--cgroups=disabled --rm --interactive --pull=never --network=host --log-driver=none",
+        # With another user ID, a process would evade the packet filter.
+        "--security-opt=no-new-privileges",
         # A killed container keeps its name reserved in Podman, so the next start needs --replace.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',
         # Give the variables only to the container. Podman runs as root, so it must not get one such
@@ -333,7 +340,7 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
     if app.image(name):
         yield f"Environment=HAMGR_CONTAINER={app.container(name)}"
     else:
-        yield from ("ProtectSystem=full", "PrivateTmp=yes")
+        yield from confinement.UNIT_SETTINGS
     if name in app.profile.scheduler:
         yield "Nice=10"
         if app.has_scheduler_lock:

@@ -22,7 +22,7 @@ from hamgr.adapters.machine import read_machine
 from hamgr.adapters.store import load_configuration, refuse_old_state
 from hamgr.admin.provision import host
 from hamgr.app import databases
-from hamgr.app.node import caches, generated, old_installation, shipped, tls_server
+from hamgr.app.node import caches, confinement, generated, old_installation, shipped, tls_server
 from hamgr.app.node.adoption_files import beside_old_installation
 from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.code_inspection import last_inspection, start_inspection
@@ -529,7 +529,7 @@ def _version(app: Application) -> str:
 
 
 def _attempt(*argv: str, user: str | None = None) -> programs.ProgramResult:
-    environment = programs.CLEAN_ENVIRONMENT
+    environment = {**programs.CLEAN_ENVIRONMENT, **confinement.ENVIRONMENT}
     return programs.attempt(argv, limit_s=_COMMAND_S, user=user, environment=environment, cwd="/")
 
 

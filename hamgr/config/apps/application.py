@@ -447,6 +447,11 @@ class Application:
         return f"/var/lib/hamgr-apps/{self.name}"
 
     @property
+    def built(self) -> str:
+        """A directory for generated code, to which only the `before` commands can write."""
+        return f"{self.home}/.hamgr-built"
+
+    @property
     def files(self) -> str:
         """The mount point of the shared directories."""
         return self.table.files.mount or f"/srv/hamgr/{self.name}"
@@ -642,6 +647,7 @@ class Application:
             "hostname": self.hostname,
             "directory": self.directory,
             "home": self.home,
+            "built": self.built,
             "files": self.files,
             "modules": self.modules,
             "response_timeout": math.ceil(self.response_timeout / SECOND),

@@ -186,7 +186,11 @@ class App(Struct, frozen=True, kw_only=True):
     apache_directives: tuple[str, ...] = ()
     """Further lines for Apache, if the profile uses it, such as `"php_value memory_limit 512M"`."""
     local_paths: tuple[str, ...] = ()
-    """Further paths, with `*`, whose files may differ between nodes and need no backup."""
+    """Further paths, with `*`, whose files may differ between nodes and need no backup. Their
+    directories stay writable among the application's code."""
+    cloud_metadata: bool = False
+    """Let the application reach a cloud's metadata service. It then has all rights of the machine's
+    role, including those to the backups."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
     """The first of 20 ports for the database, the files and the servers. Only the nodes can reach
     them."""

@@ -82,7 +82,7 @@ def check_application(app: Application, issues: Issues) -> bool:
 
 
 def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
-    """Report the ports and paths that two applications share. Return whether there are none."""
+    """Report what two applications must not share. Return whether there is nothing."""
     known = len(issues.errors)
     for index, app in enumerate(apps):
         for other in (each for each in apps[:index] if each.nodes.keys() & app.nodes.keys()):
@@ -97,6 +97,12 @@ def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
                     ("app", app.name, "profile"),
                     f"{other.name} also needs {min(paths)}; give the applications different "
                     "nodes, or a profile with other paths",
+                )
+            if app.user == other.user:
+                issues.refuse(
+                    ("app", app.name, "profile"),
+                    f"{other.name} also runs as {app.user}, so each could read the other's files "
+                    "and passwords; give them different nodes, or remove `user` from a profile",
                 )
             is_apart = "" != app.only_address != other.only_address != ""
             if not is_apart and (shared := {*app.public_ports} & {*other.public_ports}):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hamgr.adapters import certificates
 from hamgr.app.drafts.certificate import with_certificate
+from hamgr.app.node import confinement
 from hamgr.app.node import setup as node
 from hamgr.app.node.generated import UNITS, GeneratedFile, generated_files
 from hamgr.app.node.setup import NodeFiles
@@ -218,6 +219,7 @@ def test_environment_applies_only_after_root_is_dropped(tmp_path: Path) -> None:
     (tmp_path / "environment").write_text(files[f"{DIRECTORY}/environment"].text)
     setpriv.write_text('echo "root: $LIBRARIES"; shift 6; exec "$@"')
     text = files[app.launcher()].text.replace("/usr/bin/setpriv", f"sh {setpriv}")
+    text = text.replace(confinement.command_prefix(app), "")  # That needs root.
     for old, new in ((DIRECTORY, tmp_path), (app.home, "/"), (app.user, "root")):
         text = text.replace(old, str(new))
     (tmp_path / "run").write_text(text)
