@@ -24,7 +24,7 @@ def integration(name: str, place: str, names: Sequence[str], budget_s: float) ->
 def preparation(selected: Sequence[str]) -> Stage:
     """Return the stage that installs all packages, so that the lanes do not compete for dpkg."""
     names = " ".join((*EVERY_RUN, *selected))
-    command = f"make environment; .ci/setup --models; .ci/setup --suites {names}"
+    command = f"make environment; .ci/setup --models; .ci/setup --unit; .ci/setup --suites {names}"
     return Stage("preparation", command, 4 * 60)
 
 
