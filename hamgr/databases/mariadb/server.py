@@ -29,8 +29,7 @@ from hamgr.databases.bootstrap.membership import (
     BootstrapStep,
     ServerPhase,
 )
-from hamgr.databases.mariadb import adoption, checks, options, state
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb import adoption, binlog, checks, options, state
 from hamgr.databases.mariadb.directory import DataDirectory, GaleraPosition, Usage
 from hamgr.databases.mariadb.rejoin_guard import RejoinGuard
 from hamgr.databases.mariadb.session import SYSTEM_USER, MariadbSession, MariadbStatementError

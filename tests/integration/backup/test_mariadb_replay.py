@@ -15,8 +15,7 @@ import pymysql
 import pytest
 from msgspec.structs import replace
 
-from hamgr.databases.mariadb import options
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb import binlog, options
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry
 from hamgr.databases.mariadb.backup.recovery import DATA, LOGS, LogRecovery
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError, Rows

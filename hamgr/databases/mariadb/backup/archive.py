@@ -19,8 +19,7 @@ from hamgr.databases.backup.monitor import DISAPPEARED, describe_foreign
 from hamgr.databases.backup.programs import TIMEOUT_S, execute
 from hamgr.databases.backup.scratch import scratch_directory
 from hamgr.databases.bootstrap import transactions
-from hamgr.databases.mariadb import checks, state
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb import binlog, checks, state
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.directory import WORK
 from hamgr.databases.mariadb.options import BINARY_LOG

@@ -20,8 +20,7 @@ from hamgr.adapters.restic import LockedRepository, MissingRepository, ResticErr
 from hamgr.databases.backup import job
 from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free, remove_tree
-from hamgr.databases.mariadb import state
-from hamgr.databases.mariadb.backup import binlog
+from hamgr.databases.mariadb import binlog, state
 from hamgr.databases.mariadb.backup.archive import SERVICE_FILE, LogArchive, scratch
 from hamgr.databases.mariadb.backup.recovery import (
     DATA,

@@ -20,8 +20,8 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.adapters.restic import ResticError
 from hamgr.databases.backup.programs import execute
 from hamgr.databases.backup.scratch import copy_reserve, keeping_free
-from hamgr.databases.mariadb import options
-from hamgr.databases.mariadb.backup import applier, binlog
+from hamgr.databases.mariadb import binlog, options
+from hamgr.databases.mariadb.backup import applier
 from hamgr.databases.mariadb.backup.archive import LogArchive
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError

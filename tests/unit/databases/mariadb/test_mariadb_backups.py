@@ -8,8 +8,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from hamgr.databases.mariadb import binlog
 from hamgr.databases.mariadb import directory as directories
-from hamgr.databases.mariadb.backup import binlog, jobs
+from hamgr.databases.mariadb.backup import jobs
 from hamgr.databases.mariadb.backup.catalog import ArchiveEntry, SnapshotCatalog
 from hamgr.databases.mariadb.directory import DataDirectory
 from hamgr.databases.runtime.system import ServerError
