@@ -54,6 +54,13 @@ _DROP_FORGED_HEADERS = (
 _DROP_FORGED_ADDRESS = "http-request del-header ^x.forwarded.for$ -m reg"
 """Many applications believe the first address, which the client could choose. Some read "_" as
 "-". This follows a profile's directives, which may take the address from a trusted proxy."""
+_FINAL_HBA_RULES = (
+    "host replication,all all 127.0.0.0/8 md5",
+    "host replication,all all ::1/128 md5",
+    "host replication,all all all reject",
+)
+"""Debian's policy for TCP, which hides an adopted server's rules. One with `trust` would make the
+application, or a host with a node's address, a superuser. `md5` uses SCRAM if the password can."""
 _COPY_ONLY = "hamgr-copy-only"
 _DATA_GROUPS = ("db", "data", "services")
 _EARLY_GROUPS = {
@@ -255,6 +262,8 @@ def _database(app: Application) -> Table:
     ]
     if app.table.database.reporting_from:
         service["pg_hba"] += _reporting_rules(app)
+    if app.old_server and app.is_installed:  # Until then, the old installation needs its rules.
+        service["pg_hba"] += _FINAL_HBA_RULES
     return service | ({"version": app.state.database_version} if app.state.database_version else {})
 
 
@@ -522,7 +531,8 @@ def _add(
     if not isinstance(tables, dict):
         return
     origin: KeyPath = ("app", app.name)
-    overrides = Overrides(issues=issues, origin=origin, late_directive=_DROP_FORGED_ADDRESS)
+    late_entries = (_DROP_FORGED_ADDRESS, *_FINAL_HBA_RULES)
+    overrides = Overrides(issues=issues, origin=origin, late_entries=late_entries)
     for name, table in generated.items():
         own = tables.get(name)
         path = (kind, name)

@@ -20,8 +20,8 @@ class Overrides:
     issues: Issues
     origin: KeyPath
     """The place in the file that is responsible for generated values."""
-    late_directive: str
-    """The first of the generated `directives` that follow those of the file."""
+    late_entries: tuple[str, ...]
+    """In a generated list, the entries from one of these on follow those of the file."""
 
     def merged(self, generated: Any, own: Any, path: KeyPath, source: KeyPath) -> Any:
         """Return the value for `path`, given that the file has `own` at `source`.
@@ -80,9 +80,8 @@ class Overrides:
         self, generated: list[Any], own: list[Any], path: KeyPath, source: KeyPath
     ) -> list[Any]:
         """Put the generated entries first: in pg_hba and HAProxy, the first match decides."""
-        position = len(generated)
-        if self.late_directive in generated:
-            position = generated.index(self.late_directive)
+        late = (index for index, entry in enumerate(generated) if entry in self.late_entries)
+        position = next(late, len(generated))
         entries = generated[:position]
         for index, entry in enumerate(own):
             if entry not in generated:

@@ -78,6 +78,8 @@ def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[
         else:
             parameters[name] = value
     items.append(InventoryItem(ItemTopic.DATABASE, ItemOutcome.REPLACED, ", ".join(replaced)))
+    text = "the TCP rules of pg_hba.conf; this node's own clients will need a password"
+    items.append(InventoryItem(ItemTopic.CLIENTS, ItemOutcome.REPLACED, text))
     adoption = replace(
         adoption,
         parameters=parameters,

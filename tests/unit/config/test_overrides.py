@@ -1,11 +1,14 @@
 """An override adds to what an `[app]` table generates, and removes no protection."""
 
 import json
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 import pytest
 
+from hamgr.config.apps.table import RUNNING, TESTING
 from hamgr.config.load import parse
+from tests.unit.app.adoptions import SINGLE, adopted
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -116,3 +119,25 @@ def test_other_repository_needs_its_own_key(database: str):
     assert not parse(
         overridden("crm-db/db", line + 'backup.encryption_key_file = "/k"', keys)
     ).errors
+
+
+@pytest.mark.parametrize(
+    ("stage", "user", "client", "expected"),
+    [
+        (TESTING, "old", "127.0.0.1", "trust"),
+        (RUNNING, "postgres", "127.0.0.1", "md5"),
+        (RUNNING, "postgres", "::1", "md5"),
+        (RUNNING, "postgres", "10.0.0.13", "reject"),
+        (RUNNING, "app_crm", "10.0.0.13", "scram-sha-256"),
+        (RUNNING, "own", "10.0.0.13", "cert"),
+    ],
+)
+def test_adopted_trust_ends_with_the_adoption(stage: str, user: str, client: str, expected: str):
+    text = adopted(overridden("crm-db/db", 'pg_hba = ["hostssl all own all cert"]'), SINGLE, stage)
+    rules = (*value(text, "crm-db/db", "pg_hba"), "host all all all trust")
+    methods = (
+        method
+        for _, _, role, network, method in map(str.split, rules)
+        if role in ("all", user) and (network == "all" or ip_address(client) in ip_network(network))
+    )
+    assert next(methods) == expected
