@@ -164,7 +164,7 @@ def _source_addresses(peers: Iterable[Address]) -> Iterator[Address]:
     return (ip_address(source) for peer in peers if (source := source_address(str(peer))))
 
 
-def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str], list[int]]:
+def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str], list[int], list[int]]:
     """Return the fields of `quorum_filter.FilterRules`. Raises OSError or ValueError.
 
     `quorum_filter` must know each file that this reads.
@@ -187,7 +187,8 @@ def derive_rules(state_dir: Path) -> tuple[str, list[int], list[str], list[int]]
     revisions = (*documents, coming, *saved.former)
     ports, admitted = private_ports(revisions)
     outgoing, confined = application_rules(coming or saved.document)
-    rules += private_ports_script(ports, admitted, ports & tls_targets(revisions), outgoing)
+    local = sorted(ports & tls_targets(revisions))
+    rules += private_ports_script(ports, admitted, local, outgoing)
     if rules == delete_table(TABLE) + delete_table(SERVICES_TABLE) and not shutil.which("nft"):
         rules = ""
-    return rules, sorted(ports), sorted(map(str, admitted)), confined
+    return rules, sorted(ports), sorted(map(str, admitted)), confined, local

@@ -10,11 +10,13 @@ from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
+from typing import Any
 
 from hamgr import programs
 from hamgr.programs import Unlimited
 
 # The priorities. An admitted address skips to `_END`, so that all other rules still apply.
+_LOCAL_ONLY = 88
 _METADATA = 89
 _ADMIT = 90
 _PROHIBIT = 91
@@ -29,9 +31,11 @@ def restrict(
     ports: Collection[int],
     admitted: Collection[IPv4Address | IPv6Address],
     confined_users: Collection[int] = (),
+    local_ports: Collection[int] = (),
 ) -> None:
     """Let these TCP ports answer only the admitted addresses, and this machine's own.
 
+    Those among them in `local_ports` answer only this machine.
     The IDs in `confined_users` cannot reach the usual metadata service.
     Replaces the rules of an earlier call. Raises OSError, ValueError or ProgramError.
     """
@@ -46,7 +50,11 @@ def restrict(
             *(_rule(_PROHIBIT, port) for port in ports),
             *(_metadata_rule(version, user) for user in confined_users),
         ]
-        present = _present(version)
+        listed = _listed(version)
+        # The kernel's first rule answers this machine's own connections, unless a VRF has moved it.
+        if any((rule["priority"], rule.get("table")) == (0, "local") for rule in listed):
+            wanted += (_rule(_LOCAL_ONLY, port) for port in local_ports)
+        present = _present(version, listed)
         commands = [f"rule add {rule}\n" for rule in wanted if rule not in present]
         commands += (f"rule delete {rule}\n" for rule in present if rule not in wanted)
         if commands:
@@ -60,6 +68,7 @@ def _rule(priority: int, value: object = None) -> str:
     selection = {
         _ADMIT: f"to {value} goto {_END}",
         _PROHIBIT: f"ipproto 6 sport {value} prohibit",
+        _LOCAL_ONLY: f"ipproto 6 sport {value} prohibit",
         _END: "nop",
         _METADATA: f"{value} ipproto 6 dport 80 prohibit",
     }
@@ -71,15 +80,18 @@ def _metadata_rule(version: int, user: int) -> str:
     return _rule(_METADATA, f"to {_METADATA_SERVICE[version]} uidrange {user}-{user}")
 
 
-def _present(version: int) -> list[str]:
-    """Return hamgr's rules in the order in which they can be deleted."""
+def _listed(version: int) -> list[dict[str, Any]]:
     command = ["ip", f"-{version}", "-json", "-details", "rule", "show"]
-    rules = json.loads(programs.run(command, limit_s=Unlimited.LIMITED_ELSEWHERE).stdout or "[]")
+    return [*json.loads(programs.run(command, limit_s=Unlimited.LIMITED_ELSEWHERE).stdout or "[]")]
+
+
+def _present(version: int, rules: list[dict[str, Any]]) -> list[str]:
+    """Return hamgr's rules in the order in which they can be deleted."""
     return [
         _metadata_rule(version, rule["uid_start"])
         if priority == _METADATA
         else _rule(priority, rule.get("dst") or rule.get("sport"))
-        for priority in (_PROHIBIT, _ADMIT, _END, _METADATA)
+        for priority in (_PROHIBIT, _ADMIT, _END, _METADATA, _LOCAL_ONLY)
         for rule in rules
         if (rule["priority"], rule.get("protocol"), rule.get("iif")) == (priority, "kernel", "lo")
     ]

@@ -44,6 +44,8 @@ class FilterRules(NamedTuple):
     """The addresses that may connect to the private `ports`."""
     confined_users: Sequence[int] = ()
     """The IDs that may not use a cloud's metadata service."""
+    local_ports: Sequence[int] = ()
+    """Those of `ports` that the other nodes reach only through TLS."""
 
 
 def current_rules(state_dir: Path) -> FilterRules:
@@ -82,7 +84,9 @@ def main(state_dir: Path) -> None:
                 ["nft", "--file", "-"], limit_s=Unlimited.LIMITED_ELSEWHERE, input=rules.script
             ).check()
             admitted = set(map(ip_address, rules.admitted))
-            port_routing.restrict(set(rules.ports), admitted, rules.confined_users)
+            port_routing.restrict(
+                set(rules.ports), admitted, rules.confined_users, rules.local_ports
+            )
     except (OSError, ValueError, programs.ProgramError) as error:
         cause = error.cause if isinstance(error, programs.ProgramError) else error
         sys.exit(

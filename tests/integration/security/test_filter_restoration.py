@@ -104,17 +104,18 @@ def test_private_ports_stay_closed_without_the_filter(version: int) -> None:
 
     def restrict(ports: list[int], *machines: str) -> None:
         admitted = [ip_address(lan.address(each, version)) for each in machines]
-        lan.call("node", port_routing.restrict, ports, admitted)
+        lan.call("node", port_routing.restrict, ports, admitted, (), {*ports} & {7003})
 
     with Segment("node", "peer", "other") as lan:
         lan.call("node", Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text, "1")
         lan.ip("node", f"-{version} rule add priority 91 fwmark 1 lookup 7")
         before = lan.ip("node", f"-{version} rule show")
         for _ in range(2):
-            restrict([7001, 40001], "peer")
+            restrict([7001, 7003, 40001], "peer")
         lan.run("node", "nft", "flush", "ruleset")
         assert not connects("other", "node", 7001)
         assert connects("peer", "node", 7001) and connects("node", "node", 7001)
+        assert not connects("peer", "node", 7003) and connects("node", "node", 7003)
         assert connects("other", "node", 7002) and connects("node", "other", 7001)
         reserved = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
         assert lan.call("node", reserved.read_text).split() == ["40001"]
