@@ -212,8 +212,8 @@ class HaproxySettings(ProxySettings, frozen=True, kw_only=True):
     trusted_proxies: tuple[str, ...] = ()
     """Addresses or subnets of load balancers in front. For their requests, the client is the last
     address in `X-Forwarded-For`."""
-    http2: bool = True
-    """Whether a listener with `cert_file` offers HTTP/2."""
+    http2: bool = False
+    """Whether a listener with `cert_file` offers HTTP/2. A planned move can then fail a `POST`."""
     acme_thumbprint_file: Annotated[str, ABSOLUTE_PATH] = ""
     """A file with the thumbprint of an ACME account. While it exists, `redirect_port` answers that
     account's HTTP challenges."""

@@ -117,7 +117,7 @@ def ordering_from(pebble, keys=""):
 
 
 def test_browser_gets_modern_defaults(site):
-    site.start()
+    site.start(http2=True)
     headers, body = get(site.connect(), "/text/css")
     assert gzip.decompress(body) == TEXT
     assert headers.get_all("Set-Cookie") == [f"{COOKIES[0]}; Secure", COOKIES[1]]
@@ -126,6 +126,12 @@ def test_browser_gets_modern_defaults(site):
         site.connect(ciphers="ALL:!AESGCM:!CHACHA20")
     upload = ["curl", "-sk", "--noproxy", "*", "--data-binary", "@-", "-w", "%{http_version}"]
     assert subprocess.check_output([*upload, site.url], input=50 * TEXT) == 50 * TEXT + b"2"
+
+
+def test_http2_needs_consent_because_a_move_could_fail_a_post(site):
+    site.start()
+    argv = ["curl", "-sk", "--noproxy", "*", "--http2", "-w", "%{http_version}", site.url]
+    assert subprocess.check_output(argv) == b"1.1"
 
 
 @pytest.mark.parametrize("is_public", [False, True])
@@ -139,7 +145,7 @@ def test_hsts_needs_a_public_authority(site, monkeypatch, is_public):
 
 
 def test_streams_of_one_client_leave_room_for_others(site):
-    site.start(max_connections=100)
+    site.start(max_connections=100, http2=True)
     with process(["h2load", "-n300", "-c3", "-m100", f"{site.url}/slow"]):
         site.app.wait_running(queue.CAPACITY - 1)
         site.proxy.wait_queued(50 - (queue.CAPACITY - 1))
@@ -149,7 +155,7 @@ def test_streams_of_one_client_leave_room_for_others(site):
 
 
 def test_drain_ends_http2_connections_and_each_request_runs_once(site):
-    site.start()
+    site.start(http2=True)
     argv = ["curl", "-fsSk", "--noproxy", "*", "--fail-early", "--parallel", "--parallel-max", "4"]
     with process([*argv, "-d", "", f"{site.url}/[1-1000000]"]) as client:
         for _ in range(3):
