@@ -51,7 +51,7 @@ _RESERVED_PARTS = (DATABASE, POOLER, FILES, "users")
 _RESERVED_DATABASES = re.compile(r"postgres|template.|pg_.*|pgbouncer|mysql|sys|root|hamgr.*")
 _RESERVED_FILES = re.compile(
     r"run([-.].*)?|environment|(ca|certificate)\.pem|.*\.password|(secret|option)\..*"
-    r"|acme\.thumbprint"
+    r"|acme\.thumbprint|peer(-ca)?\.pem|peer-tls\.conf"
 )
 _APACHE_LIMIT = re.compile(r"(?im)^\s*(MaxRequestWorkers|MaxClients|ServerLimit)\b")
 _COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
