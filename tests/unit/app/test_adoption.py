@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from hamgr.agent.reconfigure.config_test import examine_adoption
 from hamgr.app.node import old_installation, setup
@@ -54,7 +54,8 @@ def test_old_server_keeps_the_primary_and_the_users_until_the_cutover(product: s
     assert testing.group["crm-db"].prefer == {"n1": FORBIDDEN, "n3": FORBIDDEN}
     assert testing.group["crm-app"].nodes == ("n1", "n3")
     assert not running.group["crm-db"].prefer and "n2" in running.group["crm-app"].nodes
-    assert len({str(c.group["crm-db"].service[0].settings) for c in (copying, running)}) == 1
+    before, after = (asdict(c.group["crm-db"].service[0].settings) for c in (copying, running))
+    assert {key for key in before if before[key] != after[key]} <= {"pg_hba"}, "needs no restart"
     assert_applicable(testing, running)
 
 

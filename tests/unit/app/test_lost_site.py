@@ -10,7 +10,7 @@ from hamgr.app.drafts.changes import ALERTS_FILE, validated
 from hamgr.app.drafts.root_access import carried_items
 from hamgr.app.edits import with_rotated_secrets
 from hamgr.app.node.repository import database_key
-from hamgr.app.secrets import AppError, AppSecrets, rotated
+from hamgr.app.secrets import AppError, AppSecrets, rotated, secrets_key
 from hamgr.config.apps.table import RUNNING
 from tests.support.lost_sites import PASSPHRASE, ROOT_JOB, draft, site
 from tests.unit.config.applications import shipped_app
@@ -117,3 +117,10 @@ def test_repeated_step_rotates_once() -> None:
     first = with_rotated_secrets(draft(site()).text, "crm", bytes(32), "one")
     assert with_rotated_secrets(first, "crm", bytes(32), "one") == first
     assert with_rotated_secrets(first, "crm", bytes(32), "two") != first
+
+
+def test_the_key_of_the_peers_authority_does_not_follow_from_the_backup(monkeypatch) -> None:
+    monkeypatch.setattr(lost_site, "secrets_key", secrets_key)
+    monkeypatch.setattr(lost_site, "sealed_key", lambda _, key: key.hex())
+    lost = replace(site(), next_repository="/next")
+    assert draft(lost).config.stored.key != draft(lost).config.stored.key
