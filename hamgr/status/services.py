@@ -137,6 +137,20 @@ def service_findings(
     for name, balancer in inputs.expected.balancers:
         if name == group.name:
             yield from _pool_findings(inputs, group, balancer)
+    for name, files in inputs.expected.replicated_files:
+        if name == group.name:
+            yield from _unusable_files(inputs, group, files)
+
+
+def _unusable_files(inputs: StatusInputs, group: GroupRow, service: str) -> Iterator[Problem]:
+    """Yield an outage if no running node can use the files, so that the status shows its cause."""
+    agents = (inputs.agents.get(node) for node in group.active or ())
+    services = (agent.service_details.get(group.name, {}) if agent else {} for agent in agents)
+    found = [each.get(service, _NO_DETAILS) for each in services]
+    if found and all(each.forbids_requests and each.problem for each in found):
+        remedy = "start the nodes with the other copies, and check their disks"
+        subject = f"{group.name}/{service}"
+        yield failed(ProblemCode.GROUP_NOT_RUNNING, subject, found[0].problem, remedy)
 
 
 def _application_log(inputs: StatusInputs, group: GroupRow, node: NodeName) -> str:
