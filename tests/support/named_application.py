@@ -2,8 +2,9 @@
 
 from datetime import timedelta
 
+from hamgr.config.apps.application import Application
 from hamgr.config.apps.stored import with_current_profiles
-from hamgr.config.load import parse
+from hamgr.config.load import ParseResult, parse
 
 HOST = "crm.example.com"
 DAY = timedelta(days=1)
@@ -23,11 +24,11 @@ hostname = "{HOST}"
 """
 
 
-def parsed(keys=""):
+def parsed(keys: str = "") -> ParseResult:
     return parse(with_current_profiles(f"{CONFIG}{keys}\n")[0])
 
 
-def application(keys=""):
+def application(keys: str = "") -> Application:
     result = parsed(keys)
     assert result.config, result.errors
     return result.config.application("crm")

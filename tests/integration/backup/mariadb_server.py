@@ -77,7 +77,7 @@ class Writer:
         """Return whether the job reports a shrinkage."""
         self.day = day
         lines: list[str] = []
-        asyncio.run(jobs.back_up(self.archive, arguments, lines.append))
+        asyncio.run(jobs.back_up(self.archive, arguments, lambda line, _=None: lines.append(line)))
         return reports_shrinkage(lines)
 
     def backups(self) -> int:

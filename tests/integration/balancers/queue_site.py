@@ -8,10 +8,12 @@ import subprocess
 import tempfile
 import threading
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPResponse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -77,13 +79,13 @@ class Application:
         serve = self._serve
 
         class Handler(BaseHTTPRequestHandler):
-            def do_GET(self):
+            def do_GET(self) -> None:
                 with suppress(OSError):
                     serve(self)
 
             do_POST = do_GET  # noqa: N815
 
-            def log_message(self, *arguments):
+            def log_message(self, format: str, *arguments: object) -> None:
                 pass
 
         for address in NODES.values():
@@ -187,13 +189,19 @@ class Proxy:
         with suppress(ProcessLookupError):
             os.killpg(self.buffer.pid, signal.SIGKILL)
 
-    def send(self, path="/", source=OFFICE, body=None, headers=None) -> HTTPConnection:
+    def send(
+        self,
+        path: str = "/",
+        source: str = OFFICE,
+        body: bytes | Iterable[bytes] | None = None,
+        headers: dict[str, str] | None = None,
+    ) -> HTTPConnection:
         connection = HTTPConnection("127.0.0.1", self.port, 30, (source, 0))
         self._stack.enter_context(closing(connection))
         connection.request("POST" if body else "GET", path, body, headers or {})
         return connection
 
-    def get(self, *arguments, **keywords) -> HTTPResponse:
+    def get(self, *arguments: Any, **keywords: Any) -> HTTPResponse:
         return self.send(*arguments, **keywords).getresponse()
 
     def stall(self, data: bytes, count: int) -> None:
