@@ -11,7 +11,7 @@ from hamgr.app.node import copy as copies
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.repository import AppRepository
-from hamgr.app.node.staged_files import caveat
+from hamgr.app.node.staged_files import caveat, other_version
 from hamgr.app.restore import RestoreApp
 from hamgr.app.secrets import AppError
 from hamgr.cli import screen
@@ -24,6 +24,7 @@ from hamgr.client.database import DatabaseClient
 from hamgr.config.apps.application import Application
 from hamgr.config.schema import Config
 from hamgr.model.database.backups import TaskKind
+from hamgr.model.errors import HamgrError
 
 COPY_PORT = 8443
 
@@ -101,6 +102,7 @@ def _confirm(
     check = backups.new_task(TaskKind.CHECK, target=request.target, backup=request.backup)
     _, description = check_restore(request, database, check, request.is_old_site_down)
     warnings = list(replica_warnings(database, backups.acting_member(database), check))
+    warnings.append(_version_warning(request, config, app, run_dir))
     if app.saved_directories and not request.database_only:
         try:
             point = AppRepository.open(config, app).point(request.target)
@@ -115,6 +117,23 @@ def _confirm(
         "maintenance page until a replica has copied the restored database."
     )
     screen.confirm(text, as_json=as_json, retype=app.name)
+
+
+def _version_warning(request: RestoreApp, config: Config, app: Application, run_dir: Path) -> str:
+    """Return a warning if the data is from another version. Raises AppError unless accepted."""
+    report = agent.status(run_dir).apps.get(app.name)
+    if not (app.backup and report and report.version):
+        return "this node cannot tell whether the data is from before an upgrade"
+    try:
+        saved = AppRepository.open(config, app).version(request.target)
+    except (HamgrError, OSError) as error:  # The database's own backups may still be usable.
+        return f"this node cannot tell whether the data is from before an upgrade: {error}"
+    if saved in ("", report.version):
+        return ""
+    refusal = other_version(saved, report.version)
+    if not request.accepts_version:
+        raise refusal
+    return f"{refusal.cause}; the restore does not migrate it"
 
 
 def _start_copy(

@@ -17,6 +17,19 @@ class Finding:
         return f"{self.cause}; {self.remedy}" if self.remedy else self.cause
 
 
+def abridged(text: str, bytes_max: int) -> str:
+    """Return the text, with a mark in place of its middle if it has too many bytes in UTF-8.
+
+    Both ends stay, in whole words: an error begins with what has failed, and ends with the cause.
+    """
+    data = text.encode(errors="replace")
+    if len(data) > bytes_max:
+        mark = b" [...] "
+        half = (bytes_max - len(mark)) // 2
+        data = data[:half].rsplit(b" ", 1)[0] + mark + data[-half:].split(b" ", 1)[-1]
+    return data.decode(errors="ignore")
+
+
 class HamgrError(Exception):
     """The base of the errors that an operator can meet. Any other error of hamgr is a bug."""
 

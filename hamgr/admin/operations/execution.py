@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from hamgr.client import agent, operator_requests
 from hamgr.client.agent import AgentDown, AgentRefused
 from hamgr.control import text_hash
-from hamgr.model.errors import HamgrError
+from hamgr.model.errors import HamgrError, abridged
 from hamgr.model.operation import StepProgress
 from hamgr.model.records import Request
 from hamgr.model.types import RequestKind, RequestState
@@ -26,7 +26,8 @@ from hamgr.status.inputs import StatusInputs
 POLL_S = 0.3
 DETAIL_INTERVAL_S = 2.0
 """Limits the writes to ZooKeeper while a step waits."""
-DETAIL_LENGTH_MAX = 1000
+DETAIL_LENGTH_MAX = 3000
+"""In bytes. The longest error of a task fits, together with the result of the undo."""
 _ANSWER_S = 5.0
 
 Obstacle = Callable[[StatusInputs], str]
@@ -90,7 +91,7 @@ class OperationAttempt:
 
     def fail(self, error: OperationError, **changes: Any) -> None:
         """Like `save`, and record that the operation is to be undone because of `error`."""
-        self.save(failure=str(error)[:DETAIL_LENGTH_MAX] or "failed", **changes)
+        self.save(failure=abridged(str(error), DETAIL_LENGTH_MAX) or "failed", **changes)
 
     @contextlib.contextmanager
     def part(self, name: str) -> Iterator[None]:
@@ -149,7 +150,7 @@ class OperationAttempt:
             while (detail := obstacle(self.inputs())) and time.monotonic() < began + within_s:
                 if time.monotonic() >= shown + DETAIL_INTERVAL_S:
                     shown = time.monotonic()
-                    self.save(detail=detail[:DETAIL_LENGTH_MAX], progress=self.progress)
+                    self.save(detail=abridged(detail, DETAIL_LENGTH_MAX), progress=self.progress)
                 self._continue()
                 time.sleep(POLL_S)
         finally:

@@ -15,14 +15,14 @@ from hamgr.admin.operations.execution import (
 )
 from hamgr.admin.operations.procedure import Procedure
 from hamgr.client import agent
-from hamgr.model.errors import Finding
+from hamgr.model.errors import Finding, abridged
 from hamgr.model.operation import Operation, OperationState
 from hamgr.model.records import BEGIN_WITHIN_S
 from hamgr.status.inputs import StatusInputs
 
 CHECK_S = 2.0
 """How long a check is repeated, because a busy node can miss one request for its status."""
-_CAUSE_CHARS = 300
+_CAUSE_BYTES = 1000
 
 
 def execute(run_dir: Path, name: str, known: Sequence[type[Procedure]]) -> None:
@@ -31,7 +31,8 @@ def execute(run_dir: Path, name: str, known: Sequence[type[Procedure]]) -> None:
     if request and request.operation and request.operation_state is OperationState.RUNNING:
         run = OperationAttempt(run_dir, request)
         state, detail = _outcome(run, request.operation, known)
-        run.save(state=state, detail=detail[:DETAIL_LENGTH_MAX], ended_at=int(time.time()) + 1)
+        detail = abridged(detail, DETAIL_LENGTH_MAX)
+        run.save(state=state, detail=detail, ended_at=int(time.time()) + 1)
 
 
 def _outcome(
@@ -56,11 +57,12 @@ def _outcome(
         remainder = procedure.undo(run)
     except OperationError as error:
         state = OperationState.FAILED
-        remainder = f"it could not be undone: {Finding(error.cause[:_CAUSE_CHARS], error.remedy)}"
+        cause = abridged(error.cause, _CAUSE_BYTES)
+        remainder = f"it could not be undone: {Finding(cause, error.remedy)}"
     # Shorten the failure, which can quote a program's output. The result's length is limited, and
     # its end says in which state the data is and what to do.
-    room = max(_CAUSE_CHARS, DETAIL_LENGTH_MAX - len(f"; {remainder}"))
-    return state, "; ".join(filter(None, (run.checkpoint.failure[:room], remainder)))
+    room = max(_CAUSE_BYTES, DETAIL_LENGTH_MAX - len(f"; {remainder}".encode(errors="replace")))
+    return state, "; ".join(filter(None, (abridged(run.checkpoint.failure, room), remainder)))
 
 
 def _procedure(operation: Operation, known: Sequence[type[Procedure]]) -> Procedure:

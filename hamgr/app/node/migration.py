@@ -21,7 +21,7 @@ from hamgr.app.node.drill import drill
 from hamgr.app.node.orders import TaskContext
 from hamgr.app.node.profile_commands import flush_files, run_step
 from hamgr.app.node.progress import show
-from hamgr.app.node.software import SoftwareSwitch, require_trusted
+from hamgr.app.node.software import SoftwareSwitch, await_package_manager, require_trusted
 from hamgr.app.secrets import AppError
 from hamgr.client import agent
 from hamgr.config.apps import prerequisites
@@ -66,6 +66,7 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
             columns = _columns(new)
             began = time.monotonic()
             if release.install:
+                await_package_manager()  # Users are still served here.
                 show("draining this node, and installing the new version")
                 fcntl.flock(held.enter_context(lock_file(app).open("a")), fcntl.LOCK_EX)
                 if len(app.nodes) == 1:

@@ -26,7 +26,7 @@ from hamgr.client.agent import AgentError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application, task_report_file
 from hamgr.config.schema import Config
 from hamgr.files import write_file
-from hamgr.model.errors import Finding, HamgrError
+from hamgr.model.errors import Finding, HamgrError, abridged
 from hamgr.model.operation import OperationState, StepProgress, TaskOrder, TaskReport
 from hamgr.model.records import Request
 from hamgr.waiting import wait_while
@@ -172,7 +172,7 @@ def _public_finding(error: Exception, secrets: Iterable[str]) -> Finding:
         # Mask before shortening, because a part of a secret would not be recognized.
         text = masked(text, tuple(secrets))
         text = "".join(each if each.isprintable() else " " for each in text)
-        return text.encode()[:bytes_max].decode(errors="ignore")
+        return abridged(text, bytes_max)
 
     return Finding(
         public(finding.cause, _CAUSE_BYTES_MAX), public(finding.remedy, _REMEDY_BYTES_MAX)

@@ -1,6 +1,7 @@
 """Runs the commands of an application's profile."""
 
 import os
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
@@ -27,7 +28,8 @@ def run_step(
     application. By default, the command line is used unchanged.
     """
     argv = app.argv(command)
-    last = ""
+    # A database's error has several lines, of which the last may be only a hint.
+    last = deque[str](maxlen=5)
     # Pass the input in a memory file. The command runs as the application's user, and could not
     # open /dev/stdin if that were a pipe created by root.
     with open(os.memfd_create("stdin"), "w+b") as text:
@@ -37,12 +39,12 @@ def run_step(
             confined(argv), stop_s=0, stdin=text, stderr=programs.TO_STDOUT
         ) as child:
             for line in filter(None, map(str.strip, child.lines())):
-                last = masked(line, tuple(secrets.values()))
-                progress(last)
+                last.append(masked(line, tuple(secrets.values())))
+                progress(last[-1])
             result = child.wait(limit_s=Unlimited.GROWS_WITH_DATA)
     if not result.ok:
         program = os.path.basename("".join(argv[2:3]))
-        raise AppError(f"{program} exited with status {result.status}: {last}")
+        raise AppError(f"{program} exited with status {result.status}: {' / '.join(last)}")
 
 
 def flush_files(app: Application) -> None:

@@ -10,15 +10,17 @@ raise HamgrError or OSError.
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 
 from hamgr import programs, systemctl
 from hamgr.app.node.applied import RUN_DIR, read_application
+from hamgr.app.node.progress import show
 from hamgr.app.secrets import AppError, explained
 from hamgr.client import agent
 from hamgr.config.apps.application import UNIT, Application
 from hamgr.config.apps.software import NodeSoftware, named_paths, read_software, software_file
 from hamgr.config.apps.table import StoredRelease
-from hamgr.model.errors import Finding, HamgrError
+from hamgr.model.errors import Finding, HamgrError, abridged
 from hamgr.options.permissions import anyone_can_create, unsafe_arguments, unsafe_path
 from hamgr.programs import PATH, Unlimited
 from hamgr.status.inputs import StatusInputs
@@ -26,6 +28,15 @@ from hamgr.waiting import wait_while
 
 DRAIN_S = 300
 COMMAND_S = 3600
+PACKAGES_WAIT_S = 1800
+PACKAGE_LOCKS = (
+    "/var/lib/dpkg/lock-frontend",
+    "/var/lib/dpkg/lock",
+    "/var/lib/apt/lists/lock",
+    "/var/cache/apt/archives/lock",
+)
+_ATTEMPTS = 5
+_OUTPUT_BYTES_MAX = 1000
 _SOFTWARE_DIRECTORIES = ("/", "/usr", "/usr/local", "/opt", "/srv", "/var/lib")
 
 
@@ -40,10 +51,51 @@ def require_trusted(command: str) -> None:
         raise AppError(f"another user could have `{command}` run code as root: {problem}")
 
 
+def await_package_manager() -> None:
+    """Wait until no other program, such as unattended-upgrades, has a lock of dpkg or apt."""
+    if lock := _held_lock():
+        show(f"waiting for the program that has locked {lock}")
+    if lock := wait_while(_held_lock, PACKAGES_WAIT_S):
+        raise AppError(
+            f"another program has locked {lock} for {PACKAGES_WAIT_S} s",
+            "find it with `lslocks`, and let it finish",
+        )
+
+
+def _held_lock() -> str:
+    for path in PACKAGE_LOCKS:
+        with suppress(OSError), open(path, "rb") as file:
+            try:
+                # Only test the lock. Taking it could make the other program fail.
+                os.lockf(file.fileno(), os.F_TEST, 0)
+            except (BlockingIOError, PermissionError):
+                return path
+    return ""
+
+
 def run_as_root(command: str) -> None:
-    """Run a shell command, and sync the file systems so that its changes survive a power cut."""
+    """Run a shell command, and sync the file systems so that its changes survive a power cut.
+
+    dpkg fails at once if it is locked, so a command that fails at such a time is repeated after the
+    lock's release. Waiting in advance would prolong the downtime for a command without dpkg.
+    """
     if not command:
         return
+    for remaining in reversed(range(_ATTEMPTS)):
+        was_locked = _held_lock()
+        try:
+            _run_once(command)
+            break
+        except AppError:
+            if not (remaining and (was_locked or _held_lock())):
+                raise
+        await_package_manager()
+    sync = ["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]
+    if not programs.attempt(sync, limit_s=COMMAND_S).ok:
+        raise AppError("the software cannot be written to the disk")
+
+
+def _run_once(command: str) -> None:
     require_trusted(command)
     # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
     # reading it would never end.
@@ -72,11 +124,9 @@ def run_as_root(command: str) -> None:
         sys.stderr.write(text)
     if status:
         # Quote several lines, because dpkg and apt print the cause before their last line.
-        last = " ".join(" ".join(text.strip().splitlines()[-4:]).split())[-300:]
-        raise AppError(f"`{command[:80]}` exited with status {status}: {last}".removesuffix(": "))
-    sync = ["sync", "--file-system", *filter(os.path.isdir, _SOFTWARE_DIRECTORIES)]
-    if not programs.attempt(sync, limit_s=COMMAND_S).ok:
-        raise AppError("the software cannot be written to the disk")
+        last = " ".join(" ".join(text.strip().splitlines()[-15:]).split())
+        failure = f"`{abridged(command, 200)}` exited with status {status}"
+        raise AppError(f"{failure}: {abridged(last, _OUTPUT_BYTES_MAX)}".removesuffix(": "))
 
 
 class SoftwareSwitch:

@@ -84,11 +84,16 @@ def _require_version(app: Application, saved: str) -> None:
     report = agent.status(RUN_DIR).apps.get(app.name)
     present = report.version if report else ""
     if saved and saved != present:
-        raise AppError(
-            f"the data is from version {saved}",
-            "install that, or add --accept-version to use it with "
-            f"{present or 'an unknown version'}",
-        )
+        raise other_version(saved, present or "an unknown version")
+
+
+def other_version(saved: str, present: str) -> AppError:
+    """Return the refusal to restore data that another version has written."""
+    return AppError(
+        f"the data is from version {saved}, before the change to {present}",
+        "install that version, as `hamgr app downgrade` does after an upgrade, or add "
+        "--accept-version",
+    )
 
 
 def caveat(point: RestorePoint) -> str:

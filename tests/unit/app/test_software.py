@@ -1,5 +1,8 @@
 """A node ends with the releases of its revision, wherever it has been interrupted."""
 
+import subprocess
+import sys
+
 import pytest
 
 from hamgr.agent.reconfigure.config_test import _release_notes
@@ -82,6 +85,27 @@ def test_command_must_not_name_what_others_control(tmp_path, command):
 def test_failed_command_is_reported_with_the_cause_before_its_last_line():
     with pytest.raises(AppError, match=r"status 3: CAUSE"):
         software.run_as_root("echo cause | tr a-z A-Z; echo Errors in:; echo ' crm'; exit 3")
+
+
+def test_dpkg_waits_for_another_holder_of_its_lock(tmp_path, monkeypatch):
+    lock = tmp_path / "lock-frontend"
+    (tmp_path / "updates").mkdir()
+    hold = f"import fcntl; fcntl.lockf(f := open('{lock}', 'w'), fcntl.LOCK_EX); input('\\n')"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    monkeypatch.setattr(software, "PACKAGE_LOCKS", [str(lock)])
+    monkeypatch.setattr(software, "_SOFTWARE_DIRECTORIES", ["/proc"])
+    with subprocess.Popen([sys.executable, "-c", hold], **pipes) as holder:
+        holder.stdout.readline()
+        monkeypatch.setattr(software, "show", lambda _: holder.terminate())
+        software.run_as_root(f"dpkg --force-not-root --admindir={tmp_path} --set-selections")
+        assert holder.wait(30) < 0
+
+
+def test_long_error_keeps_both_ends_in_whole_words():
+    with pytest.raises(AppError) as raised:
+        software.run_as_root("echo first $(yes between | head -999) last; exit 3")
+    words = raised.value.cause.partition("status 3:")[2].split()
+    assert {*words} == {"first", "between", "[...]", "last"}
 
 
 def test_node_names_the_files_of_a_new_release_that_it_lacks(tmp_path):

@@ -24,7 +24,7 @@ def result_of(trial):
 
 
 def fail(*_):
-    raise OperationError("a long cause " * 100)
+    raise OperationError("a long cause " * 400)
 
 
 @pytest.mark.parametrize("broken", ["db", "proxy"])
