@@ -31,7 +31,7 @@ class Pages:
     scripts_work: str
     """A JavaScript expression."""
     asks_twice: bool = False
-    """Whether the password has its own dialog."""
+    """Whether one dialog asks for the database and the user, and another for the password."""
 
 
 PAGES = {
@@ -83,6 +83,8 @@ class BrowserUser:
         pages = self._pages
         with self._working():
             self._open(pages.login)
+            if pages.asks_twice:
+                self._type("input[name=database]", self._app.name, submits=False)
             self._type(pages.user_field, pages.user, submits=pages.asks_twice)
             self._type(PASSWORD, self._app.password, submits=True)
             wait_for(lambda: self._holds(f"document.querySelector({pages.inside!r})"), "the login")
