@@ -347,6 +347,8 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 directory.switch_error = f"the last changes took more than {_SWITCH_S:g} s"
                 break
             await asyncio.sleep(_STEP_S / 10)
+        # Keep the cause of a failure, because `growth` soon starts again and replaces its report.
+        directory.switch_error = directory.switch_error or growth_state.load(volume).detail
         directory.wakeup.set()
 
     async def _mount(self, service: Service) -> None:

@@ -23,9 +23,9 @@ from msgspec import json
 from hamgr import files
 from hamgr.drivers.replicated_directory import brick_format, bulk, growth_state, marking, plain
 from hamgr.drivers.replicated_directory import volume as volumes
-from hamgr.drivers.replicated_directory.brick_walk import entries
+from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
 from hamgr.drivers.replicated_directory.growth_state import GrowthPhase, GrowthProgress
-from hamgr.drivers.replicated_directory.tree_copy import TreeCopy
+from hamgr.drivers.replicated_directory.tree_copy import TreeCopy, require_copyable
 from hamgr.drivers.replicated_directory.volume import PLAIN, SWITCH, SWITCH_LOCK, Volume
 from hamgr.waiting import wait_until, wait_while
 
@@ -67,7 +67,7 @@ class _Growth:
         # The cleanup changes the stamp of each file, and frees space.
         if wait_while(lambda: plain.needs_cleanup(self._volume.directory), _CONNECT_S):
             raise OSError("the former copy is still being removed")
-        count = _require_room(self._source)
+        count = _examine(self._source)
         self._activity = f"of {count} files"
         try:
             brick_format.require_tested_version()
@@ -80,6 +80,8 @@ class _Growth:
     def _pass(self, copy: TreeCopy) -> bool:
         """Copy the changes. Return whether the volume has replaced the plain directory."""
         request = self._request()
+        if request:  # Look before the pass, because a container could write and end during it.
+            plain.require_unmounted(self._source)
         began = time.monotonic()
         self._steps = 0
         self._report_at = began + PASS_MAX_S
@@ -121,13 +123,15 @@ class _Growth:
             growth_state.save(self._volume, GrowthProgress(phase, detail))
 
 
-def _require_room(source: Path) -> int:
-    """Return the number of entries. Raises OSError unless the disk can take them a second time."""
+def _examine(source: Path) -> int:
+    """Return the number of entries. Raises OSError unless all can be copied, and fit twice."""
     count = size = 0
     for path in entries(source, Path(), ()):
         count += 1
         with suppress(OSError):
             size += (source / path).lstat().st_blocks * 512
+        with suppress(FileNotFoundError, NotADirectoryError), opened(source, path) as descriptor:
+            require_copyable(path_of(descriptor))
     disk = shutil.disk_usage(source)
     missing = disk.used + size - disk.total * (100 - _SPARE_PERCENT) // 100
     if missing > 0:

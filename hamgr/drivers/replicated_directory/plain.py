@@ -14,6 +14,7 @@ import sys
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec import DecodeError, json
 
@@ -38,6 +39,62 @@ def exists(volume: Volume) -> bool:
     return (volume.directory / PLAIN).exists()
 
 
+def creation_record(volume: Volume) -> Path:
+    """Return the file that shows that this node has had the files. It is not on their disk."""
+    return volumes.DATA.with_suffix(".created") / volume.name
+
+
+def loss(volume: Volume) -> str:
+    """Return the cause and the remedy if the only node no longer has its files, or ""."""
+    record = creation_record(volume)
+    if exists(volume) or (volume.directory / "brick").exists() or not record.exists():
+        return ""
+    return (
+        f"{volume.directory} has lost its files; mount their disk, or else run `hamgr app stop`, "
+        f"`rm {record}` and `hamgr app restore --to latest`"
+    )
+
+
+def require_unmounted(directory: Path) -> None:
+    """Raise OSError if any process has a writable bind mount of a directory, or of a part of it.
+
+    Unmounting the users' path does not remove such a mount, for example that of a container.
+    Source: /proc/PID/mountinfo in proc(5).
+    """
+    directory = directory.resolve()
+    with opened(directory, Path()) as descriptor:
+        words = Path(f"/proc/self/fdinfo/{descriptor}").read_text().split()
+    mount_id = words[words.index("mnt_id:") + 1]
+    own = _mounts(Path("/proc/thread-self"))[mount_id]
+    top = own.root / directory.relative_to(own.target)
+    for process in Path("/proc").glob("[0-9]*"):
+        for mount in _mounts(process).values():
+            if mount.is_writable and mount.device == own.device and mount.root.is_relative_to(top):
+                raise OSError(
+                    f"process {process.name} has the files mounted at {mount.target}; unmount "
+                    "them there, or stop that container"
+                )
+
+
+class _Mount(NamedTuple):
+    device: str
+    root: Path
+    target: Path
+    is_writable: bool
+
+
+def _mounts(process: Path) -> dict[str, _Mount]:
+    """Return the mounts of a directory in /proc by their IDs, or none if the process has ended."""
+    with suppress(OSError):
+        lines = (process / "mountinfo").read_bytes().split(b"\n")[:-1]
+        rows = (line.decode(errors="replace").split(" ") for line in lines)
+        return {
+            number: _Mount(device, Path(root), Path(target), options.startswith("rw"))
+            for number, _, device, root, target, options, *_ in rows
+        }
+    return {}
+
+
 def establish(volume: Volume, own: Copy | None, account: pwd.struct_passwd) -> None:
     """Leave the node with a plain directory and without a copy. GlusterFS must be stopped."""
     directory = volume.directory
@@ -55,6 +112,9 @@ def establish(volume: Volume, own: Copy | None, account: pwd.struct_passwd) -> N
     if not exists(volume):
         _create(directory, account)
     files.sync_directory(directory)
+    if not (record := creation_record(volume)).exists():
+        files.make_directory(record.parent)
+        files.write_file(record, b"")
     if (directory / _CONVERTED).exists():
         _remove_internal_entries(volume)
     seeding.discard(volume)

@@ -84,6 +84,9 @@ class RepairOutcome(Struct, frozen=True, kw_only=True):
 
 def repair(volume: Volume, reports: Reports, awaits_marks: bool) -> RepairOutcome:
     """Take all possible steps. Raises OSError, ProgramError, or KeyError for an unknown user."""
+    is_only_holder = volume.is_single or volume.source == volume.node
+    if is_only_holder and (loss := plain.loss(volume)):
+        return RepairOutcome(is_plain=True, refusal=loss)
     if volume.is_single:
         outcome = _repair_single(volume)
     elif plain.exists(volume):
@@ -209,6 +212,7 @@ def remove(volume: Volume) -> None:
     """Unmount the directory and remove its units. Raises OSError."""
     volumes.description_file(Path(volume.run_dir), volume.path).unlink(missing_ok=True)
     _remove_units(volume, ("plain", *_ROLES))
+    plain.creation_record(volume).unlink(missing_ok=True)
     dropin.DropIns(dropin.DIRECTORY).remove(_mount_unit(volume))
     systemctl.run("daemon-reload")
     if not _mounted_source(volume.path) and not mount_point_error(volume.path):

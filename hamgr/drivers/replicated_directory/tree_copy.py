@@ -4,8 +4,8 @@ A database records the *stamp* that each entry had before it was copied, so noth
 through the slow mount, and the work continues after a power cut. An entry without a row is not in
 the volume, and one with an empty stamp can be in any state. inotify names the entries to look at.
 
-Hard links become separate files. The methods raise OSError or sqlite3.Error, after which the object
-must not be used, because it has forgotten events.
+The methods raise OSError or sqlite3.Error, after which the object must not be used, because it has
+forgotten events.
 """
 
 import errno
@@ -161,8 +161,6 @@ class TreeCopy:
                     is_deep = is_changed = True
                 if is_deep:
                     self._update_children(path, source)
-            elif is_changed and status.st_nlink > 1:
-                self.needs_scan = True  # No event names the file's other links.
             # Trust an event more than the stamp, which a write through mmap can leave unchanged.
             if is_changed or self._row(path)[0] != _stamp(status):
                 self._write(path, source, status)
@@ -252,10 +250,25 @@ def _users_attributes(path: Path) -> set[str]:
     return {name for name in os.listxattr(path) if name.startswith("user.")}
 
 
+def require_copyable(entry: Path) -> None:
+    """Raise OSError if the copy of an open entry would lack its hard links or its POSIX ACL."""
+    status = entry.stat()
+    if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+        raise OSError(
+            "hard links cannot be copied; list them with `find ! -type d -links +1`, and replace "
+            "them with separate files"
+        )
+    if any(name.startswith("system.posix_acl_") for name in os.listxattr(entry)):
+        raise OSError(
+            "ACLs cannot be copied; list them with `getfacl -Rs .`, and use owners and modes"
+        )
+
+
 def _entry(source: Path, path: Path, status: os.stat_result) -> BrickEntry:
     """Describe an entry, once any further change would give it another stamp than `status`."""
     if abs(time.time() - status.st_ctime) < _TICK_S:
         time.sleep(_TICK_S)
+    require_copyable(source)
     found = brick_format.read_attributes(source)
     attributes = {name: value for name, value in found.items() if name.startswith("user.")}
     name = path.name or _FILLED

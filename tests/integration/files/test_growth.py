@@ -5,14 +5,18 @@ import pwd
 import random
 import shutil
 import stat
-from contextlib import suppress
+import subprocess
+from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from hamgr.drivers.replicated_directory import growth_state, plain
+from hamgr.drivers.replicated_directory import growth_state, plain, repair
 from hamgr.drivers.replicated_directory.copies import Copy
 from hamgr.drivers.replicated_directory.growth_state import GrowthPhase
+from hamgr.drivers.replicated_directory.tree_copy import TreeCopy
 from hamgr.drivers.replicated_directory.volume import PLAIN, SWITCH
 from hamgr.files import is_mount_point
 from tests.integration.files.loopback import USER, LoopbackNode, running_volume, shell
@@ -123,3 +127,61 @@ def test_plain_directory_stays_if_the_volume_fails_before_the_switch() -> None:
             n1.volume.run_file(SWITCH).write_text("1")
         assert growth_state.load(n1.volume).phase is GrowthPhase.COPYING
         assert described(top) == expected
+
+
+def test_plain_directory_stays_while_it_has_another_mount() -> None:
+    with running_volume(("brick",)) as (n1, _, _):
+        top = plain_directory(n1, 3)
+        shell(f"mount --bind {top}/d1 {n1.mount}")
+        n1.volume.run_file(SWITCH).write_text("1")
+        with running(GROW, n1):
+            pass
+        assert top.exists() and str(n1.mount) in growth_state.load(n1.volume).detail
+
+
+@pytest.mark.affected
+def test_mount_of_a_container_is_found(tmp_path: Path) -> None:
+    script = f"cd {tmp_path}; mkdir -p a/part b; mount --bind a/part b; echo; cat"
+    command = ("unshare", "--mount", "sh", "-ec", script)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        assert container.stdout and container.stdout.readline()
+        plain.require_unmounted(tmp_path / "b")
+        with pytest.raises(OSError, match=f"{tmp_path}/b"):
+            plain.require_unmounted(tmp_path / "a")
+    plain.require_unmounted(tmp_path / "a")
+
+
+@pytest.mark.affected
+@pytest.mark.parametrize("kind", ["link", "ACL"])
+def test_what_the_copies_would_lose_is_refused(kind: str) -> None:
+    # The access list user::rw-, group::---, mask::r--, other::---.
+    acl = "02000000 01000600ffffffff 04000000ffffffff 10000400ffffffff 20000000ffffffff"
+    with running_volume((), count=1) as (node,):
+        top = plain_directory(node, 0)
+        (top / "file").touch()
+        with closing(TreeCopy(top, node.mount, node.home / "records", Mock())) as copy:
+            copy.update()
+            if kind == "link":
+                os.link(top / "file", top / "other")
+            else:
+                os.setxattr(top / "file", "system.posix_acl_access", bytes.fromhex(acl))
+            with pytest.raises(OSError, match=kind):
+                copy.update()
+
+
+@pytest.mark.affected
+def test_empty_disk_of_the_only_node_needs_consent(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_remove_units", "_install", "_lock_mount_point"):
+        monkeypatch.setattr(repair, name, Mock(return_value=""))
+    monkeypatch.setattr(plain, "start_cleanup", Mock())
+    with running_volume((), count=1) as (node,), node.entered() as volume:
+        shutil.rmtree(volume.directory)
+        for _ in ("installation", "reboot"):
+            assert repair.repair(volume, {}, False).may_mount
+        shell(f"mount -t tmpfs new {volume.directory.parent}")
+        addresses = dict.fromkeys(("n1", "n2", "n3"), node.address)
+        for each in (volume, replace(volume, addresses=addresses, source="n1"), volume):
+            outcome = repair.repair(each, {}, False)
+            assert not outcome.may_mount and str(plain.creation_record(each)) in outcome.refusal
+        plain.creation_record(volume).unlink()
+        assert repair.repair(volume, {}, False).may_mount
