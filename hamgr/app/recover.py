@@ -11,6 +11,7 @@ tried again. In both cases the database keeps running, and the operator can repe
 
 from collections.abc import Iterator
 
+from hamgr.app import tasks
 from hamgr.app.install import InstallApp, InstallState, InstallSteps
 from hamgr.app.restore import RestoreApp, RestoreState, RestoreSteps
 from hamgr.app.steps import Step, StepList
@@ -32,9 +33,15 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
             undo={"removing the restored copy": restore.discard},
         )
         yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
+        if self.request.follows_break_in:
+            yield Step("locking other logins and ending the sessions", self.revoke_access)
         yield Step("putting the files into place", restore.replace_files)
         yield Step("starting the servers", install.start_servers)
         yield Step("verifying the result", install.verify)
+
+    def revoke_access(self) -> None:
+        """Make the database's passwords and the sessions useless that an intruder has read."""
+        self.cluster.nodes.call(tasks.RevokeAccess())
 
     @property
     def _restore(self) -> RestoreSteps:
@@ -67,6 +74,8 @@ class RecoverApp(InstallApp, frozen=True):
     """Whether to restore data even if another version of the application has written it."""
     target: float | None = None
     """The Unix time to restore, or None for the last archived commit."""
+    follows_break_in: bool = False
+    """Whether the credentials in the restored data count as exposed."""
     is_rehearsal: bool = False
     """Whether to stop before the restore. The command then restores into an isolated copy, so that
     no process with the site's data can reach the network."""

@@ -143,6 +143,10 @@ class SetPassword(NodeTask[None], frozen=True):
     """Sets the application's current password in a restored database, and waits until it works."""
 
 
+class RevokeAccess(NodeTask[None], frozen=True):
+    """Locks the database's logins whose passwords hamgr does not set, and ends stored sessions."""
+
+
 # ---- Upgrade
 
 

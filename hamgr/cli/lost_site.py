@@ -30,11 +30,12 @@ from hamgr.app.node.applied import STATE_DIR, current_configuration, read_applic
 from hamgr.app.node.copy import AppCopy
 from hamgr.app.node.repository import AppRepository
 from hamgr.app.recover import RecoverApp
+from hamgr.app.rotate import RotateSecrets
 from hamgr.app.secrets import AppError, lasting_secrets
 from hamgr.cli import screen
 from hamgr.cli.app import ask_s3_keys, complete_installation, obtain_certificate, summary
 from hamgr.cli.app_access import app_changes
-from hamgr.cli.operation import await_earlier
+from hamgr.cli.operation import await_earlier, complete_operation
 from hamgr.client.agent import RUN_DIR
 from hamgr.config.apps.table import RUNNING, AppFiles
 from hamgr.options.times import format_time
@@ -107,12 +108,18 @@ def recover_site(
                 enables_alerts=draft.enables_alerts,
                 accepts_version=options.accept_version,
                 target=options.to,
+                follows_break_in=bool(lost.next_repository),
                 is_rehearsal=options.rehearse,
             )
             problems = complete_installation(cluster, draft, procedure)
         if options.rehearse:
             _start_copy(draft, options)
             return
+        if lost.next_repository and not draft.secrets.rotated_by:
+            # The database has logged its present passwords to the working copy, which has the
+            # exposed passphrase. Only now does its log go to the new repository.
+            rotation = RotateSecrets(draft.name)
+            complete_operation(rotation, timeout=cluster.timeout_s, run_dir=cluster.run_dir)
         problems = [*problems, *obtain_certificate(draft.app, cluster.run_dir)]
     screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
 
@@ -146,7 +153,7 @@ def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
         lost.require_new_access()
     name = lost.saved.app
     if name in present and present[name].is_installed and options.backup:
-        screen.echo(f"{name} is installed here already, so nothing is restored or replaced")
+        screen.echo(f"{name} is installed here already, so nothing is restored")
     screen.echo("\n".join(_description(lost)))
     if options.rehearse:
         return lost
@@ -155,7 +162,9 @@ def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
         if not screen.is_interactive():
             raise AppError(request.lower(), "then add --old-site-down")
         screen.confirm(f"{request}, or users could work at two sites.", retype=name)
-    # When the command is repeated, this cluster itself can be the writer.
+    # When the command is repeated, this cluster itself can be the server and the writer.
+    if name not in present:
+        lost.require_not_serving()
     if name not in present or present[name].table.backup.get("repository") != str(old):
         within_s = silence_s(lost.config.application(name))
         screen.echo(f"watching for {within_s:.0f} s whether a site still writes to {old}")
@@ -229,6 +238,8 @@ def _omissions(lost: LostSite, draft: AppDraft) -> Iterator[str]:
     if lost.next_repository:
         yield "  the passphrase, the keys, the CAs and the database's passwords are new"
         yield f"  still exposed: {', '.join(lasting_secrets(draft.app))}, and the listed files"
+        yield "  other database logins are locked; give each a new password before you unlock it"
+        yield "  the users' passwords and API keys still work; reset them all in the application"
         yield f"  delete {lost.access['repository']} once `hamgr drill restore` has passed"
     if names := lost.omitted(hosts_of(draft.config)):
         yield f"  not taken over: {', '.join(names)}"

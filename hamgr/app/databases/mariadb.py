@@ -46,6 +46,12 @@ AND ('mysql' NOT LIKE db OR name LIKE 'time_zone%');
 """
 """Lists an account's grants on databases and tables, except those with which it could change
 accounts. Hexadecimal keeps the client from escaping the backslash in a pattern."""
+_LOCK_OTHERS = """
+SELECT HEX(CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host),
+    IF(host = 'localhost' AND user IN ('root', '{system}'),
+        ' IDENTIFIED VIA unix_socket;', ' ACCOUNT LOCK;')))
+FROM mysql.user WHERE is_role = 'N' AND NOT (host = '%' AND user IN ('{owner}', '{reader}'));
+"""
 _OPEN_ACCOUNTS = (
     "SELECT CONCAT(user, '@', host) FROM mysql.user WHERE is_role = 'N' "
     "AND host NOT IN ('localhost', '127.0.0.1', '::1') AND authentication_string = '' "
@@ -236,6 +242,16 @@ class LocalMariadb(LocalServer):
         )
         end = f"KILL USER '{login}';"
         repeat_until_accepted(lambda: self.sql(f"{change}\n{end if is_locked else ''}"))
+
+    def lock_other_logins(self) -> None:
+        app = self._app
+        query = _LOCK_OTHERS.format(
+            system=self.settings.user, owner=app.database_user, reader=app.reporting_user
+        )
+        changes = (bytes.fromhex(row).decode() for row in self.sql(query).split())
+        # QUOTE escapes with backslashes, which the server's own sql_mode may disable.
+        script = "\n".join(("SET NAMES utf8mb4, sql_mode = '';", *changes))
+        repeat_until_accepted(lambda: self.sql(script))
 
     def _local_client(self) -> list[str]:
         server = f"--socket={self.settings.socket}"

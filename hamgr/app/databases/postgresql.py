@@ -14,6 +14,7 @@ from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import StoredAdoption, StoredApp
 from hamgr.databases.postgresql import layout
+from hamgr.databases.postgresql.configuration import REPLICATION_USER
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 
 _CHECKPOINT_S = 3600.0
@@ -81,6 +82,11 @@ DO $$ DECLARE found name; BEGIN
 END $$;
 """
 """The role pg_read_all_data is no substitute, because it can read the passwords of all roles."""
+_LOCK_OTHERS = r"""
+ALTER ROLE SESSION_USER PASSWORD NULL;
+SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
+WHERE rolcanlogin AND rolname NOT IN (session_user, {kept}) \gexec
+"""
 _REPORTING = """
 SET password_encryption = 'scram-sha-256';
 {verb} ROLE "{role}" LOGIN CONNECTION LIMIT {connections} PASSWORD '{password}';
@@ -267,6 +273,10 @@ class LocalPostgresql(LocalServer):
         change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'
         end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{login}';"
         self.sql(f"{change}\n{end if is_locked else ''}")
+
+    def lock_other_logins(self) -> None:
+        kept = (self._app.database_user, self._app.reporting_user, REPLICATION_USER)
+        self.sql(_LOCK_OTHERS.format(kept=", ".join(f"'{name}'" for name in kept)))
 
     def _local_client(self) -> list[str]:
         return ["psql", "-XAtqw", "--set=ON_ERROR_STOP=1", f"--port={self.settings.port}"]

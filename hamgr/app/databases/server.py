@@ -197,6 +197,13 @@ class LocalServer(ABC):
         """Lock a login and end its sessions, or unlock it if `is_locked` is False."""
 
     @abstractmethod
+    def lock_other_logins(self) -> None:
+        """Lock each login whose password hamgr does not set.
+
+        The local superusers only lose their passwords, because their system users need none.
+        """
+
+    @abstractmethod
     def _local_client(self) -> list[str]:
         """Return the command of a client that connects to this server, not to the pooler."""
 

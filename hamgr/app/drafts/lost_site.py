@@ -1,5 +1,6 @@
 """Drafts the configuration of `hamgr init --from-backup` from what a lost site has saved."""
 
+import ssl
 import time
 import tomllib
 from collections.abc import Mapping
@@ -24,6 +25,7 @@ from hamgr.app.drafts.changes import (
 )
 from hamgr.app.drafts.old_repository import backup_settings
 from hamgr.app.edits import ALERTS_FILE, with_keys
+from hamgr.app.health import check_health
 from hamgr.app.node.repository import AppRepository, SavedConfiguration, database_key
 from hamgr.app.secrets import (
     PASSPHRASE,
@@ -35,7 +37,7 @@ from hamgr.app.secrets import (
     secrets_key,
     unseal,
 )
-from hamgr.config.apps.application import backup_file
+from hamgr.config.apps.application import backup_file, bracketed
 from hamgr.config.apps.stored import with_stored, without_stored
 from hamgr.config.apps.table import REMOVED, SECOND_PREFIX, StoredAdoption, StoredApp
 from hamgr.config.expansion import generated_names
@@ -44,6 +46,7 @@ from hamgr.config.schema import Config
 from hamgr.files import write_file
 
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
+_CONNECT_S = 3
 _PORTABLE_TABLES = ("alerts", "log", "upgrades")
 """The configuration tables that are copied from the lost site. Other tables can name addresses,
 devices or programs that only the old machines had."""
@@ -125,6 +128,30 @@ class LostSite:
         file = self.access["encryption_key_file"]
         if file == backup_file(app.name, "encryption_key_file"):
             raise AppError(f"{file} is needed for the new passphrase", "move the file elsewhere")
+
+    def require_not_serving(self) -> None:
+        """Raise AppError if the lost site still serves users at its name or one of its addresses.
+
+        A site whose backups fail leaves no trace in the repository. Its certificate tells it apart
+        from another server that has the address now, which must not prevent the recovery.
+        """
+        app = self.config.application(self.saved.app)
+        saved = "".join(self.saved.secrets.certificate.split())
+        if not saved:
+            return
+        port = app.table.https_port
+        addresses = (str(each[0]) for each in app.nodes.values() if each)
+        for host in filter(None, dict.fromkeys((app.vip, *addresses, app.hostname.strip("[]")))):
+            try:
+                presented = ssl.get_server_certificate((host, port), timeout=_CONNECT_S)
+            except OSError:
+                continue
+            origin = f"https://{bracketed(host)}:{port}"
+            if "".join(presented.split()) in saved and not check_health(app, origin):
+                raise AppError(
+                    f"the old site still serves users at {origin}",
+                    "switch its nodes off, or add --rehearse to only try the recovery",
+                )
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
         """Return the tables that the new cluster takes over, by path, without fence devices."""

@@ -30,6 +30,8 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
                 AppRepository.open(context.config, context.app).create()
         case tasks.SetPassword():
             _update_logins(context)
+        case tasks.RevokeAccess():
+            _revoke_access(context)
         case tasks.SetReportingLogin():
             server = databases.managed_server(context.config, context.app)
             password = context.secrets.value(REPORTING_PASSWORD)
@@ -80,6 +82,15 @@ def _update_logins(context: TaskContext) -> None:
     except AppError as error:  # The users must get their application back nevertheless.
         show(f"warning: {error}; then run `hamgr app reporting`")
     await_pooler(app, context.password)
+
+
+def _revoke_access(context: TaskContext) -> None:
+    from hamgr.app.node.database_client import query_as_owner
+
+    app = context.app
+    databases.managed_server(context.config, app).lock_other_logins()
+    if statement := app.profile.database.end_sessions:
+        query_as_owner(app, context.password, statement)
 
 
 def main(name: str, *arguments: str) -> None:

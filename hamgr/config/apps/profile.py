@@ -67,6 +67,8 @@ class ProfileDatabase(Struct, frozen=True, kw_only=True):
     transaction."""
     session_databases: tuple[str, ...] = ()
     """Further PostgreSQL databases that need session pooling, as for `LISTEN`."""
+    end_sessions: str = ""
+    """SQL that logs all users out after a break-in."""
     parameters: dict[str, Scalar] = field(default_factory=dict)
     """Parameters of the database server."""
 

@@ -4,9 +4,10 @@ import os
 import shutil
 import subprocess
 import time
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from io import StringIO
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -24,6 +25,7 @@ from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.integration.backup import saved_files
 from tests.integration.backup.saved_files import clock_ahead, contents, restored, write
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 own = saved_files.own
@@ -310,3 +312,22 @@ def test_backup_and_restore_work_while_they_are_measured(
     source.restore(source.point(None), own.mount / "copy", seen.append, 4)
     assert contents(own.mount / "copy/uploads") == {"file": "text"}
     assert any(seen) and seen[-1] is None
+
+
+@known_limitation("L385")
+def test_former_node_cannot_complete_a_backup(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require_owner = repository.AppRepository.require_owner
+
+    def take_over(*arguments: Any) -> None:
+        require_owner(*arguments)
+        monkeypatch.setattr(repository.AppRepository, "require_owner", require_owner)
+        write(own, file="survivor")
+        SavedApplication(own.mount, own.storage, site=int(time.time())).back_up()
+        write(own, file="former node")
+
+    monkeypatch.setattr(repository.AppRepository, "require_owner", take_over)
+    with suppress(AppError):
+        own.back_up(CREATE)
+    expect(restored(own, None) == {"file": "survivor"}, "the survivor's backup is the latest")

@@ -8,17 +8,20 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 from msgspec import structs
 
 from hamgr import programs
 from hamgr.adapters import certificates
+from hamgr.app import tasks
 from hamgr.app.databases import LocalServer
 from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.app.databases.postgresql import LocalPostgresql
 from hamgr.app.databases.server import repeat_until_accepted
 from hamgr.app.inventory import ItemTopic, lacking_consent
+from hamgr.app.node import task_runner
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import RUNNING, StoredAdoption
 from hamgr.config.schema import Config
@@ -27,8 +30,9 @@ from hamgr.databases.mariadb.adoption import intended_options
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from tests.integration.install.nodes import wait_for
+from tests.support.limitations import expect, known_limitation
 from tests.unit.app.adoptions import SINGLE, adopted
-from tests.unit.config.applications import TABLE, stored_text, valid
+from tests.unit.config.applications import TABLE, shipped_app, stored_text, valid
 
 pytestmark = pytest.mark.affected
 
@@ -161,6 +165,39 @@ def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
     server.update_reporting("pw", is_open=False)
     assert "failed" in query(reader, "SELECT 1")
 
+    server.sql("""CREATE ROLE "o'; d" LOGIN; ALTER ROLE postgres PASSWORD 'pw';""")
+    query("app_crm", "CREATE TABLE django_session AS SELECT 1")
+    revoke_access(server)
+    assert query("app_crm", "SELECT count(*) FROM django_session") == "0"
+    logins = "SELECT rolname, rolpassword IS NULL FROM pg_authid WHERE rolcanlogin ORDER BY 1;"
+    assert server.sql(logins).split() == ["app_crm|f", "postgres|t"]
+
+
+def revoke_access(server: LocalServer) -> None:
+    """Run the task with Creme's profile, and without a pooler."""
+    login = {"PGHOST": server.settings.socket_directory, "PGPORT": str(server.settings.port)}
+    login |= {"PGUSER": "app_crm", "PGDATABASE": "old_db"}
+    app = Mock(profile=shipped_app("creme", {}).profile, product="postgresql", user="postgres")
+    with (
+        patch("hamgr.app.databases.managed_server", return_value=server),
+        patch.object(LocalPostgresql, "client_environment", return_value=login),
+    ):
+        task_runner.execute(tasks.RevokeAccess(), Mock(app=app))
+
+
+@pytest.mark.nightly
+@known_limitation("L420")
+def test_stolen_password_of_a_user_is_revoked(postgresql: LocalServer) -> None:
+    postgresql.set_owner("pw")
+    postgresql.inherit_login("old")
+    postgresql.sql(
+        "\\connect old_db\nCREATE TABLE django_session ();"
+        "CREATE TABLE creme_core_cremeuser AS SELECT 'stolen' AS password;"
+    )
+    revoke_access(postgresql)
+    found = postgresql.query("SELECT password FROM creme_core_cremeuser", "pw")
+    expect(found != "stolen", "the user's password is replaced")
+
 
 @pytest.fixture
 def mariadb(stack: ExitStack) -> LocalServer:
@@ -231,3 +268,11 @@ def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
     assert "denied" in query(app.reporting_user, "SELECT 1", "--skip-ssl")
     server.update_reporting("pw", is_open=False)
     assert "failed" in query(app.reporting_user, "SELECT 1")
+
+    others = ("o'; d", "root")
+    for name in others:
+        server.sql(f"GRANT SELECT ON old_db.* TO `{name}`@'%' IDENTIFIED BY 'pw';")
+    server.sql("SET GLOBAL sql_mode = NO_BACKSLASH_ESCAPES;")
+    server.lock_other_logins()
+    assert all("locked" in query(name, "SELECT 1") for name in others)
+    assert query("app_crm", "SELECT 1") == server.sql("SELECT 1;") == "1"

@@ -1,17 +1,30 @@
 """What a new cluster takes from the configuration of a lost site."""
 
+import ssl
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from socket import create_connection
+from threading import Thread
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from msgspec import structs
 
+from hamgr.adapters import certificates
 from hamgr.app.drafts import lost_site
 from hamgr.app.drafts.changes import ALERTS_FILE, validated
 from hamgr.app.drafts.root_access import carried_items
 from hamgr.app.edits import with_rotated_secrets
 from hamgr.app.node.repository import database_key
+from hamgr.app.rotate import RotateSecrets
 from hamgr.app.secrets import AppError, AppSecrets, rotated, secrets_key
+from hamgr.cli import lost_site as command
 from hamgr.config.apps.table import RUNNING
+from tests.support.limitations import expect, known_limitation
 from tests.support.lost_sites import PASSPHRASE, ROOT_JOB, draft, site
 from tests.unit.config.applications import shipped_app
 
@@ -124,3 +137,77 @@ def test_the_key_of_the_peers_authority_does_not_follow_from_the_backup(monkeypa
     monkeypatch.setattr(lost_site, "sealed_key", lambda _, key: key.hex())
     lost = replace(site(), next_repository="/next")
     assert draft(lost).config.stored.key != draft(lost).config.stored.key
+
+
+@pytest.mark.parametrize("place", ["", "/next"])
+def test_passwords_in_the_working_copy_are_replaced(
+    place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = replace(site(), next_repository=place)
+    found = draft(lost)
+    calls = MagicMock()
+    calls.examine_site.return_value = lost
+    calls.with_new_repository.return_value = found
+    calls.AppRecovery.return_value = Mock(recovery_draft=lambda *_: found, fit=lambda _: found)
+    for name in (
+        *("examine_site", "with_new_repository", "AppRecovery", "app_changes", "await_earlier"),
+        *("complete_installation", "complete_operation", "obtain_certificate", "summary"),
+    ):
+        monkeypatch.setattr(command, name, getattr(calls, name))
+    monkeypatch.setattr(lost_site, "write_file", Mock())
+    command.recover_site({}, lambda _: True, command.RecoveryOptions())
+    recovery, *later = (
+        each.args[-1] for each in calls.method_calls if each[0].startswith("complete_")
+    )
+    assert recovery.follows_break_in == bool(place)
+    assert later == ([RotateSecrets("crm")] if place else [])
+
+
+def new_certificate() -> str:
+    authority = certificates.authority(certificates.derive_key(bytes(32)))
+    return certificates.issue(authority, "crm", ["127.0.0.1"], timedelta(days=1)).combined
+
+
+@pytest.fixture
+def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Lead all connections to an HTTPS server on loopback, and yield its certificate."""
+
+    class Healthy(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    (pem := tmp_path / "pem").write_text(new_certificate())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pem)
+    with HTTPServer(("127.0.0.1", 0), Healthy) as server:
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        address = server.socket.getsockname()
+        for name in ("ssl.create_connection", "socket.create_connection"):
+            monkeypatch.setattr(name, lambda *_, **__: create_connection(address))
+        Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield pem.read_text()
+        server.shutdown()
+
+
+def is_refused(certificate: str) -> bool:
+    lost = site()
+    saved = structs.replace(lost.saved, secrets=AppSecrets(certificate=certificate))
+    with suppress(AppError):
+        replace(lost, saved=saved).require_not_serving()
+        return False
+    return True
+
+
+def test_only_the_old_site_at_its_address_prevents_the_recovery(served: str) -> None:
+    assert is_refused(served)
+    assert not is_refused(new_certificate())
+
+
+@known_limitation("L421")
+def test_unreachable_site_prevents_the_recovery(
+    served: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ssl.create_connection", Mock(side_effect=TimeoutError))
+    expect(is_refused(served), "the running site is noticed")

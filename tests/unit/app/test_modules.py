@@ -18,6 +18,7 @@ from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
 from hamgr.ports import AppReport
 from hamgr.status.app_setup import _common_problems
+from tests.support.limitations import expect, known_limitation
 from tests.unit.config.applications import MINIMAL, shipped_app, stored_text, valid
 
 pytestmark = pytest.mark.quick
@@ -101,6 +102,15 @@ def test_damaged_code_of_an_idle_node_is_reported(top, damage):
     subprocess.run(["sh", "-c", damage], cwd=top / "code/own", check=True)
     assert _is_reported(intact, inspect(app, "1"))
     assert not _is_reported(inspect(app, "1"), inspect(app, "1"))
+
+
+@known_limitation("L395")
+def test_damaged_library_outside_the_code_is_reported(top):
+    (top / "library.py").write_text("one = 1")
+    (top / "code/own/a.py").write_text("import library")
+    intact = inspect(_app(top), "1")
+    (top / "library.py").unlink()
+    expect(_is_reported(intact, inspect(_app(top), "1")), "the missing library is reported")
 
 
 @pytest.mark.parametrize(("place", "age_s"), [("home", 100), ("code", -5)])

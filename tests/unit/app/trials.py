@@ -31,7 +31,7 @@ ADOPTED = Site(stage=REMOVED, files=set(), old_files={1, 2, 3}, is_old_running=T
 SCENARIOS = {
     "install": (InstallApp("crm", enables_alerts=True), Site(**EMPTY, acknowledged=set())),
     "adopt": (AdoptApp("crm"), ADOPTED),
-    "recover": (RecoverApp("crm"), Site(**EMPTY)),
+    "recover": (RecoverApp("crm", follows_break_in=True), Site(**EMPTY)),
     "rotate": (RotateSecrets("crm"), Site()),
     "restore": (RestoreApp("crm", TARGET), Site()),
     "restore when stopped": (RestoreApp("crm", TARGET), Site(order=StopOrder())),
