@@ -25,10 +25,11 @@ markdown_extensions:
 nav:
   - Start:
       - index.md
-      - how-to/install.md
-      - tutorial/crm.md
       - how-to/application.md
       - how-to/adopt.md
+      - how-to/customize.md
+      - how-to/install.md
+      - tutorial/crm.md
       - explanation/concepts.md
   - Prepare for production:
       - how-to/production-checklist.md
@@ -50,11 +51,10 @@ nav:
       - how-to/stop-and-restart.md
       - how-to/secrets.md
       - how-to/ansible.md
+      - how-to/leave.md
   - Handle an incident:
       - how-to/troubleshoot.md
       - how-to/restore.md
-      - how-to/customize.md
-      - how-to/leave.md
       - how-to/overload.md
       - how-to/disaster-recovery.md
       - how-to/break-in.md
