@@ -29,7 +29,14 @@ from hamgr.adapters.process.client import CommandResult
 from hamgr.adapters.process.worker import Worker, WorkerError
 from hamgr.adapters.runtime.periodic import until_next_period
 from hamgr.drivers.base import ActionResult, DriverContext
-from hamgr.drivers.replicated_directory import copies, growth_state, handles, mount_hosts, repair
+from hamgr.drivers.replicated_directory import (
+    builds,
+    copies,
+    growth_state,
+    handles,
+    mount_hosts,
+    repair,
+)
 from hamgr.drivers.replicated_directory.copies import CopyReport
 from hamgr.drivers.replicated_directory.eviction import EvictionWatcher, evicted_nodes
 from hamgr.drivers.replicated_directory.growth_state import GrowthPhase, GrowthProgress
@@ -222,6 +229,15 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             with suppress(PermissionError):
                 if error := repair.mount_point_error(service.settings.path):
                     yield Diagnosis(service.key, "path", error.cause, error.remedy)
+
+    @classmethod
+    def diagnose(cls, services: Sequence[Service]) -> Iterator[Diagnosis]:
+        """Also warn of a build of GlusterFS that is known to crash."""
+        yield from super().diagnose(services)
+        crash = builds.known_crash(builds.installed_version())
+        for service in services:
+            if crash and len(service.nodes) > 1:
+                yield Diagnosis(service.key, "driver", crash.cause, crash.remedy, is_error=False)
 
     def __init__(self, context: DriverContext) -> None:
         super().__init__(context)
