@@ -13,6 +13,29 @@ PAGE = Path(__file__).parent / "reference/metrics.md"
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 BACKEND = "{{group}}/{{service}} on {{node}} to {{backend}}"
 
+APPLICATION = (
+    (
+        "Requests",
+        "reqps",
+        "{{group}}",
+        "sum by (group) (rate(hamgr_request_duration_seconds_count@[$__rate_interval]))",
+    ),
+    (
+        "Failed requests",
+        "reqps",
+        "{{group}}",
+        "sum by (group) (rate(hamgr_request_errors_total@[$__rate_interval]))",
+    ),
+    (
+        "Response time, 95th percentile",
+        "s",
+        "{{group}}",
+        "histogram_quantile(0.95, sum by (group, le) "
+        "(rate(hamgr_request_duration_seconds_bucket@[$__rate_interval])))",
+    ),
+    ("Queued requests", "none", "{{group}}", "sum by (group) (hamgr_requests_queued@)"),
+)
+"""What users get. These plots are the first row."""
 FIGURES = (
     (
         "Availability",
@@ -34,26 +57,6 @@ FIGURES = (
 PLOTS = (
     ("Active node", "none", "{{group}} on {{node}}", "hamgr_group_active@"),
     ("Health", "none", "{{state}}", "max by (state) (hamgr_health@)"),
-    (
-        "Requests",
-        "reqps",
-        "{{group}}",
-        "sum by (group) (rate(hamgr_request_duration_seconds_count@[$__rate_interval]))",
-    ),
-    (
-        "Failed requests",
-        "reqps",
-        "{{group}}",
-        "sum by (group) (rate(hamgr_request_errors_total@[$__rate_interval]))",
-    ),
-    (
-        "Response time, 95th percentile",
-        "s",
-        "{{group}}",
-        "histogram_quantile(0.95, sum by (group, le) "
-        "(rate(hamgr_request_duration_seconds_bucket@[$__rate_interval])))",
-    ),
-    ("Queued requests", "none", "{{group}}", "sum by (group) (hamgr_requests_queued@)"),
     (
         "Replication lag",
         "bytes",
@@ -136,6 +139,11 @@ def _query(legend: str, text: str) -> prometheus.Dataquery:
     return prometheus.Dataquery().ref_id("A").expr(expression).legend_format(legend)
 
 
+def _plot(title: str, unit: str, legend: str, text: str) -> timeseries.Panel:
+    panel = timeseries.Panel().title(title).unit(unit).datasource(SOURCE).height(8)
+    return panel.min(0).with_target(_query(legend, text).range())
+
+
 def render_dashboard() -> str:
     """Return the dashboard as JSON."""
     board = (
@@ -155,12 +163,13 @@ def render_dashboard() -> str:
             .refresh(VariableRefresh.ON_DASHBOARD_LOAD)
         )
     )
+    for plot in APPLICATION:
+        board.with_panel(_plot(*plot).span(6))
     for title, unit, legend, text in FIGURES:
         figure = stat.Panel().title(title).unit(unit).datasource(SOURCE).span(6).height(4)
         board.with_panel(figure.with_target(_query(legend, text).instant()))
-    for title, unit, legend, text in PLOTS:
-        plot = timeseries.Panel().title(title).unit(unit).datasource(SOURCE).span(12).height(8)
-        board.with_panel(plot.min(0).with_target(_query(legend, text).range()))
+    for plot in PLOTS:
+        board.with_panel(_plot(*plot).span(12))
     return JSONEncoder(sort_keys=True, indent=2).encode(board.build()) + "\n"
 
 

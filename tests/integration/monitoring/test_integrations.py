@@ -111,7 +111,7 @@ def test_grafana_queries_return_data(failover: Failover) -> None:
     del queries["Replication lag"], queries["Transactions"]  # See test_postgresql.py.
     for title, expression in queries.items():
         # This cluster has no load balancer and no backups.
-        if "hamgr_backend_" in expression or "_timestamp_seconds" in expression:
+        if any(part in expression for part in ("_backend_", "_request", "_timestamp_seconds")):
             assert servers.query(f"absent({expression})")
         else:
             wait_until(lambda: servers.query(expression), title, 20)  # noqa: B023
