@@ -1,6 +1,6 @@
 """A stand-in for the parts of the Compute Engine API that hamgr uses, and for Google's OAuth.
 
-It follows the API reference. It has not been compared with the real service.
+Each call must match Google's API description. It has not been compared with the real service.
 """
 
 import json
@@ -8,6 +8,7 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from urllib.parse import parse_qs, urlsplit
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
+
+from tests.integration.balancers.compute_description import deviations
 
 TOKEN = "stand-in-token"
 Resource = dict[str, Any]
@@ -37,6 +40,8 @@ class ComputeApi(HTTPServer):
         self.throttled = 0
         """The number of calls that are still to be rejected for exceeding the rate limit."""
         self.rejects_changes = False
+        self.calls: list[tuple[str, str, Resource, int, Resource]] = []
+        """The method, URL and body of each request, and the status and body of its answer."""
         self._operations: list[tuple[str, str, list[Resource]]] = []
 
     def answer(self, method: str, url: str, body: Resource) -> tuple[int, Resource]:
@@ -104,7 +109,9 @@ class _Handler(BaseHTTPRequestHandler):
         elif self.headers.get("Authorization") != f"Bearer {TOKEN}":
             status, answer = 401, {"error": {"message": "invalid credentials"}}
         else:
-            status, answer = self.server.answer(self.command, self.path, json.loads(data or "{}"))
+            request = (self.command, self.path, json.loads(data or "{}"))
+            status, answer = self.server.answer(*request)
+            self.server.calls.append(deepcopy((*request, status, answer)))
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
@@ -118,10 +125,12 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def running_api(scope: str) -> Iterator[ComputeApi]:
-    """Serve the API. `scope` is "global" or "regions/NAME"."""
+    """Serve the API, and then judge its calls. `scope` is "global" or "regions/NAME"."""
     with ComputeApi(scope) as api:
         threading.Thread(target=api.serve_forever).start()
         try:
             yield api
         finally:
             api.shutdown()
+    found = {text for call in api.calls for text in deviations(*call)}
+    assert not found, found

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.integration.balancers.compute_api import running_api
+from tests.integration.balancers.compute_description import deviations
 from tests.integration.balancers.support import running_balancer
 from tests.integration.field.support import wait_until
 
@@ -62,3 +63,19 @@ def test_failed_zone_does_not_block_the_others(tmp_path, monkeypatch):
         wait_until(lambda: "zone-a" in balancer.details.problem, "the failure is reported")
         balancer.up["n3"] = False
         wait_until(lambda: not api.endpoints["zone-b"], "n3 is detached")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "answer"),
+    [
+        ("backendService/app", {}, {}),
+        ("backendServices/App", {}, {}),
+        ("backendServices/app?force=1", {}, {}),
+        ("backendServices/app", {"localityLbPolicy": "LEAST_CONNECTIONS"}, {}),
+        ("backendServices/app", {"connectionDraining": {"drainingTimeoutSec": "15"}}, {}),
+        ("backendServices/app", {}, {"error": {"errors": [{"text": "no"}]}}),
+    ],
+)
+def test_description_rejects_a_wrong_call(path, body, answer):
+    url = f"/compute/v1/projects/shop/global/{path}"
+    assert len(list(deviations("PATCH", url, body, 200, answer))) == 1

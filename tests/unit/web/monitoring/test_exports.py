@@ -10,21 +10,18 @@ from collections.abc import Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from hamgr.adapters.ecs_log import EcsHandler
-from hamgr.client.agent import AgentDown
 from hamgr.config.monitoring import DatadogSettings
-from hamgr.control import AgentStatus, MonotonicPeriod, Outage, OutageCause, Timeline
+from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.reasons import Code
 from hamgr.ports import AnnouncedWork
-from hamgr.web.metrics import Exporter
-from hamgr.web.monitoring.collector import Collector
 from hamgr.web.monitoring.datadog import DatadogReporter
 from hamgr.web.monitoring.metrics import Family, current_values
 from tests.support.dashboard.scenes import SCENES, Scene
+from tests.support.polled_node import Node
 from tests.unit.status.cluster import on_holder, peer, snapshot, status
 
 pytestmark = pytest.mark.quick
@@ -40,31 +37,6 @@ OUTAGE = Outage(
     began=20,
     ended=30,
 )
-
-
-class Source:
-    """Stands in for the agent's socket."""
-
-    status: AgentStatus | None = None
-
-    async def call(self, command: object, timeout_s: float = 0) -> dict[str, object]:
-        if self.status is None:
-            raise AgentDown("down")
-        return {"status": msgspec.json.decode(msgspec.json.encode(self.status))}
-
-
-class Node:
-    def __init__(self, directory: Path) -> None:
-        self._source = Source()
-        self.collector = Collector(self._source, directory, 1)
-
-    def poll(self, agent: AgentStatus | None, now: int = 0, *outages: Outage) -> dict[str, float]:
-        """Let the collector see a status, and return the sum of each Prometheus metric."""
-        timeline = Timeline(run="r", now=now, outages=outages, running=(MonotonicPeriod(0, now),))
-        self._source.status = agent and replace(agent, timeline=timeline)
-        asyncio.run(self.collector.poll())
-        metrics = Exporter("crm", self.collector).collect()
-        return {each.name: sum(sample.value for sample in each.samples) for each in metrics}
 
 
 @pytest.fixture
