@@ -228,10 +228,15 @@ CLEANUP_TIME = TimeSpan(15 * SECOND)
 """Covers WatchdogSec and TimeoutAbortSec of hamgr.service, and the start of its cleanup."""
 
 
+def moves_before_cleanup(config: Config, name: str) -> bool:
+    """Return whether a successor relies on the deadman's kill alone if an agent freezes."""
+    return config.group[name].fencing != "required" and 0 < config.stop_within(name) < CLEANUP_TIME
+
+
 def late_starts(config: Config, name: str) -> list[str]:
     """Describe each service of a group that can start processes after `stop_within` (rule 14.7)."""
     group = config.group[name]
-    if group.fencing == "required" or not 0 < config.stop_within(name) < CLEANUP_TIME:
+    if not moves_before_cleanup(config, name):
         return []
     return [
         f"{name}/{each.name} can have processes until systemd has ended a frozen agent, so they "

@@ -3,8 +3,11 @@
 A kill of the control group does not end such processes, and an empty one does not prove their end.
 """
 
+import os
 import re
+from contextlib import suppress
 
+_SCRIPT_BYTES_MAX = 1 << 16
 _OPTIONS = r"(?: +-\S+(?: +[^-\s]\S*)??)*"
 _CONTAINER = re.compile(
     rf"(?<![\w.-])(docker|docker-compose|nerdctl|podman|podman-compose){_OPTIONS}"
@@ -19,6 +22,16 @@ _STAYS = re.compile(r"--cgroups[= ](disabled|split)\b")
 
 RESOURCE_AGENTS = ("docker", "docker-compose", "lxc", "podman", "VirtualDomain", "Xen")
 REMEDY = "use Podman with --cgroups=disabled or --cgroups=split, or run the program itself"
+
+
+def shell_script(path: str) -> str:
+    """Return the text of a file if it is a shell script, or else ""."""
+    with suppress(OSError):
+        if os.path.isfile(path):
+            with open(path, errors="replace") as file:
+                text = file.read(_SCRIPT_BYTES_MAX)
+            return text if re.match(r"#!.*sh\b", text) else ""
+    return ""
 
 
 def container_escape(commands: str) -> str:

@@ -51,6 +51,18 @@ class HookSettings(Struct, frozen=True, kw_only=True):
 HookService = ServiceConfig[HookSettings]
 
 
+def script_escapes(settings: HookSettings) -> Iterator[tuple[str, str]]:
+    """Yield each starting script that leaves its work to another manager, and the words that do.
+
+    This reads the shell scripts that the commands name, but not those that they call in turn.
+    """
+    arguments = (*(settings.start or ()), *(settings.promote or ()))
+    for path in (each for each in arguments if each.startswith("/")):
+        script = escapes.shell_script(path)
+        if words := escapes.container_escape(script) or escapes.other_manager_in_script(script):
+            yield path, words
+
+
 class HookDriver(Driver[HookSettings], ChangeTest[HookSettings]):
     """Runs the configured commands. An action without a command succeeds immediately."""
 

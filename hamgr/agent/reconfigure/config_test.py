@@ -37,9 +37,11 @@ from hamgr.config.load import parse
 from hamgr.config.network import group_networks
 from hamgr.config.schema import Config
 from hamgr.config.specs import service_configs
+from hamgr.config.validate import CLEANUP_TIME, moves_before_cleanup
 from hamgr.databases.runtime.inspection import PRESENT_UNIT
 from hamgr.databases.runtime.system import change_user
 from hamgr.drivers import registry
+from hamgr.drivers.hook import HookSettings, script_escapes
 from hamgr.drivers.protocols import as_change_test
 from hamgr.drivers.settings import Diagnosis, JobConfig, ServiceConfig
 from hamgr.model.types import NodeName
@@ -102,7 +104,21 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Examin
         all_errors += (f"{name}: {error}" for error in errors)
         notes += (f"{name}: {note}" for note in found.notes)
     all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
+    all_errors += sorted(_escaping_hooks(new, node) - _escaping_hooks(old, node))
     return Examination(all_errors, notes)
+
+
+def _escaping_hooks(config: Config, node: NodeName) -> set[str]:
+    """Apply rule 14.7 to the scripts of hooks, which only their node can read."""
+    return {
+        f"{name}/{service.name}: {script} uses `{words}`, which hamgr cannot kill, so it could run "
+        f'on two nodes; set stop_within to {CLEANUP_TIME} or more, or set fencing = "required"'
+        for name, group in config.group.items()
+        if node in group.nodes and moves_before_cleanup(config, name)
+        for service in group.service
+        if isinstance(service.settings, HookSettings)
+        for script, words in script_escapes(service.settings)
+    }
 
 
 def _adoption_test(

@@ -7,7 +7,6 @@ import os
 import pwd
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from hamgr import systemctl
@@ -22,7 +21,6 @@ ACCEPT_ERROR = "has Accept=yes, and the deadman cannot kill the units of its con
 ACCEPT_REMEDY = "use a socket with Accept=no, or move it to a clone group"
 COMMAND_PROPERTIES = ("ExecStartPre", "ExecStart", "ExecStartPost")
 ESCAPE_REMEDY = f"{escapes.REMEDY}, or use a clone group"
-_SCRIPT_BYTES_MAX = 1 << 16
 _REVERSE_DEPENDENCIES = ("WantedBy", "RequiredBy", "BoundBy", "UpheldBy")
 _REHEARSED = (
     "LoadState,FragmentPath,DropInPaths,ExecStartPre,ExecStart,EnvironmentFiles,User,DynamicUser,"
@@ -88,7 +86,7 @@ def diagnose_escapes(service: ServiceKey, unit: str) -> Iterator[Diagnosis]:
     for name in (unit, *_property(unit, "Triggers").split()):
         commands = {each: _property(name, each) for each in COMMAND_PROPERTIES}
         for path in re.findall(r"(?<![^\s=])/\S+", commands["ExecStart"]):
-            commands[path] = _shell_script(path)
+            commands[path] = escapes.shell_script(path)
         if error := escape_error(name, commands):
             yield Diagnosis(service, "unit", error, ESCAPE_REMEDY)
     if unit.endswith(".socket") and _property(unit, "Accept") == "yes":
@@ -97,16 +95,6 @@ def diagnose_escapes(service: ServiceKey, unit: str) -> Iterator[Diagnosis]:
 
 def _property(unit: str, name: str) -> str:
     return _systemctl("show", "--value", f"--property={name}", "--", unit).strip()
-
-
-def _shell_script(path: str) -> str:
-    """Return the text of a file if it is a shell script, or else ""."""
-    with suppress(OSError):
-        if os.path.isfile(path):
-            with open(path, errors="replace") as file:
-                text = file.read(_SCRIPT_BYTES_MAX)
-            return text if re.match(r"#!.*sh\b", text) else ""
-    return ""
 
 
 def diagnose_unit(service: ServiceKey, unit: UnitFacts) -> Iterator[Diagnosis]:
