@@ -646,6 +646,18 @@ class Member:
             self._begin_ballot(self._ballot.epoch, now)
         return action
 
+    def _may_need_primary(self, now: Instant) -> bool:
+        """Return whether the server may never finish its recovery without a primary's log."""
+        local = self.local
+        if local.stored.data is Data.UNVERIFIED:
+            return not local.seen.ready
+        # A node that has lost its state has also forgotten whether its data was rebuilt. Waiting
+        # for its recovery would keep the members with valid data from being promoted.
+        is_unknown = local.stored.data is Data.NEW and local.seen.running
+        if not is_unknown or local.is_recovered or self.is_forced(now):
+            return False
+        return any(peer.position for peer in local.peers(now))
+
     def _act_as_replica(self, now: Instant) -> Action | None:
         local = self.local
         follower = self.follower
@@ -661,7 +673,7 @@ class Member:
         # A server that started on the files of an unfinished rewind or copy would use damaged data.
         if local.stored.data is Data.REBUILDING or (local.system(now) and not seen.system):
             problem = problem or "the node has no complete copy of the data"
-        if promotion is not None and local.stored.data is Data.UNVERIFIED and not seen.ready:
+        if promotion is not None and self._may_need_primary(now):
             problem = problem or "the rebuilt data needs a primary to become consistent"
         if problem:
             if promotion is not None:
