@@ -34,6 +34,7 @@ APP = ExpectedApplication(
 )
 TABLES = TABLE + 'backup = { repository = "/srv/backup", encryption_key_file = "/etc/key" }\n'
 RESULTS = {
+    tasks.CompareAnswers: [],
     tasks.InitializeData: True,
     tasks.ReplaceFiles: "",
     tasks.RehearseUpgrade: 5,
