@@ -595,7 +595,11 @@ class MariadbServer(SelfElectingServer):
             return str(session.query("SELECT @@version")[0][0])
 
     def _take_vote(self) -> None:
-        weight = _PINNED_WEIGHT if self.config.policy.pinned_to == self.config.node else 1
+        policy = self.config.policy
+        node = self.config.node
+        # Removed members can outlast the pin, and their failure must not stop the only one.
+        has_former_members = policy.members == (node,) and len(self.state.component) > 1
+        weight = _PINNED_WEIGHT if policy.pinned_to == node or has_former_members else 1
         has_weight = "SELECT 1 WHERE INSTR(@@wsrep_provider_options, %s)"
         with closing(MariadbSession(self.settings)) as session:
             if not session.query(has_weight, f"pc.weight = {weight};"):
