@@ -10,9 +10,10 @@ from hamgr.client.agent import AgentDown
 from hamgr.control import AgentStatus, MonotonicPeriod, Outage, Timeline
 from hamgr.web.metrics import Exporter
 from hamgr.web.monitoring.collector import Collector
+from hamgr.web.monitoring.source import AgentSource
 
 
-class Source:
+class Source(AgentSource):
     """Stands in for the agent's socket."""
 
     status: AgentStatus | None = None
@@ -25,7 +26,7 @@ class Source:
 
 class Node:
     def __init__(self, directory: Path) -> None:
-        self._source = Source()
+        self._source = Source(directory)
         self.collector = Collector(self._source, directory, 1)
 
     def poll(self, agent: AgentStatus | None, now: int = 0, *outages: Outage) -> dict[str, float]:
