@@ -22,13 +22,14 @@ from hamgr.config.apps.application import Application
 from hamgr.files import make_directory, write_file
 
 _LEGO_S = 1500.0
-"""Some DNS providers take 20 minutes to publish a record."""
+"""The time limit for one run of lego. It is long because some DNS providers take 20 minutes to
+publish a record."""
 _VARIABLE = re.compile(r"""(?:export )?(?P<name>\w+)=(?P<quote>["']?)(?P<value>.*)(?P=quote)""")
 _LOG_TIME = re.compile(r"(?m)^\d{4}/\d\d/\d\d \d\d:\d\d:\d\d ")
 
 
 def thumbprint(secrets: AppSecrets) -> str:
-    """Return the public fingerprint of the account's key (RFC 7638)."""
+    """Return the public fingerprint (RFC 7638) of the key of the application's ACME account."""
     point = _account_key(secrets).public_key().public_numbers()
     members = {
         "crv": "P-256",
@@ -40,9 +41,11 @@ def thumbprint(secrets: AppSecrets) -> str:
 
 
 def read_files(app: Application, known: dict[str, str]) -> dict[str, str]:
-    """Return the text of the files in the `acme` table, from this node or else from `known`.
+    """Return the contents of `acme.ca_file` and `acme.environment_file`, by path.
 
-    Raises AppError.
+    A file that this node cannot read is taken from `known`, which maps paths to contents that were
+    stored earlier. Raises AppError if it is not there either, or if the environment file is
+    invalid.
     """
     settings = app.table.acme
     texts = {}
@@ -82,7 +85,8 @@ def obtain(app: Application, secrets: AppSecrets) -> str:
         result = programs.run(argv, limit_s=_LEGO_S, environment=environment, cwd=directory)
         if not result.ok:
             last_entry = " ".join(_LOG_TIME.split(result.stderr)[-1].split())
-            # The job's message is short, and the server's explanation comes last.
+            # Keep only the ACME server's explanation, which is at the end of lego's last log entry.
+            # A job's message has a limited length, so the whole entry might not fit.
             cause = last_entry.rpartition("urn:ietf:params:acme:error:")[2] or result.reason
             remedy = f"check that port 80 of {app.hostname} leads to this cluster"
             raise AppError(
@@ -94,7 +98,8 @@ def obtain(app: Application, secrets: AppSecrets) -> str:
 def _challenge_options(app: Application, directory: str) -> list[str]:
     settings = app.table.acme
     if not settings.dns:
-        # The proxies answer. With a web root, which nobody reads, lego opens no port.
+        # hamgr's proxies answer the HTTP challenge, so lego must not listen on port 80 itself. Give
+        # it a web root instead: it then only writes its answer to a file, which nobody reads.
         return ["--http", f"--http.webroot={directory}"]
     options = [f"--dns={settings.dns}"]
     if settings.resolver:
@@ -115,7 +120,8 @@ def _variables(path: str, texts: dict[str, str]) -> dict[str, str]:
 
 
 def _account_key(secrets: AppSecrets) -> ec.EllipticCurvePrivateKey:
-    # No secret of a profile has a space in its name, so the application cannot get this value.
+    # Derive the key from the secret named ACME_ACCOUNT. That name contains a space, which the
+    # secret names in a profile cannot, so no profile can pass this secret to the application.
     text = certificates.derive_key(bytes.fromhex(secrets.value(ACME_ACCOUNT)))
     key = serialization.load_pem_private_key(text.encode(), password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)

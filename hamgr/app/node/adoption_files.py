@@ -1,4 +1,8 @@
-"""Selects the generated files of a node on which the installation that is adopted still serves."""
+"""Selects the files that hamgr may write on a node where the old installation still serves users.
+
+The *old installation* is the application as it ran before hamgr, which `hamgr app adopt` takes
+over.
+"""
 
 import os
 from collections.abc import Container, Mapping
@@ -12,11 +16,12 @@ from hamgr.config.apps.table import CUTOVER_STAGES
 def beside_old_installation(
     app: Application, files: Mapping[str, GeneratedFile], own: Container[str]
 ) -> dict[str, GeneratedFile]:
-    """Return those of `files` that replace nothing of the old installation.
+    """Return the generated `files` that can be written without disturbing the old installation.
 
-    Without another node, the new servers are tried here. Their units then see the new settings in
-    place of the old ones, and cannot change the old caches. `own` has the paths of the files that
-    hamgr has written before.
+    In a cluster of one node, the new servers are tested on this node, beside the old ones. Their
+    units are then changed to mount the new settings files over the old ones, visibly only to
+    themselves, and to make the old caches read-only. `own` has the paths of the files that hamgr
+    has written before.
     """
     prefix = f"{app.directory}/"
     kept = {path: file for path, file in files.items() if file.is_copy or path.startswith(prefix)}
@@ -24,7 +29,8 @@ def beside_old_installation(
         return kept
     settings = [f"ReadOnlyPaths=-{path}\n" for path in caches.outer_links(app)]
     outer = sorted(files.keys() & app.templates.keys() - kept.keys())
-    # The database login that the settings name exists only from these stages on.
+    # Provide the settings files outside hamgr's own directory only in CUTOVER_STAGES. They name the
+    # new database login, which does not exist at the earlier stages of an adoption.
     for number, path in enumerate(outer if app.state.stage in CUTOVER_STAGES else ()):
         if path in own or not os.path.lexists(path):
             kept[path] = files[path]

@@ -44,9 +44,9 @@ def read_application(name: str) -> tuple[Config, Application, AppSecrets]:
 
 
 def await_mount(app: Application) -> None:
-    """Wait for the shared files, which after a reboot can be mounted later than a job starts.
+    """Wait until the application's shared files are mounted, or raise AppError on a timeout.
 
-    Raises AppError.
+    The wait is needed because, after a reboot, a job can start before the mount exists.
     """
     if not app.profile.directory:
         return

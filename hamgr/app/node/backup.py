@@ -90,12 +90,14 @@ _RECOUNT_SHARE = 0.05
 """The files of a directory are counted again only when this fraction of them may have changed,
 because counting has to list the whole directory."""
 _REPACK = "--max-repack-size=1G"
-"""Limits the data that restic rewrites when it removes snapshots, as the next backup must wait."""
+"""Limits how much data restic rewrites when it removes snapshots, because the next backup has to
+wait until the removal has ended."""
 _STATUS_EACH_SECOND = ("env", "RESTIC_PROGRESS_FPS=1")
 _TAIL_BYTES = 1 << 16
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
-"""Gives restic a mount namespace that still follows the node's unmounts. Otherwise it would keep
-another group's file system mounted, whose device could then not move to another node."""
+"""A command prefix that gives restic its own mount namespace, in which the node's unmounts still
+take effect. Otherwise a running backup would keep unrelated file systems mounted, and their devices
+could not fail over to another node."""
 _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
 """A shell script that remounts the directory $0 so that no symbolic link is followed, and runs a
 command there. Otherwise the application could have root read any file, by replacing a directory
@@ -157,8 +159,8 @@ class _Growth(Struct):
     has_only_added: bool = False
     """Whether the snapshot `last` contains every file of the snapshot before it, unchanged."""
     redundant: list[str] = []
-    """The snapshots that only added files, and whose successors did too. No restore needs them,
-    because the successor has all their files."""
+    """The short IDs of the snapshots that can be removed early. A snapshot is redundant if both it
+    and the next snapshot only added files, because the next snapshot then has all its files."""
     uncounted: dict[str, int] = {}
     """For each directory, how many files have been added, changed or deleted since it was last
     counted. This is an upper bound, because it includes the changes in all other directories. A
@@ -524,7 +526,11 @@ class AppBackupRun:
             write_file(self._growth_file, json.encode(self._growth), durable=False)
 
     def _expired(self, now: float, days: int) -> list[ResticSnapshot]:
-        """Return the snapshots that neither a retention of `days` nor a weekly point needs."""
+        """Return the snapshots that are older than the retention of `days`, and can be removed.
+
+        Snapshots that a *point* needs are not returned. A point is one of the weekly or monthly
+        times that stay restorable after the retention has passed (see `restore_points`).
+        """
         repository = self._repository
         start = retention.retention_start((each.began for each in repository.snapshots), now, days)
         files = repository.part(FILES)
@@ -532,12 +538,15 @@ class AppBackupRun:
         points = restore_points.kept_points(times, start, self._settings.point_days)
         starts = dict.fromkeys((FILES, CONFIGURATION, COUNTS), start)
         if self._settings.point_days:
-            # Without files, only the database knows the points, so all configurations stay.
+            # Keep the configurations back to the oldest point. If there are no file snapshots from
+            # which to compute the points, keep all: the database's backups can still have points.
             starts[CONFIGURATION] = min(start, *points) if points else -math.inf
-            # Remove a day or nothing after a point, or `is_expired_between` would miss the gap.
+            # Keep all snapshots after a point that is less than a day before the retention starts.
+            # Removing them could leave a gap too short for `is_expired_between` to detect, and a
+            # time in that gap would still appear restorable.
             starts[FILES] = min([start, *(at for at in points if at > start - retention.DAY_S)])
-        # A restore uses two snapshots before its target and one after it. One further snapshot is
-        # needed if a scan has begun in the very second of the point.
+        # Keep four snapshots around each point. A restore uses two before its target and one after
+        # it. The fourth is needed if a scan began in the very second of the point.
         kept = {
             each.id
             for index in restore_points.last_before(times, points)
@@ -547,7 +556,8 @@ class AppBackupRun:
         for name, since in starts.items():
             part = repository.part(name)
             count = retention.expired_count([each.began for each in part], since, now)
-            # Keep one more: a restore to the start of the retention needs two earlier snapshots.
+            # Keep one snapshot more than `expired_count` does, because a restore to the start of
+            # the retention needs two snapshots from before that time.
             if name != COUNTS:
                 count = max(0, count - 1)
             expired += [each for each in part[:count] if each.id not in kept]
@@ -625,7 +635,10 @@ def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
 def saved_configuration(
     text: str, config: Config, app: Application, secrets: AppSecrets
 ) -> SavedConfiguration:
-    """Collect from this node what a recovery of the site needs."""
+    """Collect the configuration, secrets and versions needed to rebuild a lost cluster.
+
+    `text` is the configuration document from which `config` was parsed.
+    """
     paths = bundle.shared_files(config).keys() - {*bundle.required_files(config), KEY_FILE}
     paths |= {config.alerts.urls_file} - {""}
     texts = {}

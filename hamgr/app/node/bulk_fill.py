@@ -1,7 +1,7 @@
-"""Copies a local tree straight to every node's copy of a replicated directory.
+"""Writes a local tree into a replicated directory, directly to each node's disk.
 
-For many files this is far faster than writing through the mount. The transfer itself is in
-`hamgr.drivers.replicated_directory.bulk`.
+For many files this is far faster than writing through the GlusterFS mount. The transfer itself is
+in `hamgr.drivers.replicated_directory.bulk`.
 """
 
 import os

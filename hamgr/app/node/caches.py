@@ -1,8 +1,9 @@
-"""The caches of an application with one active server.
+"""Manages the cache directories of an application that runs on only one node at a time.
 
-Each is a link to a directory on the node's own disk. A node cannot know what has changed since it
-last ran the application, nor whether a crash has left a file half-written. It therefore empties the
-caches before each start of a server, and before a command that runs while the servers are stopped.
+Each cache is a link to a directory on the node's own disk. A node cannot know what has changed
+since it last ran the application, nor whether a crash has left a file half-written. It therefore
+empties the caches before each start of a server, and before a command that runs while the servers
+are stopped.
 """
 
 import shlex
@@ -16,7 +17,7 @@ from hamgr.programs import Unlimited
 
 
 def local_directory(app: Application) -> Path:
-    """Return the parent of the caches on this node."""
+    """Return the directory on this node's own disk that contains the application's caches."""
     return Path(app.home, ".hamgr-caches")
 
 
@@ -30,7 +31,7 @@ def outer_links(app: Application) -> dict[str, str]:
 
 
 def script_file(app: Application) -> str:
-    """Return the place of the script that runs `emptying_command` as the application's user."""
+    """Return the path of the script that runs `emptying_command` as the application's user."""
     return f"{app.launcher()}.caches"
 
 
@@ -40,7 +41,10 @@ def unit_name(app: Application) -> str:
 
 
 def emptying_command(app: Application) -> str:
-    """Return a shell command that leaves each cache empty. Root must not run it."""
+    """Return a shell command that empties each cache, to be run as the application's user.
+
+    Root must not run it, because it deletes paths that the application can redirect with links.
+    """
     return shlex.join(("/bin/sh", "-ec", "\n".join(_emptying_lines(app))))
 
 
@@ -58,7 +62,9 @@ def _emptying_lines(app: Application) -> Iterator[str]:
     yield from (f"rm -rf {local}.* || true", "wait")
     for name, path in app.cache_paths.items():
         if app.is_tried_in_place and not path.is_relative_to(app.files):
-            continue  # The old installation still uses that directory.
+            # Do not replace this directory with a link: the installation that is being adopted
+            # still runs on this node, and uses it as its cache.
+            continue
         # Create the link to the cache again if necessary: a restore removes it, and the application
         # can replace it with a directory.
         create = f"rm -rf {path}; mkdir -p {path.parent}; ln -sT {local / name} {path}"

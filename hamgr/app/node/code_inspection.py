@@ -2,10 +2,12 @@
 
 Usage: python -m hamgr.app.node.code_inspection NAME VERSION
 
-An idle node runs no server, so no health check would notice damaged code there. The status compares
-the nodes' checksums, so a file that is patched on all nodes is not reported. The setup starts
-this program in the background, because a revision must not wait for it. It reads a file again only
-after the file's inode has changed.
+An idle node runs no server, so no health check would notice damaged code there. Instead, `hamgr
+status` reports nodes whose checksums differ. A file that is patched equally on all nodes is not
+reported.
+
+The module `setup` starts this program in the background, so that a change of the configuration need
+not wait for it. A file is read again only if its inode number, change time or size has changed.
 """
 
 import fnmatch
@@ -37,15 +39,19 @@ from hamgr.model.errors import Finding, HamgrError
 _LISTING_S = 60.0
 _STRAYS_MAX = 3
 _SETTLED_S = 60
-"""A younger file in the home directory may be the temporary file of a request."""
+"""The age at which a file in the home directory is reported as data that other nodes lack. A
+younger file may be just the temporary file of a running request."""
 _NOT_CODE = ("/etc/", *(f"/usr/share/{name}/" for name in ("doc", "info", "locale", "man")))
-"""Packages' files here may differ: they are settings, or minimal installations omit them."""
+"""The directories whose packaged files are left out of the checksum. They may differ between
+healthy nodes, because they contain settings, or documentation that minimal installations omit."""
 _GENERATED = ("*/__pycache__", "*/.git", "*.dist-info", "*.dpkg-*", "*.log")
 _HOME_CACHES = (".hamgr-*", ".cache", ".config", ".fontconfig", ".*_history", ".lesshst", ".rnd")
 _BULKY = (".po", ".pot", ".mo", ".png", ".jpg", ".gif", ".svg", ".webp", ".pdf", ".ttf", ".woff2")
-"""Only the sizes of translations, pictures and fonts are compared."""
+"""The suffixes of translations, pictures and fonts. To save reading them, only their sizes go into
+the checksum."""
 _LOADING_S = 600.0
-"""This program has the lowest priority, so it is slow on a busy node."""
+"""The time limit for a test run of Apache or PHP. It is long because the inspection has the lowest
+CPU priority, and so is slow on a busy node."""
 APACHE_MODULES = Path("/etc/apache2/mods-enabled")
 PHP_SETTINGS = Path("/etc/php")
 
@@ -55,7 +61,8 @@ class CodeInspection(Struct, kw_only=True):
 
     version: str = ""
     since: float = 0
-    """The Unix time of this version's first inspection. Older files belong to the software."""
+    """The Unix time of this version's first inspection. Files in the code directories that are
+    older count as installed software, and not as data that the application has written."""
     checksum: str = ""
     strays: tuple[str, ...] = ()
     """Some directories in which the application has written files that no other node gets."""
@@ -80,7 +87,11 @@ def start_inspection(app: Application, version: str) -> None:
 
 
 class _Scan:
-    """One pass over the files. It must run as the application's user, who controls some of them."""
+    """One pass over the application's files, which lists them and computes their checksums.
+
+    Read the files only as the application's user. That user controls some of the paths, and could
+    otherwise use links to have root read any file.
+    """
 
     def __init__(self, app: Application, known: dict[str, str]) -> None:
         self._known = known
@@ -103,7 +114,8 @@ class _Scan:
         if path in self._visited or self._ignored.match(path):
             return
         self._visited.add(path)
-        # What the application cannot reach is omitted, and so differs from the other nodes.
+        # Skip a path that the application's user cannot access. The problem still shows, because
+        # this node's checksum then differs from those of the other nodes.
         with suppress(OSError):
             status = os.lstat(path)
             if stat.S_ISDIR(status.st_mode):
@@ -113,7 +125,8 @@ class _Scan:
                 yield path, status
             elif stat.S_ISLNK(status.st_mode):
                 yield path, status
-                # Debian replaces the libraries that an application bundles with links.
+                # Follow links into /usr/share, because their targets are code too: Debian replaces
+                # an application's bundled libraries with links to the packaged ones.
                 if (target := os.path.realpath(path)).startswith("/usr/share/"):
                     yield from self.files(target)
 
@@ -145,7 +158,8 @@ def _code_roots(app: Application) -> Iterator[str]:
 def _loaded_code(app: Application) -> Iterator[str]:
     """Yield lines that say whether Apache would start, and which extensions its PHP can load.
 
-    Checksums would not do for the system's libraries, which differ during each security update.
+    These lines stand in for checksums of the system's libraries. Such checksums would raise a false
+    alert whenever a security update has reached only some of the nodes.
     """
 
     def run(*argv: str, **variables: str) -> programs.ProgramResult:
@@ -167,7 +181,10 @@ def _loaded_code(app: Application) -> Iterator[str]:
 
 
 def _single_files(app: Application) -> Iterator[str]:
-    """Yield the files of the packages and of the commands, unless the profile names its code."""
+    """Yield the paths that the profile's Debian packages contain or that its commands name.
+
+    Yields nothing if the profile lists its code explicitly in `code`, or uses a container image.
+    """
     if app.profile.code or app.image():
         return
     paths = [
@@ -184,7 +201,11 @@ def _single_files(app: Application) -> Iterator[str]:
 
 
 def inspect(app: Application, version: str) -> CodeInspection:
-    """Examine this node, and list the checksums in `HOME.code`. Raises HamgrError and OSError."""
+    """Compute the checksum of this node's code, and find data outside the shared directories.
+
+    Also writes each file's checksum to `{app.home}.code`, so that the operator can compare nodes.
+    Raises HamgrError and OSError.
+    """
     owner = pwd.getpwnam(app.user)
     since = last_inspection(app, version).since
     cache = Path(f"{app.home}.hashes")
@@ -216,7 +237,11 @@ def inspect(app: Application, version: str) -> CodeInspection:
 
 
 def _place(root: str, path: str) -> str:
-    """Name the directory of a file, because the status is public and a file's name may not be."""
+    """Return the location to show in the status for the stray file `path`, found below `root`.
+
+    That is the file's directory, because other users can read the status and a file name can be
+    confidential. Only a file that is `root`, or is directly in it, is named in full.
+    """
     parent = os.path.dirname(path)
     return ascii(path if root in (parent, path) else parent)[1:-1][:200]
 
@@ -230,19 +255,21 @@ def _update(file: Path, content: bytes) -> bool:
 
 
 def main(name: str, version: str) -> None:
-    """Store the result, and have the node's setup report it if it is new."""
+    """Inspect the code and store the result. If it has changed, run `setup` to publish it."""
     _, app, _ = read_application(name)
     result = last_inspection(app, version)
     try:
         if app.modules_id and is_mount_point(app.files):
             modules.provide(app, app.modules_id)
-        # A node in standby gets new modules only when it mounts the shared files again.
+        # Keep the previous result while this node lacks the current add-on modules. A node in
+        # standby can fetch them only when it mounts the shared files again.
         if not app.modules or os.path.isdir(app.modules):
             result = inspect(app, version)
     except (HamgrError, OSError) as error:
         result.failure = explained("its code cannot be examined", error)
     if _update(Path(f"{app.home}.inspection"), json.encode(result)):
-        # A start joins a run that may have read the former result, so a second one must follow.
+        # If the setup unit is already running, it may have read the previous result, and `start`
+        # would only wait for that run. So wait for it first, and then start a new run.
         if systemctl.show(UNIT, "ActiveState")["ActiveState"] == "activating":
             systemctl.attempt("start", UNIT)
         systemctl.attempt("start", "--no-block", UNIT)

@@ -1,4 +1,7 @@
-"""Compares the new servers of an adoption with the old installation, on the old server."""
+"""Compares the HTTP answers of hamgr's new servers with those of the installation being adopted.
+
+This code runs on the node that has the old installation.
+"""
 
 import glob
 import http.client
@@ -34,9 +37,15 @@ def absent_modules(names: Iterable[str], directories: Iterable[str]) -> tuple[st
 
 
 def lasting_differences(app: Application, nodes: Iterable[str]) -> list[str]:
-    """Return `differences`, after waiting for those that a start or a user's change has caused."""
+    """Return the differences between the old and new servers that persist for _SETTLE_S seconds.
+
+    The comparison is repeated because answers can differ briefly, while a server is starting or
+    when a user changes data between two requests.
+    """
     if not app.adoption.origin:
-        return []  # The operator has accepted this in the plan.
+        # No address of the old web server is known, so there is nothing to compare with. The
+        # operator has accepted that when confirming the adoption's plan.
+        return []
     origins = {node: server_origin(app, node) for node in nodes}
     return wait_while(lambda: [*differences(app, origins)], _SETTLE_S, _RETRY_S)
 
@@ -51,7 +60,8 @@ def differences(app: Application, origins: Mapping[str, str]) -> Iterator[str]:
         server = "the old server"
         try:
             old = _request(app, app.adoption.origin, path, pattern)
-            # The old web server's access rules can exclude this machine. The plan has shown them.
+            # Skip a path that the old web server refuses to this machine, as there is no answer to
+            # compare with. The adoption's plan has shown the operator that server's access rules.
             if old.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 continue
             for server, origin in origins.items():
@@ -77,7 +87,8 @@ def _request(app: Application, origin: str, path: str, pattern: str) -> _Answer:
         if target.scheme == "https" and origin != app.adoption.origin:
             connection.sock = peer_context(app).wrap_socket(connection.sock)
         elif target.scheme == "https":
-            # The request has no credentials. The name selects one of the server's virtual hosts.
+            # Do not verify the old server's certificate, which is safe because the request has no
+            # credentials. Still send the host name, which selects the server's virtual host.
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE

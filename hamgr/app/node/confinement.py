@@ -1,7 +1,10 @@
-"""The view of the node that an application's processes have. `app_filter` limits their network.
+"""Restricts which files an application's processes can see and change, with a mount namespace.
 
-The launcher creates the view, so that it is the same for servers, jobs, migrations and `hamgr app
-run`. A unit's settings could not do that: a migration is the child of a job that needs root, and
+Their network access is restricted separately, by `app_filter`.
+
+The namespace is created by the *launcher*, the generated script that starts each of the
+application's commands. It is therefore the same for servers, jobs, migrations and `hamgr app run`.
+Settings of systemd units could not cover a migration: it is the child of a job that needs root, and
 must stay in that job's control group to be killed when the node's lease ends.
 
 Nothing here sets no_new_privs or protects /var, because sendmail(8) changes its user or group and
@@ -23,16 +26,20 @@ UNIT_SETTINGS = (
     "SystemCallFilter=~@clock @module @raw-io @reboot @swap bpf syslog userfaultfd",
     "SystemCallErrorNumber=EPERM",
 )
-"""For the generated units. They start as root, so these do not imply NoNewPrivileges=."""
+"""The sandbox settings of the systemd units that hamgr generates. Because those units start as
+root, systemd does not add NoNewPrivileges=, which would break sendmail."""
 ENVIRONMENT = {"PYTHONNOUSERSITE": "1"}
-"""Python would otherwise run code from the home directory, which no restore replaces."""
+"""Keeps Python from loading packages from the application's home directory. Code that an attacker
+put there would survive a restore, which does not replace that directory."""
 _SYSTEM = ("/usr", "/etc")
 _POSTGRESQL_SOCKETS = "/run/postgresql"
 _HIDDEN = (
-    # Through cron or a user's service manager, a program could start outside this view.
+    # Hide cron's tables and D-Bus. Otherwise the application could have cron or systemd start a
+    # program outside the restricted namespace.
     "/var/spool/cron",
     "/run/dbus",
-    # The packet filter does not cover these sockets, and an adopted server may trust local users.
+    # Hide PostgreSQL's Unix sockets. The packet filter does not apply to them, and an adopted
+    # server may let local users in without a password.
     _POSTGRESQL_SOCKETS,
 )
 _SCRIPT = """
@@ -56,13 +63,26 @@ done
 shift
 exec "$@"
 """
-"""A writable directory becomes a mount first, because a remount does not affect the mounts below.
-The script never adds a permission, so a restored copy still cannot write to production's files.
-/usr/bin has sudo and su, but among the mail programs only msmtp."""
+"""A shell script that makes the code read-only, hides directories, and then runs a command.
+
+Its first argument is one more directory to make read-only, or "". The others are the command.
+
+Each writable directory is first bind-mounted onto itself, so that it stays writable when a parent
+is remounted read-only. The script never makes a read-only mount writable, so a test instance
+(`AppCopy`) still cannot write to production's files.
+
+/usr/bin is mounted with nosuid to disable sudo and su. That is skipped if sendmail leads to a
+program there, such as msmtp, which may need to change its user or group.
+"""
 
 
 def preparing_lines(app: Application, as_user: str) -> Iterator[str]:
-    """Yield the launcher's lines that precede `command_prefix`. `as_user` drops root."""
+    """Yield the shell lines that set `$built`, which must run before `command_prefix`.
+
+    `$built` names the directory of generated code, which the prefix makes read-only. It is empty if
+    the profile does not use that directory, and for the `before` commands, which write to it.
+    `as_user` is a command prefix that switches from root to the application's user.
+    """
     if not any("{{built}}" in text for text in app.texts.values()):
         yield "built="
         return
@@ -75,7 +95,7 @@ def preparing_lines(app: Application, as_user: str) -> Iterator[str]:
 
 
 def command_prefix(app: Application) -> str:
-    """Return the shell words by which root runs the following ones in the application's view."""
+    """Return a shell prefix with which root runs a command in the restricted mount namespace."""
     roots = (server.document_root for server in app.profile.server.values())
     code = (app.render(each).rstrip("/") for each in (*_SYSTEM, *app.profile.code, *roots))
     script = _SCRIPT.format(
@@ -83,7 +103,8 @@ def command_prefix(app: Application) -> str:
         code=" ".join(_shell_pattern(each) for each in dict.fromkeys(code) if each),
         hidden=shlex.join(_HIDDEN),
     )
-    # As a slave, the namespace releases the shared files when the node unmounts them.
+    # Use slave propagation, so that unmounting the shared files on the node also unmounts them in
+    # this namespace.
     unshare = "/usr/bin/unshare --mount --propagation slave"
     return f'{unshare} /bin/sh -ec {shlex.quote(script)} sh "$built"'
 
@@ -93,21 +114,26 @@ def _shell_pattern(pattern: str) -> str:
 
 
 def _writable_paths(app: Application) -> list[str]:
-    """Return the `local_paths`, each up to its first component with a wildcard."""
+    """Return the paths that must stay writable: the `local_paths` of the profile and of `[app]`.
+
+    A pattern is cut off before its first component that contains a wildcard.
+    """
     patterns = map(app.render, (*app.profile.local_paths, *app.table.local_paths))
     paths = {PurePosixPath(re.sub(r"[^/]*[*?\[].*", "", each)) for each in patterns}
     paths = {path for path in paths if path.is_absolute() and path.name}
-    # Omit what is within a writable directory, where the application could put a link to its code.
+    # Omit paths inside a directory that is writable anyway. The application could replace such a
+    # path with a link to its code, and the code would then be mounted writable.
     own = {PurePosixPath(app.home), PurePosixPath(app.files)}
     return sorted(str(path) for path in paths - own if (paths | own).isdisjoint(path.parents))
 
 
 def postgresql_copy_settings(directory: Path, sockets: str) -> list[str]:
-    """Return the unit's settings for a PostgreSQL server on the restored data in `directory`.
+    """Return systemd settings that isolate a test instance's PostgreSQL server from production's.
 
-    That server executes a migration's statements as the system user of production's server. It
-    could otherwise get the repository's keys from that server's memory, or from its directory
-    `sockets`, which also has pgBackRest's settings.
+    The test server uses the restored data in `directory`. It executes a migration's statements as
+    the same system user as production's server. Without these settings, such a statement could read
+    the keys of the backups from the memory of production's server, or from pgBackRest's settings in
+    production's socket directory, `sockets`.
     """
     places = {sockets, _POSTGRESQL_SOCKETS, "/var/lib/postgresql", "/run/hamgr", "/proc"}
     hidden = map(Path, sorted(places))

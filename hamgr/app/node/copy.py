@@ -78,7 +78,7 @@ production's processes, and reach their files through /proc."""
 
 
 def obstacle(app: Application) -> Finding | None:
-    """Return why the application cannot run as a copy, or None."""
+    """Return why an isolated second instance (`AppCopy`) cannot run, or None if it can."""
     for name, process in (app.profile.server | app.profile.service).items():
         if process.unit:
             return Finding(
@@ -88,19 +88,19 @@ def obstacle(app: Application) -> Finding | None:
 
 
 def remove(app: Application, kind: str = "copy") -> bool:
-    """Remove a copy from this node. Return whether there was one."""
+    """Stop and delete this node's `AppCopy` of the given kind. Return whether there was one."""
     return systemctl.attempt("stop", app.copy_unit(kind)).ok
 
 
 @dataclass(kw_only=True)
 class AppCopy:
-    """An isolated copy of an application. The methods need root, and raise HamgrError or OSError.
+    """A *copy*: a second instance of an application, restored from backups and isolated.
 
-        with copy.created():
-            copy.restore_files(target); copy.restore_database(target); copy.start()
+    Within `with copy.created():`, call `restore_files`, `restore_database` and then `start`. The
+    copy is removed at the end of the block, unless it has a `listener` and the block has ended
+    without an exception.
 
-    The copy is removed at the end of the `with` block, unless it has a `listener` and the block has
-    ended without an exception.
+    The methods need root, and raise HamgrError or OSError.
     """
 
     config: Config
@@ -208,7 +208,8 @@ class AppCopy:
         directory = self._make_directory("db", self._server.settings.user)
         database = DatabaseClient.find(RUN_DIR, app.group("db"))
         port = app.port(POOLER_OFFSET)
-        # Listing the backups makes the primary archive its last commits, which the copy may need.
+        # List the backups only for the side effect: production's primary then archives its latest
+        # commits, which a restore to `target` may need.
         latest = backups.new_task(TaskKind.LIST, target=target)
         backups.complete(database, backups.acting_member(database), latest)
         place = {"directory": str(directory), "port": port, "serves_app": True}
@@ -216,7 +217,8 @@ class AppCopy:
         copy, _ = backups.complete(database, agent.status(RUN_DIR).node, task)
         own = [f"User={copy.user}", f"ReadWritePaths={directory}", "PrivateTmp=yes"]
         settings = self._server.settings
-        if isinstance(settings, PostgresqlSettings):  # MariaDB's command has its own sandbox.
+        if isinstance(settings, PostgresqlSettings):
+            # Only PostgreSQL needs more isolation here. MariaDB's start command sets up its own.
             own += confinement.postgresql_copy_settings(
                 directory.resolve(), settings.socket_directory
             )
@@ -281,10 +283,14 @@ class AppCopy:
     # ---- Files
 
     def _write_files(self) -> None:
-        """Generate the application's files with the copy's URL."""
+        """Write the copy's settings files, with its own URL, and create its private directories.
+
+        Also fills `_mounts`, which makes them appear at production's paths in the copy's units.
+        """
         app = self.app
         root = self.directory / "root"
-        # Fail if the directory exists: in a sticky parent, another user may have created it.
+        # Let mkdir fail if the directory exists. In a parent to which everybody can write, such as
+        # /var/tmp, another user may have created it and would control its contents.
         self.directory.mkdir(0o700)
         self.directory.chmod(0o711)
         root.mkdir(0o700)

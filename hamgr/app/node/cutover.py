@@ -27,17 +27,20 @@ from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import CUTOVER_STAGES
 
 STALL_S = 90.0
-"""The cutover fails if it reports no progress for this long, because users have no service
-meanwhile. The limit allows for the stop of the old units, which alone can take 40 seconds."""
+"""The cutover, which switches users from the old installation to the new one, fails if it reports
+no progress for this many seconds, because users have no service meanwhile. The limit allows for
+stopping the old units, which alone can take 40 seconds."""
 QUICK_PASS_S = 3.0
-"""A pass over the files that is this short is not repeated before the cutover."""
+"""Once a pass of copying the changed files takes at most this many seconds, no further pass is made
+before the old installation is stopped."""
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
     """Do the work of one of the adoption's requests."""
     app = context.app
     _require_adopting(app)
-    # A job's umask of 077 would close the copied directories to a web server with another user.
+    # Relax the job's umask of 077. With it, a web server that runs as another user could not read
+    # the directories that this task creates.
     os.umask(0o022)
     match request:
         case tasks.ResumeOldInstallation():
@@ -71,7 +74,8 @@ def _require_adopting(app: Application) -> None:
 
 def _stop(context: TaskContext) -> None:
     app = context.app
-    # At an earlier stage, this node's setup would start the old units again after their stop.
+    # Refuse if this node's configuration still shows an earlier stage of the adoption. The periodic
+    # run of `setup` would then restart the old units that this function stops.
     if app.state.stage not in CUTOVER_STAGES:
         raise AppError("this node does not use the latest revision", "see `hamgr status`")
     server = old.database_server(app)

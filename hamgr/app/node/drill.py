@@ -1,6 +1,8 @@
-"""The restore drill of an application. It is a job on the primary's node, and runs as root.
+"""The restore drill: a job that tests the backups by restoring them into an isolated instance.
 
 Usage: python -m hamgr.app.node.drill NAME
+
+It runs as root on the node of the database's primary.
 """
 
 import filecmp
@@ -52,8 +54,8 @@ def drill(copy: AppCopy) -> str:
     for name in app.saved_directories:
         _find_named_file(copy, name)
     with as_user(pwd.getpwnam(app.user)):
-        # Compare with the mount, and not with the local copy that the backup may have read: only
-        # that shows whether the backup has what the application sees.
+        # Compare the restored files with production's mount. The backup may have read this node's
+        # replica directly from the disk, but only the mount shows what the application sees.
         sample = sample_files(copy.files)
         equal = sum(_compare(copy.files / name, Path(app.files, name), target) for name in sample)
     is_started = not copies.obstacle(app)
@@ -133,7 +135,7 @@ def _duration(action: Callable[[], object]) -> float:
 
 
 def main(name: str) -> None:
-    """Run the drill. Exit with status 1 on failure. The last line is the result."""
+    """Run the drill, and print its result as the last line. Exit with status 1 on failure."""
     os.nice(10)
     try:
         config, app, secrets = read_application(name)

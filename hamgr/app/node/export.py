@@ -46,16 +46,19 @@ def omissions(app: Application, server: databases.LocalServer) -> Iterator[str]:
     try:
         if names := ", ".join(sorted({*server.database_names()} - {app.database_name})):
             yield f"these databases are not exported: {names}; {remedy}"
-    except HamgrError as error:  # A failed replica must not prevent the export.
+    except HamgrError as error:
+        # Only warn: this node's server may be a failed replica, and the export reads from the
+        # primary.
         yield f"other databases are not exported, and cannot be listed ({error.cause}); {remedy}"
     if app.table.database.reporting_from or app.adoption.node:
         yield f"only the login {app.database_user} is exported; create others on the new server"
 
 
 def write_database(app: Application, secrets: AppSecrets, primary: str, directory: Path) -> None:
-    """Write `database.sql` from one snapshot of the server at the address `primary`.
+    """Dump the database at the address `primary` to `database.sql`, and write `create.sql`.
 
-    The dump bypasses the pooler, which would pass the session's settings on to the application.
+    The dump is one consistent snapshot. It bypasses the connection pooler, which would later hand
+    the connection to the application with the dump's session settings still in effect.
     """
     product = databases.product(app)
     password = secrets.value(DATABASE_PASSWORD)
@@ -84,7 +87,11 @@ def write_files(app: Application, directory: Path, *, is_live: bool) -> None:
 
 
 def write_settings(app: Application, secrets: AppSecrets, directory: Path) -> None:
-    """Write `settings.tar`, which an ordinary server unpacks in /, and the shell's `variables`."""
+    """Write `settings.tar` and `variables`, which set up the application without hamgr.
+
+    The archive is to be unpacked in / on the new server. `variables` has shell assignments with the
+    names of the application's user, directories and units.
+    """
     alone = StandaloneApp.of(app)
     links = {
         each.path: f"{alone.files}/{n}" for n, each in app.profile.directory.items() if each.path
@@ -134,8 +141,13 @@ def _write_output(
     environment: Mapping[str, str],
     cwd: Path = Path("/"),
 ) -> programs.ProgramResult:
-    """Run a program as the application's user, whose links then lead to no file of root's."""
-    # The disk may be that of the database, which an export must not fill.
+    """Run a program with its output going to `file`. Raise AppError if the output does not fit.
+
+    The program runs as the application's user, so that a link planted by the application cannot
+    make it read files that only root may read.
+    """
+    # Limit the file's size so that some space stays free, because the database may use the same
+    # disk.
     space = os.statvfs(file.parent)
     room = max(0, space.f_bavail * space.f_frsize - copy_reserve(file.parent, avoids_alert=False))
     file.touch(0o600)

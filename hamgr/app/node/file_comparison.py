@@ -44,7 +44,8 @@ WHOLE_MIN = 20
 its unchanged files. Each separate change costs two renames while the application is stopped,
 whereas a whole directory can be written in advance."""
 _BLOCK_BYTES = 1 << 18
-"""Writing this much through the mount takes about as long as creating a file."""
+"""The size of one read, and the unit of cost in `_Balance`: writing this many bytes to the shared
+files takes about as long as creating one file there."""
 _ROUNDING_S = 2e-6
 _KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 _READ = os.O_NOFOLLOW | os.O_NONBLOCK
@@ -101,8 +102,8 @@ class FileComparison:
     ignored: Collection[bytes]
     owner: int
     foreign_since: float | None = None
-    """Set if the known entries come from a snapshot of another copy of the files, whose timestamps
-    differ from this copy's. It is the Unix time at which that snapshot began."""
+    """The Unix time at which the loaded snapshot began, if it was read from another place than
+    `present`, such as another node's replica, whose timestamps differ. Otherwise None."""
 
     def __post_init__(self) -> None:
         self.lists.executescript(_SCHEMA)
@@ -220,9 +221,9 @@ class FileComparison:
         shift_s = abs(known.modified - status.st_mtime)
         if self.foreign_since is None:
             return max(shift_s, abs(known.changed - status.st_ctime)) < _ROUNDING_S
-        # The recorded times come from another copy of the files. Between copies, modification times
-        # differ by a fraction of a second, and change times cannot be compared. So require instead
-        # that the file's last change here was clearly before the snapshot began.
+        # The recorded times come from another replica of the files. Between replicas, modification
+        # times differ by a fraction of a second, and change times cannot be compared. So require
+        # instead that the file's last change here was clearly before the snapshot began.
         return shift_s < 1 and status.st_ctime < self.foreign_since - CLOCK_ERROR_S
 
     def compare(self, restored: Path, count: Callable[[], None]) -> None:

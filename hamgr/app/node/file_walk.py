@@ -13,7 +13,7 @@ class WalkedFile(NamedTuple):
     """A regular file."""
 
     path: str
-    """Relative to the top of the tree."""
+    """The file's path, relative to the top of the tree."""
     status: os.stat_result
     parent: int
     """A descriptor of the file's directory. It is valid only until the next file is requested."""

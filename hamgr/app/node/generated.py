@@ -1,4 +1,4 @@
-"""The files that an application needs on each of its nodes, as a function of the revision."""
+"""Computes the settings files, scripts and units that an application needs on each node."""
 
 import re
 import shlex
@@ -101,7 +101,8 @@ def settings_files(app: Application, secrets: AppSecrets) -> dict[str, Generated
     if app.images:
         files[_container_file(app)] = GeneratedFile(_joined(_container_lines(variables)), 0o600)
     if app.product == MARIADB:
-        # MariaDB's clients have no variables for the user and the database.
+        # Put the user and the database into an option file, because MariaDB's clients cannot take
+        # them from environment variables.
         client = f"[client]\nuser={app.database_user}\n[mysql]\ndatabase={app.database_name}\n"
         files[f"{app.directory}/my.cnf"] = GeneratedFile(client, 0o640, needs_restart=False)
     for path, text in rendered_templates(app, values, secrets.values.get(CODE, "")).items():
@@ -128,7 +129,7 @@ def _certificate_files(app: Application, secrets: AppSecrets) -> dict[str, Gener
 def local_server_lines(app: Application) -> Iterator[str]:
     """Yield HAProxy's routes and servers for an application that runs on only this machine."""
     routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
-    # HAProxy uses the first rule that matches, so a path must precede its prefixes.
+    # Sort in reverse, so that /a/b comes before /a: HAProxy uses the first rule that matches.
     for path, name in sorted(routes, reverse=True):
         yield f"use-server {name} if {{ path {path} }} || {{ path_beg {path}/ }}"
     for name in app.profile.server:
@@ -244,8 +245,9 @@ def _script_start(app: Application, purpose: str) -> Iterator[str]:
 def _launcher(app: Application, process: str) -> Iterator[str]:
     yield from _script_start(app, "Runs a command as the application does.")
     if app.modules:
-        # The modules arrive with the shared files, which are not mounted during the node's setup.
-        # A separate unit unpacks them, because the caller may be unable to write there.
+        # Have the launcher unpack the add-on modules if they are missing. Their archive is in the
+        # shared files, which may not have been mounted when the node was set up. Unpack in a
+        # separate unit, because the caller's sandbox may make the modules' directory read-only.
         argv = ("/opt/hamgr/bin/python3", "-I", "-m", "hamgr.app.node.modules", app.name)
         unpack = shlex.join(systemctl.in_unit(argv, "--wait", "--pipe"))
         yield from (f"[ -d {app.modules} ] || {unpack} </dev/null", f"[ -d {app.modules} ]")
@@ -254,9 +256,11 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
 
 
 def launching_lines(app: Application, process: str, as_user: str = _AS_USER) -> Iterator[str]:
-    """Yield the end of a script that runs its arguments as the IDs `$user` and `$group`.
+    """Yield the last lines of a launcher script, which run its arguments as the application.
 
-    `as_user` has the words that change to these IDs, unless a container does that.
+    Earlier lines must set `$user` and `$group` to the numeric IDs to use. `as_user` is the command
+    prefix that switches to these IDs. It is not used for a container, where Podman switches to
+    them.
     """
     if not (image := app.image(process)):
         yield f"cd {app.home}"
@@ -291,7 +295,8 @@ def launching_lines(app: Application, process: str, as_user: str = _AS_USER) -> 
         # --cgroups=disabled keeps the container in the caller's control group, so that hamgr kills
         # it together with the caller when this node's lease ends.
         "--cgroups=disabled --rm --interactive --pull=never --network=host --log-driver=none",
-        # With another user ID, a process would evade the packet filter.
+        # Disable set-user-ID programs. The packet filter recognizes the application by its user ID,
+        # so a process that changed its ID would evade the filter.
         "--security-opt=no-new-privileges",
         # A killed container keeps its name reserved in Podman, so the next start needs --replace.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',

@@ -22,22 +22,27 @@ from hamgr.model.errors import HamgrError
 
 TEST_OBJECT = "hamgr-protection-test"
 ACCEPT = "accept"
-"""The argument with which an operator ends the alert."""
+"""The job's argument with which an operator accepts the loss of protection, and ends the alert."""
 _MARKER = "hamgr-was-protected"
 _SETTINGS = ("policy", "lifecycle", "versioning")
-"""Whoever can change one of these can permit a deletion, or have the service perform it."""
+"""The bucket settings that a node's S3 keys must not be able to change. With any of them, an
+attacker could permit the deletion of old backups, or have the storage service delete them."""
 _BYPASS = {"x-amz-bypass-governance-retention": "true"}
 
 
 class ProtectionVerdict(NamedTuple):
-    """The result of the test, and the observation from which it follows."""
+    """Whether a repository's old backups are protected from deletion, and the evidence for that."""
 
     state: HistoryProtection
     reason: str
 
 
 def examine(store: ObjectStore) -> ProtectionVerdict:
-    """Try to destroy history with the store's keys. Only explicit refusals count as protection."""
+    """Test whether the store's S3 keys could permanently delete backups, using a test object.
+
+    The store counts as protected only if the service explicitly refuses each attempt. Other errors
+    give the result UNVERIFIED.
+    """
     if not store.is_bucket:
         return ProtectionVerdict(HistoryProtection.DELETABLE, "root can delete a directory")
     if not store.access_key:
@@ -52,10 +57,12 @@ def examine(store: ObjectStore) -> ProtectionVerdict:
 
 
 def has_lost_protection(store: ObjectStore, state: HistoryProtection, *, accepts: bool) -> bool:
-    """Record the state, and return whether a deletable store was once protected. Raises OSError.
+    """Return whether the store was protected once but is deletable now. Raises OSError.
 
-    A marker in the bucket informs the node that runs the job after a failover. Another is on this
-    node, because whoever removes the protection can delete the first.
+    A protected `state` is remembered in two markers. One is in the bucket, where another node finds
+    it after a failover. The other is on this node, because whoever removes the protection can
+    delete the bucket's marker. With `accepts`, the operator accepts a loss, and both markers are
+    removed.
     """
     if not store.is_bucket or state is HistoryProtection.UNVERIFIED:
         return False
@@ -85,9 +92,10 @@ def _version_weakness(store: ObjectStore) -> str:
     marker = _successful(s3.request(store, "DELETE", key))
     if not (written.version and marker.version):
         return "the bucket has no versioning"
-    # Object lock never covers a delete marker, so removing that tests the permission itself. A lock
-    # alone does not suffice: it ends at a fixed time after the upload, but every new backup needs
-    # objects that are as old as the repository.
+    # Try to remove both the delete marker and the object's version. S3 Object Lock never covers a
+    # delete marker, so that attempt tests whether the keys lack the permission to delete versions.
+    # Object Lock alone is not enough: it ends at a fixed time after an upload, but even new backups
+    # depend on objects that are as old as the repository.
     for version, headers in ((marker.version, {}), (written.version, _BYPASS)):
         removal = s3.request(store, "DELETE", key, query={"versionId": version}, headers=headers)
         if not removal.is_denied:
@@ -99,7 +107,8 @@ def _version_weakness(store: ObjectStore) -> str:
 
 def _setting_weakness(store: ObjectStore) -> str:
     for name in _SETTINGS:
-        # The document is invalid, so the request changes nothing even if the keys may send it.
+        # Test the permission with an invalid body, so that the setting stays unchanged even if the
+        # keys are allowed to change it.
         answer = s3.request(store, "PUT", query={name: ""}, body=b"<")
         if answer.is_denied or answer.status == HTTPStatus.NOT_IMPLEMENTED:
             continue
@@ -116,7 +125,10 @@ def _successful(response: s3.S3Response) -> s3.S3Response:
 
 
 def main(name: str, *arguments: str) -> None:
-    """Run the job. It succeeds without a repository too, because the backups report that."""
+    """Test the protection of each repository. Exit with status 1 if one has lost it.
+
+    An unreachable repository does not fail this job, because the backup jobs already report that.
+    """
     try:
         _, app, secrets = read_application(name)
     except (HamgrError, OSError) as error:

@@ -1,7 +1,8 @@
-"""Lists what the old server does for its application besides running it.
+"""Lists the ports, certificates, web server rules and cron jobs of a server before its adoption.
 
-The rules of a web server are shown, not interpreted: a wrong translation would open a restricted
-path unnoticed. The functions change nothing, and raise HamgrError or OSError.
+The list tells the operator which of them hamgr takes over. Web server rules are only shown, and not
+converted to hamgr's settings, because a wrong conversion could expose a restricted path unnoticed.
+The functions change nothing, and raise HamgrError or OSError.
 """
 
 import glob
@@ -90,7 +91,10 @@ def served_certificate(app: Application, listener: Listener) -> str:
 
 
 def certificate_items(app: Application, new: str, old: Iterable[str]) -> Iterator[InventoryItem]:
-    """Compare the certificates that users get now with the future one. All are in PEM format."""
+    """Yield what the adoption does with each certificate that the old installation presents.
+
+    `old` has those certificates, and `new` is the one that hamgr will present, all in PEM format.
+    """
     text = "the certificate that users get now"
     for each in filter(None, old):
         if "".join(each.split()) in "".join(new.split()):
@@ -155,7 +159,11 @@ def rule_items(files: Iterable[str]) -> Iterator[InventoryItem]:
 
 
 def unshared_items(app: Application) -> Iterator[InventoryItem]:
-    """Yield what lies beside the shared directories in `code`, as plugins' data in `wp-content`."""
+    """Yield the entries next to a shared directory that will be neither replicated nor backed up.
+
+    Only the profile's `code` directories are searched. An example is a plugin's data directory next
+    to `uploads` in WordPress's `wp-content`.
+    """
     links = [*map(Path, generated.links(app))]
     local = [*map(app.render, (*app.profile.local_paths, *app.table.local_paths))]
     remedy = (
@@ -180,7 +188,9 @@ def cron_items() -> Iterator[InventoryItem]:
 
 
 def _php_items(remedy: str) -> Iterator[InventoryItem]:
-    # Debian creates these files from templates, so dpkg does not know their checksums.
+    # Find the operator's PHP settings by comparing each line with Debian's templates.
+    # `_is_customized` does not work here, because dpkg has no checksums of files that were created
+    # from templates.
     templates = _matches("/usr/lib/php/*/php.ini-production", "/usr/share/php*/*/*.ini")
     defaults = {line for file in templates for line in _lines(file)}
     for server in ("apache2", "fpm"):

@@ -110,23 +110,23 @@ class MirrorManifest:
         weakref.finalize(self, self._database.close)
 
     def set_originals(self, listing: Listing) -> int:
-        """Replace the list of the originals, and return its length."""
+        """Replace the list of the source directory's entries, and return their number."""
         return self._replace("originals", listing)
 
     def set_copies(self, listing: Listing) -> None:
-        """Replace the list of the copies."""
+        """Replace the list of the target directory's entries."""
         self._replace("copies", listing)
 
     def add_copy(self, entry: ManifestEntry) -> None:
-        """Note that an original has been copied."""
+        """Record that `entry` has been copied to the target directory."""
         self._database.execute("INSERT INTO copies VALUES (?, ?, ?, ?, ?, ?)", _row(entry))
 
     def remove_copy(self, entry: ManifestEntry) -> None:
-        """Note that a copy has been removed."""
+        """Record that `entry` has been removed from the target directory."""
         self._database.execute("DELETE FROM copies WHERE path = ?", (os.fsencode(entry.path),))
 
     def has_copied_files(self) -> bool:
-        """Return whether any copy is a regular file."""
+        """Return whether the list of the target directory's entries has a regular file."""
         query = "SELECT 1 FROM copies WHERE kind = ? LIMIT 1"
         return bool(self._database.execute(query, (stat.S_IFREG,)).fetchall())
 

@@ -1,4 +1,7 @@
-"""The tasks of an upgrade on the primary's node: the rehearsal, and the migration."""
+"""The tasks of an upgrade: rehearsing it on a test instance, and migrating production's data.
+
+Both run on the node of the database's primary.
+"""
 
 import fcntl
 import math
@@ -66,7 +69,9 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
             columns = _columns(new)
             began = time.monotonic()
             if release.install:
-                await_package_manager()  # Users are still served here.
+                # Wait for apt's and dpkg's locks before draining this node, so that it keeps
+                # serving users during the wait.
+                await_package_manager()
                 show("draining this node, and installing the new version")
                 fcntl.flock(held.enter_context(lock_file(app).open("a")), fcntl.LOCK_EX)
                 if len(app.nodes) == 1:
@@ -85,7 +90,8 @@ def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
             if release.install:
                 switch.switch_to(app.stored_releases)
                 switch.verify()
-                # Release the lock, so that the node serves users again during the drill.
+                # Release the lock on this node's software, so that the agent can return the node to
+                # service while the restore drill below runs.
                 held.close()
             if request.migrates:
                 with old.created(unit):
@@ -121,7 +127,10 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
 
 
 def _serve_once(app: Application) -> None:
-    """Start one server alone, because some applications migrate when they start."""
+    """Start the main server, wait until it is healthy, and stop it again.
+
+    Some applications have no migration command, and instead migrate their data when they start.
+    """
     server = app.profile.server[MAIN_SERVER]
     origin = f"http://127.0.0.1:{app.ports[MAIN_SERVER]}"
     if server.before:

@@ -25,8 +25,8 @@ from hamgr.drivers.replicated_directory.local_copy import OutdatedCopy, current_
 
 _CATCH_UP_S = 30
 _RECENT_NS = 2 * 10**9
-"""A file that has changed so recently can change again without getting another modification time,
-so the next pass copies it again."""
+"""A file that was modified within this many nanoseconds of the start of a pass is copied again by
+the next pass. Timestamps are coarse, so it could change again and keep its modification time."""
 
 
 class Mirror:
@@ -94,7 +94,8 @@ class Mirror:
                 self._copy(entry)
                 self._note_copy(entry)
         meter.finish()
-        # Unlike the replicated copies, a single node's directory does not flush each write.
+        # Flush the copied files, so that they survive a power cut. A replicated directory flushes
+        # each write by itself, but the plain directory of a one-node cluster does not.
         sync_file_system(self._target)
 
     def _claim_target(self) -> bool:

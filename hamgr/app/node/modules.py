@@ -1,8 +1,8 @@
-"""Distributes the administrator's own modules of an application.
+"""Distributes *modules*, the add-ons that the operator supplies for an application, to all nodes.
 
 Usage: python -m hamgr.app.node.modules NAME
 
-A set of modules is a tar archive whose hash is the setting `modules_id`. The archive travels in a
+A set of modules is a tar archive whose hash is the setting `modules_id`. The archive is stored in a
 shared directory, and so reaches new nodes and the backups. Each node runs the modules from its own
 disk, where they belong to root. The application can write to the shared directory, so a node
 verifies the hash before it unpacks an archive. The functions raise HamgrError or OSError.
@@ -37,9 +37,12 @@ _EARLIEST_TIME = 1_500_000_000
 def pack(app: Application, directories: Sequence[Path], user: str = "") -> str:
     """Store the contents of the directories as one archive on this node, and return its ID.
 
-    Equal contents give the same ID. Of two modules with one name, the first is used. If a `user`
-    could choose the directories, only that user's rights apply. The application can read the
-    archive, and would otherwise get any file of root's.
+    Equal contents give the same ID. If two directories have a module with the same name, the first
+    is used.
+
+    With `user`, the directories are read with that user's permissions. Pass it if that user could
+    have chosen the directories: the application can read the archive, and could otherwise obtain
+    files that only root may read.
     """
     with _locked(app) as store:
         scratch = store / "new.tar"
@@ -66,7 +69,8 @@ def _entries(root: Path) -> Iterator[ManifestEntry]:
     for path, status in scan(root, _OMITTED):
         if not _OMITTED.isdisjoint(Path(path).parts):
             continue
-        # A module is often a link into a checkout. `scan` follows only the links of root.
+        # Pack a top-level link to a directory as that directory, because a module is often a link
+        # into a source checkout. As root, `scan` refuses a link that another user owns.
         if "/" not in path and stat.S_ISLNK(status.st_mode) and (root / path).is_dir():
             yield ManifestEntry.of(path, (root / path).stat())
             for inner, each in scan(root / path, _OMITTED):
@@ -98,9 +102,10 @@ def _add(archive: tarfile.TarFile, root: Path, entry: ManifestEntry) -> None:
 
 
 def provide(app: Application, modules_id: str) -> None:
-    """Give this node and the shared directory the modules, if one of them has the archive.
+    """Ensure that the modules are unpacked on this node, and archived in the shared directory.
 
-    A restore of earlier files removes the shared archive, so every node repeats this call.
+    The archive `modules_id` is copied from whichever of the two places has it. Every node calls
+    this regularly, because restoring an earlier backup can remove the shared archive.
     """
     if not modules_id:
         return
@@ -153,8 +158,8 @@ def _unpack(file: Path, target: Path) -> None:
     scratch = target.with_name("new")
     shutil.rmtree(scratch, ignore_errors=True)
     make_directory(scratch, 0o755)
-    # Odoo derives the URLs of its assets from the files' times. These must therefore be equal on
-    # all nodes, and change with the contents.
+    # Derive the files' modification time from the archive's hash. Odoo builds the URLs of its
+    # assets from these times, so they must be equal on all nodes, and change with the contents.
     time = _EARLIEST_TIME + int(target.name[:7], 16)
     with tarfile.open(file) as archive:
         # Create the links last, so that no file can be written through one.
@@ -200,7 +205,7 @@ def _locked(app: Application) -> Iterator[Path]:
 
 
 def main(name: str) -> None:
-    """Provide the modules of the present revision. Exit with status 1 on failure."""
+    """Unpack the currently configured modules on this node. Exit with status 1 on failure."""
     try:
         _, app, _ = read_application(name)
         provide(app, app.modules_id)

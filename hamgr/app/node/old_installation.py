@@ -27,7 +27,7 @@ from hamgr.files import directory_of, make_directory, sync_directory, sync_tree,
 from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
-"""How long the old units may finish their requests."""
+"""The seconds that the old units get to finish their requests, before they are killed."""
 _REPLACED = "# hamgr has taken over this application.\n[Unit]\nConditionPathExists=!/\n"
 
 
@@ -45,7 +45,7 @@ class OldFacts:
 
 
 def database_server(app: Application) -> LocalServer:
-    """Return the access to the old installation's server, whether or not hamgr runs it yet."""
+    """Return a client of the old installation's database server, whether or not hamgr runs it."""
     return databases.product(app).packaged(app)
 
 
@@ -116,7 +116,8 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         if path:
             with directory_of(Path(path, "*")):
                 path = os.path.realpath(path)
-        # A directory that an earlier run has found must be copied, even if it is absent for now.
+        # If the directory is absent now, keep the path that an earlier run of `adopt` has found.
+        # Otherwise its files would silently be left out of the adoption.
         if path := path or app.adoption.directories.get(name, ""):
             yield name, path
         elif name in known or not (each.optional or each.code):
@@ -130,7 +131,9 @@ def settings_files(app: Application, given: OldFacts) -> list[str]:
     files = [*given.files]
     for pattern in () if files else app.profile.adopt.files:
         found = {*map(os.path.realpath, glob.glob(pattern))}
-        if len(found) > 1:  # An earlier attempt may have generated a file beside the old one.
+        if len(found) > 1:
+            # Ignore the files that hamgr generates: an earlier attempt to adopt may have written
+            # one beside the old installation's file.
             found -= app.templates.keys()
         if len(found) > 1:
             names = ", ".join(sorted(found))
@@ -204,7 +207,10 @@ def stop(app: Application, server: LocalServer) -> None:
 
 
 def stop_files(app: Application) -> list[Path]:
-    """Return the drop-ins that keep the old units from starting, from `stop` until `resume`."""
+    """Return the existing systemd drop-ins that keep the old units from starting.
+
+    `stop` creates these files, and `resume` removes them.
+    """
     return [*filter(Path.exists, map(replaced_unit_file, app.adoption.units))]
 
 
@@ -231,7 +237,8 @@ def resume(app: Application, server: LocalServer) -> None:
 def keep_serving(app: Application) -> None:
     """Start the old units that should run. The node's setup calls this throughout an adoption."""
     if not stop_files(app):
-        # After a reboot, a unit can start before hamgr has started the database, and fail.
+        # Restart the units that have failed. After a reboot, an old unit can fail because it starts
+        # before hamgr has started the database.
         for unit in app.adoption.units:
             if systemctl.attempt("is-failed", unit).ok:
                 systemctl.attempt("reset-failed", unit)

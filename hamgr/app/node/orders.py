@@ -167,9 +167,11 @@ def _public_finding(error: Exception, secrets: Iterable[str]) -> Finding:
         finding = Finding(f"{type(error).__name__}: {error}", "see `hamgr app logs`")
 
     def public(text: str, bytes_max: int) -> str:
-        # A file name can have bytes that are not UTF-8, which JSON cannot represent.
+        # Replace bytes that are not UTF-8, as in some file names, because JSON cannot represent
+        # them.
         text = text.encode(errors="replace").decode()
-        # Mask before shortening, because a part of a secret would not be recognized.
+        # Mask the secrets before shortening the text, because a truncated secret would no longer be
+        # recognized.
         text = masked(text, tuple(secrets))
         text = "".join(each if each.isprintable() else " " for each in text)
         return abridged(text, bytes_max)
@@ -210,8 +212,9 @@ class _ReportFile:
         sys.exit(str(error))
 
     def update(self, report: TaskReport, *, is_first: bool = False) -> None:
-        # The task job and the backup job share the file. A run that the operation has abandoned
-        # must not overwrite the report of a later order, which the other job is executing.
+        # Except for the first report, write only if the file is still about this order. The task
+        # job and the backup job share the file, and an abandoned run of one must not overwrite the
+        # report of a later order that the other is executing.
         with open(os.open(self._file.with_suffix(".lock"), os.O_CREAT, 0o600)) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if is_first or self.read():

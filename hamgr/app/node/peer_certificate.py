@@ -24,7 +24,11 @@ _VALID_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 def issue(secret: bytes, node: NodeName) -> tuple[str, str]:
-    """Return a new key with its certificate, and the certificate of the CA of a 32-byte secret."""
+    """Issue a certificate for `node` from the CA whose key is derived from the 32-byte `secret`.
+
+    Returns two PEM texts: the node's new key together with its certificate, and the CA's
+    certificate.
+    """
     from hamgr.adapters import certificates
 
     lifetime = _VALID_UNTIL - datetime.now(UTC)
@@ -34,7 +38,11 @@ def issue(secret: bytes, node: NodeName) -> tuple[str, str]:
 
 
 def peer_files(app: Application, node: NodeName, key: bytes) -> dict[str, GeneratedFile]:
-    """Return the node's two files by path. They change only with `key`. Raises OSError."""
+    """Return the files with the node's certificate and the CA's certificate, by path.
+
+    Existing files are reused unless `key`, from which the CA is derived, has changed. Raises
+    OSError.
+    """
     secret = hmac.digest(key, f"hamgr peer authority {app.name}".encode(), "sha256")
     header = f"# Issued by hamgr: {hashlib.sha256(secret).hexdigest()[:32]}\n"
     files = {}

@@ -1,6 +1,8 @@
 """The job that fails, and so raises an alert, while the latest weekly point cannot be restored.
 
 Usage: python -m hamgr.app.node.point_check NAME [accept]
+
+A *weekly point* is a Sunday at 04:00 UTC, which stays restorable after other backups have expired.
 """
 
 import sys
@@ -24,11 +26,16 @@ from hamgr.options.restore_points import WEEK_S, next_point
 from hamgr.options.times import format_time
 
 _DELAY_S = 6 * 3600
-"""The time that the backups get to pass a point."""
+"""A weekly point is checked only this many seconds after its time, so that the backups which cover
+it can finish first."""
 
 
 def is_missed(point: int, parts: Sequence[Sequence[Period]]) -> bool:
-    """Return whether the periods of the database or the files have a gap at a Unix time."""
+    """Return whether the Unix time `point` is in a gap of the database's or the files' backups.
+
+    `parts` has a list of recoverable periods for each of the two. A time before a list's first
+    period does not count as a gap.
+    """
     return any(
         any(each.start <= point for each in periods)
         and not any(each.start <= point <= each.end for each in periods)

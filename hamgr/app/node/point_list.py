@@ -1,4 +1,4 @@
-"""Describes the weekly and monthly points that have both the database and the files."""
+"""Lists the weekly and monthly times to which both the database and the files can be restored."""
 
 from collections.abc import Sequence
 
@@ -10,17 +10,18 @@ from hamgr.options.restore_points import points_between
 
 
 class ListedPoint(Struct, frozen=True, kw_only=True):
-    """One point of `hamgr app backup --list`."""
+    """A weekly or monthly restore point, as `hamgr app backup --list` shows it."""
 
     time: int
     database_bytes: int
-    """The stored size of its backups, without logs. MariaDB's share their compressed data, so for
-    them this is the size of the database, which is an upper limit."""
+    """The stored size of the database backups that this point needs, without transaction logs.
+    MariaDB's backups share their compressed data, so for MariaDB this is the size of the database,
+    which is an upper limit."""
     file_bytes: int
-    """The stored size of its files. Points share the files that have not changed."""
+    """The stored size of this point's files, including unchanged files shared with other points."""
     version: str
     packages: dict[str, str]
-    """The application's version at that time, and those of the packages with which it ran."""
+    """The versions of the packages with which the application ran at that time, by package name."""
 
 
 def list_points(

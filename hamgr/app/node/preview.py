@@ -1,8 +1,9 @@
 """`hamgr app adopt --try`: lets the operator use the new servers before the users do.
 
-These servers share the old installation's database, but have a copy of its files. A file that they
-create must therefore go to the old directory too. Otherwise the next pass of the copy would delete
-it, although the database refers to it. The functions raise HamgrError or OSError.
+The new servers share the old installation's database, but have their own duplicate of its files. A
+file that they create must therefore be copied back to the old directory. Otherwise the adoption
+would delete it when it next mirrors the old directory, although the database refers to it. The
+functions raise HamgrError or OSError.
 """
 
 import os
@@ -30,13 +31,19 @@ as "$1" "$2" find . -type f -newermt "@$5" ! -name '.hamgr*' -print0 |
     as "$3" "$4" tar --extract --skip-old-files
 sync --file-system "$4"
 """
-"""Each side runs as the user who controls its directory, so a link there gains no access."""
+"""A shell script that copies the files modified after the Unix time $5 from the directory $2 to $4,
+without replacing any. It reads as the user $1 and writes as the user $3, so that a link planted in
+either directory cannot make use of root's permissions."""
 
 
 @contextmanager
 def opened(app: Application, node: NodeName) -> Iterator[int]:
-    """Lead a port of the loopback address to the new servers on `node`, and yield its number."""
-    port = app.port(REPORTING_OFFSET)  # The reporting proxy does not exist before the cutover.
+    """Run a proxy from a loopback port to the new servers on `node`, and yield the port's number.
+
+    Afterwards, the files that the new servers have created are copied to the old installation.
+    """
+    # Borrow the port of the proxy for reporting clients, which does not run during an adoption.
+    port = app.port(REPORTING_OFFSET)
     if not _marker(app).exists():
         write_file(_marker(app), str(int(time.time()) - _CLOCK_DIFFERENCE_S).encode())
     with tempfile.NamedTemporaryFile("w") as file:
@@ -44,8 +51,8 @@ def opened(app: Application, node: NodeName) -> Iterator[int]:
         file.flush()
         programs.run(("haproxy", "-c", "-f", file.name), limit_s=_CHECK_S).check()
         try:
-            # The proxy must not outlive a command that is killed. A change of its user would cancel
-            # the signal, so it stays root, without capabilities.
+            # Have the kernel kill the proxy if this command dies (--pdeathsig). Changing the
+            # proxy's user would cancel that setting, so it runs as root, but without capabilities.
             confined = ("setpriv", "--pdeathsig=KILL", "--bounding-set=-all")
             with programs.started((*confined, "haproxy", "-db", "-f", file.name), stop_s=0):
                 yield port
@@ -54,7 +61,7 @@ def opened(app: Application, node: NodeName) -> Iterator[int]:
 
 
 def keep_files(app: Application) -> None:
-    """Give the old installation the files of a trial that has ended, if there was one."""
+    """Copy the files created during `adopt --try` to the old installation, if that was used."""
     if _marker(app).exists():
         _copy_new_files(app)
         _marker(app).unlink()

@@ -28,7 +28,8 @@ def run_step(
     application. By default, the command line is used unchanged.
     """
     argv = app.argv(command)
-    # A database's error has several lines, of which the last may be only a hint.
+    # Keep several lines for the error message, because the last line of a database's error may be
+    # only a hint.
     last = deque[str](maxlen=5)
     # Pass the input in a memory file. The command runs as the application's user, and could not
     # open /dev/stdin if that were a pipe created by root.
@@ -48,6 +49,9 @@ def run_step(
 
 
 def flush_files(app: Application) -> None:
-    """Make durable what commands have written, which no power cut must undo. Raises OSError."""
+    """Flush the shared files to disk, so that a command's writes survive a power cut.
+
+    Raises OSError.
+    """
     if app.profile.directory and os.path.isdir(app.files):
         sync_file_system(Path(app.files))

@@ -64,7 +64,8 @@ OPERATION_PREFIX = "operation-"
 """The name prefix of an empty file in a restore's working directory. The rest of the name is the ID
 of the operation that has replaced the files."""
 _THINNED_MAX_S = 3 * 3600
-"""Of the redundant snapshots, one in each hour stays. Only expiry removes a longer series."""
+"""A series of removed snapshots that spans more than this many seconds must have expired. The
+removal of redundant snapshots leaves shorter gaps, because it keeps one snapshot in each hour."""
 _INCLUDES_MAX = 5000
 """The most --include patterns for one restore. restic compares each file with each pattern, so
 beyond this number it is faster to restore whole directories."""
@@ -97,7 +98,8 @@ class RestorePoint:
 
     target: float
     base: ResticSnapshot | None = None
-    """The last snapshot that began before the target; None without saved directories."""
+    """The last snapshot that began before the target time, or None if the application has no
+    directories that are backed up."""
     older: ResticSnapshot | None = None
     """The snapshot before `base`. It supplies the files that existed at the target time, but were
     deleted before the scan for `base` reached them."""
@@ -267,7 +269,10 @@ class AppRepository:
 
     @property
     def site(self) -> int:
-        """The `StoredApp.site` of the cluster that has last taken over the repository."""
+        """The number (`StoredApp.site`) of the cluster that owns the repository.
+
+        A cluster that is recovered from these backups takes them over by writing a higher number.
+        """
         return max((int(each.value("site") or 0) for each in self.snapshots), default=0)
 
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
@@ -313,7 +318,10 @@ class AppRepository:
         return min((each.began for each in self.part(CONFIGURATION)), default=0)
 
     def series(self) -> list[list[ResticSnapshot]]:
-        """Return the files' snapshots in order of writing, divided at pauses and expired times."""
+        """Return the file snapshots in order of writing, split into uninterrupted series.
+
+        A new series begins where the backups have paused, and where snapshots have expired.
+        """
         files = self.part(FILES)
         found = [files[:1]] if files else []
         for before, each in pairwise(files):
@@ -390,7 +398,8 @@ class AppRepository:
         return (entry for entry in entries if entry.path)
 
     def _lines(self, *command: str) -> Iterator[str]:
-        # The list of a million files has 300 MB, so it is kept out of memory.
+        # Buffer restic's output in a temporary file, and not in memory: the listing of a million
+        # files takes 300 MB.
         with tempfile.TemporaryFile(dir="/var/tmp") as listing:
             self.restic.run(*command, stdout=listing, timeout_s=None)
             listing.seek(0)
@@ -479,9 +488,10 @@ class AppRepository:
 
 
 def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
-    """Return whether snapshots have expired between two that are now neighbours.
+    """Return whether snapshots have expired between `earlier` and `later`, which are now adjacent.
 
-    The tag `step` has the seconds since the snapshot that was the previous one when it was written.
+    The tag `step` of `later` says how many seconds before it its original predecessor began. If
+    that time is far from `earlier`, the snapshots in between have expired.
     """
     if 0 <= later.began - earlier.began <= _THINNED_MAX_S:
         return False
@@ -490,10 +500,11 @@ def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
 
 
 def _is_jump(earlier: Sequence[ResticSnapshot], later: ResticSnapshot) -> bool:
-    """Return whether the last of `earlier` was dated by a clock that was far behind.
+    """Return whether the last snapshot in `earlier` was dated by a clock that was far behind.
 
-    The time up to `later` then looks like a pause of the backups. But both snapshots were written
-    after that time, so they must not stand in for its expired backups.
+    `earlier` is in order of writing, and `later` was written next. The wrong date makes the time
+    between these two snapshots look like a pause of the backups. A restore to that time must not
+    use them, because both were really taken after it.
     """
     start = earlier[-1].began + _THINNED_MAX_S
     return any(start < each.began < later.began for each in earlier)

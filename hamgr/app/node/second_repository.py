@@ -1,10 +1,11 @@
-"""The job that copies an application's repository to a second one, object by object.
+"""The job that copies an application's backup repository to a second one, object by object.
 
 Usage: python -m hamgr.app.node.second_repository NAME [prove]
 
-A scheduled run only adds data, so that damage to the first repository does not spread. The drill
-gives the argument `prove` after it has restored the application from the first. The job then
-compares the contents of both, and removes from the second what has expired in the first.
+A scheduled run only adds data, so that damage to the first repository does not spread. The restore
+drill runs the job with `prove` after it has restored the application from the first repository. The
+job then compares the contents of both repositories, and removes from the second what has expired in
+the first.
 """
 
 import os
@@ -24,12 +25,12 @@ from hamgr.status.formatting import format_size
 
 PROVE = "prove"
 _IDENTITY = f"{SUBDIRECTORY}/config"
-"""restic writes this object once, with a random ID."""
+"""The object that identifies a repository: restic writes it only once, with a random ID."""
 _ATTEMPTS = 3
 
 
 class _Kind(Enum):
-    """What an object is. Each kind refers to objects of the following kinds."""
+    """The role of an object in a repository. Each kind refers to the kinds listed after it."""
 
     CATALOG = auto()
     """The small files that pgBackRest and hamgr rewrite. All other objects never change."""
@@ -39,7 +40,7 @@ class _Kind(Enum):
 
 
 def _kind(name: str) -> _Kind | None:
-    """Return None for an object that is temporary, or belongs to no backup."""
+    """Return the kind of the object `name`, or None if it is temporary or belongs to no backup."""
     path = PurePosixPath(name)
     is_temporary = path.parent.name == "locks" or path.suffix == ".tmp" or "-tmp-" in path.name
     if is_temporary or path.parts[0] not in (SUBDIRECTORY, "database"):
@@ -67,14 +68,21 @@ def _objects(store: ObjectStore, kind: _Kind) -> dict[str, int]:
 
 
 class SecondRepository:
-    """The copy of a repository that is in use. The methods raise HamgrError or OSError."""
+    """Keeps the repository `second` equal to `first`, to which backups may be written meanwhile.
+
+    The methods raise HamgrError or OSError.
+    """
 
     def __init__(self, first: ObjectStore, second: ObjectStore) -> None:
         self._first = first
         self._second = second
 
     def update(self) -> dict[str, int]:
-        """Copy what is new. Return the bytes of the first's unchanging objects, by path."""
+        """Copy the objects that the second repository lacks.
+
+        Returns the size in bytes of each of the first repository's objects, by path, except for the
+        catalogs.
+        """
         for _ in range(_ATTEMPTS):
             with tempfile.TemporaryDirectory() as directory:
                 copied = self._copy(ObjectStore.directory(directory))
@@ -83,10 +91,11 @@ class SecondRepository:
         raise AppError(f"backups kept expiring in {self._first} during the copy", "try again")
 
     def _copy(self, stage: ObjectStore) -> dict[str, int] | None:
-        """Return None if restic has rearranged its data meanwhile.
+        """Make one attempt at `update`. Return None if restic has removed an index meanwhile.
 
-        A reference is read before the objects that it names, and written after them. Neither a
-        concurrent backup nor an interruption therefore leaves a backup without its data.
+        An object that refers to others is read before them, and written after them. Neither a
+        concurrent backup nor an interruption therefore leaves the second repository with a backup
+        that lacks its data. The temporary store `stage` holds the catalogs until they are written.
         """
         first = self._first
         second = self._second
@@ -94,7 +103,8 @@ class SecondRepository:
         self._require_same_origin(present)
 
         def add(objects: Mapping[str, int]) -> None:
-            # A shorter file is the remainder of an interrupted copy to a directory.
+            # Copy the objects that are missing or too short. If the second repository is a
+            # directory, an interrupted run can have left a partial file there.
             new = [name for name, size in objects.items() if present.get(name, -1) < size]
             first.copy_objects(second, new)
 
@@ -132,7 +142,9 @@ class SecondRepository:
                 f"{len(damaged)} objects differ in {self._second}, such as {min(damaged)}",
                 "find the damaged repository; an object that you delete here is copied again",
             )
-        # What has expired during the comparison stays, because its replacement is not copied yet.
+        # Delete the objects that the first repository no longer has, unless they vanished during
+        # this run. restic may have moved the data of those to new objects, which are not copied
+        # yet.
         expired = self._second.sizes().keys() - existing - copied.keys()
         for kind in _Kind:
             self._second.delete([name for name in expired if _kind(name) is kind])
@@ -151,7 +163,8 @@ def main(name: str, *arguments: str) -> None:
         second = ObjectStore(settings, secrets.copies)
         if not second.is_bucket:
             require_mounted(settings.repository)
-        # A site that was recovered from the second repository now writes its own backups there.
+        # Refuse to write if another cluster owns the second repository. A cluster that was
+        # recovered from that repository writes its own backups there.
         if _objects(second, _Kind.SNAPSHOT):
             AppRepository(settings, secrets.copies).require_owner(app, secrets)
         copy = SecondRepository(ObjectStore(app.backup, secrets.copies), second)

@@ -1,8 +1,9 @@
-"""Brings this node's users, files and units in line with the revision, and reports the result.
+"""Makes this node's users, files and units match the configuration, and reports the result.
 
-hamgr-apps.service runs this module: before the agent uses a revision, at boot, after dpkg, and
-every few minutes. Each run does only what is missing, so an interrupted one needs no repair. A file
-that somebody else has changed is reported, and never overwritten or deleted.
+hamgr-apps.service runs this module: before the agent uses a new revision of the configuration, at
+boot, after dpkg, and every few minutes. Each run does only what is missing, so an interrupted one
+needs no repair. A file that somebody else has changed is reported, and never overwritten or
+deleted.
 """
 
 import errno
@@ -95,8 +96,8 @@ class NodeFiles:
             content = file.text.encode()
             found = _file_hash(path)
             if found not in ("", _hash(content), self.manifest.hashes.get(name)):
-                # Never overwrite an edited file. Report the edit as a problem, except in the file
-                # of the receivers of alerts, which the operator may edit.
+                # Never overwrite an edited file. Report the edit as a problem, except in
+                # WEB_DIRECTORY: the operator may edit the list of alert receivers there.
                 if Path(name).parent != WEB_DIRECTORY:
                     yield _edited(name, file)
                 continue
@@ -171,7 +172,7 @@ class NodeFiles:
         return not self.changed and json.encode(self.manifest) == self._saved
 
     def save(self) -> None:
-        """Record the manifest. An empty one is removed, with its directory if that is empty."""
+        """Write the manifest to disk. If it lists no files, delete it and its empty directory."""
         if self.manifest.hashes:
             make_directory(self._file.parent, 0o755)
             write_file(self._file, json.encode(self.manifest))
@@ -184,7 +185,8 @@ class NodeFiles:
 def _remove_if_empty(parent: int, name: str) -> None:
     """Remove a directory that contains only directories. Raises OSError for anything else.
 
-    dpkg puts a package's directories in the place of a link whose target is not mounted.
+    Such a tree appears when a package is upgraded while the shared files are not mounted: dpkg then
+    replaces hamgr's dangling link with the package's directories.
     """
     directory = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     try:
@@ -211,8 +213,8 @@ def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-    # Move the entries one by one: an overlay file system cannot rename a directory of its image,
-    # but can rename the files in it.
+    # The rename failed with EXDEV, so move the directory's entries one by one. An overlay file
+    # system cannot rename a directory of its lower layer, but can rename the files in it.
     with ExitStack() as stack:
         source = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
         stack.callback(os.close, source)
@@ -297,9 +299,10 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
-        # Delete the directories of application copies that a reboot has left behind. Directories in
-        # use are safe: the deletion runs under the name of the copy's unit, which systemd refuses
-        # while that unit runs, and flock skips a directory that a restore has locked.
+        # Delete the directories that test instances (`AppCopy`) and restores have left behind at a
+        # reboot. Directories in use are safe: the deletion runs under the name of the instance's
+        # unit, which systemd refuses while that unit runs, and flock skips a directory that a
+        # restore has locked.
         removal = ("flock", "--nonblock", "-E0", str(copy), "rm", "-rf", str(copy))
         _attempt(*systemctl.in_unit(removal, f"--unit={copy.name}.service"))
     return reports
@@ -321,8 +324,9 @@ def _return_database(app: Application) -> AppReport:
 def _set_up_witness(name: str, secrets: AppSecrets, identity: dict[str, GeneratedFile]) -> None:
     """Set up a node that does not run the application.
 
-    It gets the files that list the receivers of alerts, because any node can send an alert, and
-    its `identity` for the arbiter of the shared files.
+    The node gets the files that list the receivers of alerts, because any node can send an alert.
+    It also gets the TLS certificate files in `identity`, which it needs as the GlusterFS arbiter of
+    the shared files.
     """
     copies = generated.copied_files(secrets).items()
     wanted = identity | {path: file for path, file in copies if Path(path).parent == WEB_DIRECTORY}
@@ -353,7 +357,9 @@ def _set_up_member(
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
     is_free = not (app.is_adopting and node == app.old_server)
-    if not is_free:  # The old installation still needs its files and units.
+    if not is_free:
+        # The installation that is being adopted still serves users on this node, so leave its
+        # directories, files and units in place.
         links = {}
         wanted = beside_old_installation(app, wanted, own.manifest.hashes)
         wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
@@ -377,7 +383,9 @@ def _set_up_member(
     problems += (*own.link(due), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
         for marker in app.restart_markers:
-            with suppress(FileNotFoundError):  # The directory exists only while the unit runs.
+            with suppress(FileNotFoundError):
+                # Mark each running unit as needing a restart. A stopped unit has no directory for
+                # the marker, and needs none.
                 write_file(marker, b"", durable=False)
     _replace_units(app, own.manifest.disabled, is_free)
     _finish(own, {*wanted, *links}, may_delete)
@@ -488,7 +496,10 @@ def _create_user(app: Application) -> None:
 
 
 def _create_arbitrator_user() -> None:
-    """Create the user of garbd, which otherwise comes with the package of MariaDB's server."""
+    """Create the user `mysql`, as which Galera's arbitrator (garbd) runs.
+
+    MariaDB's server package normally creates that user, but a witness node need not have it.
+    """
     if _user("mysql") is None:
         _run("systemd-sysusers", "--inline", 'u mysql - "MariaDB" /nonexistent')
 

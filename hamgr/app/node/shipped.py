@@ -38,8 +38,8 @@ def fill(app: Application, parent: Path, name: str) -> None:
     if source is None:
         return
     owner = pwd.getpwnam(app.user)
-    # Copy under a temporary name first: a repeated run keeps the files that exist, and so would
-    # keep a partial one.
+    # Copy to a temporary directory first, and then rename the files into place. Otherwise an
+    # interruption could leave a partial file, which a repeated call would not replace.
     scratch = parent / ".hamgr-shipped"
     with as_user(owner):
         shutil.rmtree(scratch, ignore_errors=True)

@@ -76,8 +76,9 @@ def _held_lock() -> str:
 def run_as_root(command: str) -> None:
     """Run a shell command, and sync the file systems so that its changes survive a power cut.
 
-    dpkg fails at once if it is locked, so a command that fails at such a time is repeated after the
-    lock's release. Waiting in advance would prolong the downtime for a command without dpkg.
+    If the command fails while another program holds a lock of dpkg or apt, it is repeated once the
+    lock is free. The first attempt does not wait for the lock, because that would needlessly
+    prolong the downtime if the command does not use dpkg.
     """
     if not command:
         return
@@ -100,7 +101,8 @@ def _run_once(command: str) -> None:
     # Collect the output in a file. If the command started a daemon, a pipe would stay open, and
     # reading it would never end.
     with open(os.memfd_create("output"), "w+", errors="replace") as output:
-        # timeout(1) also ends the command's children. The umask lets others read the files.
+        # Limit the time with timeout(1), because it also ends the command's children. Set the umask
+        # to 022, so that the application's user can read the installed files.
         limited = ("timeout", "--verbose", "--kill-after=60", str(COMMAND_S))
         status = programs.run(
             [*limited, "/bin/sh", "-ec", f"umask 022; {command}"],

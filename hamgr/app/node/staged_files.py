@@ -88,7 +88,7 @@ def _require_version(app: Application, saved: str) -> None:
 
 
 def other_version(saved: str, present: str) -> AppError:
-    """Return the refusal to restore data that another version has written."""
+    """Return the error for a backup from the version `saved`, while `present` is installed."""
     return AppError(
         f"the data is from version {saved}, before the change to {present}",
         "install that version, as `hamgr app downgrade` does after an upgrade, or add "

@@ -22,34 +22,34 @@ class StandaloneApp(Application):
 
     @classmethod
     def of(cls, app: Application) -> Self:
-        """Return the counterpart of a cluster's application."""
+        """Return the cluster's application `app` as it would run on a server without hamgr."""
         values = {each.name: getattr(app, each.name) for each in fields(app)}
         values["nodes"] = {}
         return cls(**values)
 
     @property
     def directory(self) -> str:
-        """The directory of the settings."""
+        """The directory of the application's settings files."""
         return f"/etc/app-{self.name}"
 
     @property
     def home(self) -> str:
-        """The working directory."""
+        """The application's home directory, in which its commands run."""
         return f"/var/lib/app-{self.name}"
 
     @property
     def files(self) -> str:
-        """The parent of the formerly shared directories."""
+        """The parent of the data directories that the cluster's nodes used to share."""
         return f"/srv/app-{self.name}"
 
     @property
     def modules(self) -> str:
-        """The directory of the modules, or ""."""
+        """The directory of the operator's add-on modules, or "" if there are none."""
         return self.modules_id and f"/opt/app-{self.name}/{self.modules_id}"
 
     @property
     def wildcard(self) -> str:
-        """Only the local proxy may reach the servers."""
+        """The address on which the servers listen: loopback, so that users must use the proxy."""
         return "127.0.0.1"
 
     @property
@@ -60,7 +60,7 @@ class StandaloneApp(Application):
 
     @property
     def local_ports(self) -> dict[str, int]:
-        """Empty, because the servers reach the services directly."""
+        """The local proxy ports of the profile's services: none, as they are reached directly."""
         return {}
 
     @property
@@ -74,7 +74,7 @@ class StandaloneApp(Application):
 
     @property
     def proxy_unit(self) -> str:
-        """The unit of the HAProxy that has the certificate and the restricted paths."""
+        """The systemd unit of the HAProxy that terminates TLS and guards the restricted paths."""
         return f"app-{self.name}.service"
 
     def cron_schedule(self, name: str) -> str:
@@ -84,7 +84,7 @@ class StandaloneApp(Application):
         return "" if text.startswith("every") else text
 
     def variables(self, process: str = "") -> dict[str, object]:
-        """Return the variables, with the database at the port of Debian's package."""
+        """Return the template variables, with `database.port` set to the database's default."""
         return super().variables(process) | {"database.port": databases.product(self).default_port}
 
 

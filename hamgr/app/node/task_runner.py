@@ -69,7 +69,7 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
 
 
 def _update_logins(context: TaskContext) -> None:
-    """Give a restored database the passwords and privileges that apply now."""
+    """Set the current passwords and privileges in a restored database, which has older ones."""
     from hamgr.app.node.database_client import await_pooler
 
     app = context.app
@@ -79,7 +79,9 @@ def _update_logins(context: TaskContext) -> None:
     password = context.secrets.value(REPORTING_PASSWORD)
     try:
         server.update_reporting(password, is_open=bool(app.table.database.reporting_from))
-    except AppError as error:  # The users must get their application back nevertheless.
+    except AppError as error:
+        # Only warn: a problem with the reporting login must not fail the restore, and so keep the
+        # application down.
         show(f"warning: {error}; then run `hamgr app reporting`")
     await_pooler(app, context.password)
 

@@ -1,8 +1,9 @@
-"""The HAProxy that accepts TLS from the other nodes for servers that have none of their own.
+"""Configures an HAProxy that terminates TLS from other nodes in front of this node's servers.
 
-Each of `Application.tls_targets` gets a port that requires a certificate of the application's CA.
-The unit runs on every node of the application, independently of the agent, so a failover has
-nothing more to start. A node reaches its own servers directly, and one node has no such unit.
+Each port in `Application.tls_targets` gets a TLS port, which requires a client certificate from the
+application's CA. The proxy's unit runs on every node of the application, independently of the
+agent, so a failover need not start it. A node reaches its own servers directly, so a cluster of one
+node has no such unit.
 """
 
 from collections.abc import Iterator
@@ -83,14 +84,15 @@ def server_files(app: Application, node: NodeName) -> dict[str, GeneratedFile]:
 
 
 def unit_file(name: str) -> str:
-    """Return the path of an application's unit."""
+    """Return the path of the unit file of the TLS proxy for the application `name`."""
     return f"{UNITS}/{tls_unit(name)}"
 
 
 def configuration(listen: str, address: str, ports: list[int], options: str) -> str:
-    """Return the configuration for the servers at the node's `address`.
+    """Return HAProxy's configuration, which accepts TLS on `listen` for each of `ports`.
 
-    Unlike the loopback address, that one gives a client no privileges of a local user.
+    Connections are forwarded to the node's own `address`, and not to the loopback address, because
+    a server may grant extra privileges to loopback clients. `options` has HAProxy's TLS options.
     """
     text = _COMMON.format(watchdog=f"hamgr-tls-{address.replace(':', '.')}-{min(ports, default=0)}")
     for port in dict.fromkeys(ports):
@@ -101,10 +103,12 @@ def configuration(listen: str, address: str, ports: list[int], options: str) -> 
 
 def _port_lines(listen: str, address: str, port: int, options: str) -> Iterator[str]:
     yield f"bind {listen}:{tls_port(port)} {options} alpn {CHECK_PROTOCOL}"
-    # Refuse before the handshake while the server is down. The other proxy then fails its check,
-    # and knows that it has sent nothing, so it can give even a POST to another node.
+    # While the server is down, refuse connections before the TLS handshake. The calling node's
+    # proxy then sees its health check fail. It also knows that it has sent no request, so it can
+    # safely retry even a POST on another node.
     yield f"tcp-request connection reject if {{ nbsrv(port-{port}) eq 0 }}"
-    # A check ends here. MariaDB would log it as a failed login, and finally block the address.
+    # Close other nodes' health checks, recognized by their ALPN protocol, without forwarding them.
+    # MariaDB would count each as a failed login, and eventually block the address.
     yield "tcp-request inspect-delay 5s"
     yield f"tcp-request content reject if {{ ssl_fc_alpn -m str {CHECK_PROTOCOL} }} WAIT_END"
     yield (
