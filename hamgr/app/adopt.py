@@ -37,7 +37,10 @@ from hamgr.model.errors import HamgrError
 
 
 class AdoptState(Struct, forbid_unknown_fields=True):
-    """Empty, because an adoption keeps its state in the configuration (`StoredAdoption`)."""
+    """The checkpoint of an adoption.
+
+    It has no fields, because an adoption keeps its state in the configuration (`StoredAdoption`).
+    """
 
 
 class AdoptSteps(StepList["AdoptApp", AdoptState]):
@@ -91,12 +94,15 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.announce(in_use=("db",))
 
     def return_database(self) -> None:
-        """Have Debian's unit run the database again, unless replicas may have been added."""
+        """Hand the database server back from hamgr to the systemd unit of Debian's package.
+
+        From the stage COPYING on, do nothing, because the server may have replicas by then.
+        """
         setup = self.cluster.setup
         if setup.settled_stage() in (RESTARTING, RETURNING):
-            # We cannot send the old server a task, because tasks run on the database's primary, and
-            # the database may be down. Store the stage RETURNING instead: when hamgr-apps.service
-            # on the old server reads it, that service starts Debian's unit.
+            # Store the stage RETURNING. When hamgr-apps.service on the old installation's node
+            # reads this stage, it starts Debian's unit. Sending that node a task would not work:
+            # tasks run only where the database's primary runs, and the database may be down.
             setup.enter_stage(RETURNING)
             setup.await_returned_database()
             setup.enter_stage(REMOVED)
@@ -109,14 +115,17 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """
         setup = self.cluster.setup
         if setup.settled_stage() in ADOPTING:
-            # Wait without a limit. If the operation ended while the old server is switched off,
-            # nothing would allow its units to start again when it returns.
+            # Wait for the old installation's node without a time limit. If the operation ended
+            # while that node is switched off, nothing would start the old units after its return.
             setup.await_old_server()
             setup.await_groups("db")
             self.cluster.nodes.call(tasks.ResumeOldInstallation())
 
     def replicate_database(self) -> None:
-        """Add the replicas, the poolers and the shared files, and a login for the new servers."""
+        """Start the database's replicas, its connection poolers and the shared file system.
+
+        Then create the database login that the new application servers use.
+        """
         self.cluster.setup.enter_stage(COPYING)
         self.cluster.setup.await_groups("db", "data")
         self.cluster.nodes.call(tasks.AddLogin())
@@ -133,7 +142,11 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.await_healthy_servers()
 
     def compare(self) -> None:
-        """Fail if a new server lacks a module, or answers otherwise than the old installation."""
+        """Compare the new servers with the old installation, and fail if they differ.
+
+        They differ if a new server lacks one of the application's modules (plugins), or gives a
+        different answer to a test request.
+        """
         setup = self.cluster.setup
         found = setup.missing_modules()
         found += self.cluster.nodes.call(tasks.CompareAnswers(setup.tried_nodes()))
@@ -141,7 +154,12 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
             raise HamgrError("; ".join(found), "correct that, or give --ignore-differences")
 
     def prepare_cutover(self) -> None:
-        """Require the old version and a replica on each node, and test the final configuration."""
+        """Verify that users can be switched to the new installation.
+
+        Each node must have the same software version as the old installation and a replica of the
+        database, and must accept the final configuration. Finally, stop any new server that must
+        not keep running during the switch.
+        """
         setup = self.cluster.setup
         setup.require_old_version()
         setup.await_replicas()
@@ -153,9 +171,9 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         self.cluster.nodes.call(tasks.StopOldInstallation())
 
     def give_up_cutover(self) -> None:
-        """Store the stage COPYING, which makes the old server start the old installation itself.
+        """Store the stage COPYING, at which the old installation's node starts it without a task.
 
-        `resume_old` alone could wait forever. It sends a task, which starts only after the task of
+        Relying on `resume_old` alone could wait forever. Its task starts only after the task of
         `stop_old` has ended, and that task can survive SIGKILL if it hangs on the shared files.
         """
         setup = self.cluster.setup
@@ -204,17 +222,17 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
                 self.cluster.setup.enable_alerts()
 
     def after_success(self) -> str:
-        """Say what has become of the old installation."""
+        """Return the success message, which says whether users have been switched over."""
         if self.request.only_tries:
             return "the new servers run without users"
         return "the old installation is disabled, and its files are kept"
 
     def after_undo(self) -> str:
-        """Say who serves the users."""
+        """Return the message that the old installation still serves the users."""
         return "the old installation has the users; remove the cause, and repeat the command"
 
     def if_unfinished(self) -> str:
-        """Warn of an outage, and name both ways to end it."""
+        """Return a warning that users may have no service, and how to finish or give up."""
         return (
             "users may have no service; see `hamgr status`, remove the cause, and repeat the "
             "command; before the cutover, you can also give up as docs/how-to/adopt.md says"
@@ -222,11 +240,15 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
 
 
 class AdoptApp(InstallApp, frozen=True):
-    """Adopts the installation that the applied configuration describes."""
+    """The operation that takes over an application which has so far run without hamgr.
+
+    The command has already stored the facts about that installation in the configuration.
+    """
 
     name = "app adopt"
     step_list = AdoptSteps
     state_type = AdoptState
     only_tries: bool = False
-    """Whether to end before the cutover, and leave the new servers running."""
+    """Whether to only test the new servers. They are then left running, but users stay with the old
+    installation."""
     ignores_differences: bool = False

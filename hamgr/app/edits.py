@@ -21,8 +21,8 @@ ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
     """Set `keys` in the table at the path `table`, and return the configuration's new text.
 
-    The value None removes a dotted key.
-    The result lacks the `stored` section, which hamgr maintains; `with_stored` adds it again.
+    A dotted key, such as "backup.repository", is removed if its value is None. The result lacks the
+    `stored` section, which hamgr maintains; `with_stored` adds it again.
     """
     tree = tomlkit.parse(without_stored(text))
     target: Any = tree
@@ -58,8 +58,9 @@ def with_stage(text: str, name: str, stage: str) -> str:
     if stage == RUNNING:
         state = replace(state, profile=config.app[name].profile)
     if stage == RUNNING and state.next_repository:
-        # One revision admits the users and changes the repository, so that none of their new data
-        # is saved with the exposed passphrase.
+        # This is a recovery after a break-in. Switch to the new backup repository in the same
+        # revision that lets users in, so that none of their new data is backed up with the
+        # passphrase that the intruder may know.
         keys = {
             "backup.repository": state.next_repository,
             "backup.encryption_key_file": backup_file(name, "encryption_key_file"),
@@ -70,9 +71,10 @@ def with_stage(text: str, name: str, stage: str) -> str:
 
 
 def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> str:
-    """Return the configuration with new secrets, unless the operation with this ID has made them.
+    """Return the configuration with newly generated secrets for the application `name`.
 
-    `key` encrypts the secrets. Raises AppError.
+    `operation` is the ID of the calling operation. If it has already replaced the secrets, the text
+    is returned unchanged. `key` encrypts the secrets. Raises AppError.
     """
     config = _parsed(text)
     app = config.application(name)

@@ -1,10 +1,10 @@
-"""Grows one node to three, and returns three nodes to one (protocol rules 23.7 to 23.9).
+"""Grows a cluster from one node to three, or shrinks it to one (protocol rules 23.7 to 23.9).
 
-Both procedures act on all applications. In between, the cluster is *pinned* to the one node: that
+Both procedures act on all applications. While they run, the cluster is *pinned* to one node: that
 node runs all servers and primaries, and its databases commit without the others.
 
-The commands add the other nodes before a growth and remove them after a return, because that needs
-the operator's ssh. At those times the nodes are *idle*: they have no vote and no group.
+The operator's command adds the two other nodes before growing, and removes them after shrinking,
+because that needs ssh access. At those times they are *idle*: they have no vote and run no group.
 """
 
 from collections.abc import Iterator
@@ -19,11 +19,11 @@ from hamgr.status.inputs import StatusInputs
 
 
 class GrowState(Struct, forbid_unknown_fields=True):
-    """Empty, because the configuration shows how far a growth has come."""
+    """The checkpoint of a growth. It is empty, because the configuration shows the progress."""
 
 
 class GrowSteps(StepList["GrowCluster", GrowState]):
-    """The steps from one node and two idle ones to three voters."""
+    """The steps that turn one working node and two empty new nodes into a three-node cluster."""
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order."""
@@ -44,31 +44,34 @@ class GrowSteps(StepList["GrowCluster", GrowState]):
         self.cluster.members.test_growth(self.request.witness, self.request.vip)
 
     def copy(self) -> None:
-        """Fill the new nodes. Nothing depends on them yet, so both may fail."""
+        """Copy the databases and the files to the new nodes.
+
+        The first node does not depend on the new nodes yet, so users are served even if both fail.
+        """
         members = self.cluster.members
         members.await_independence()
         members.add_members(self.request.witness)
         members.await_copies()
 
     def give_votes(self) -> None:
-        """Go from one voter to three. From here on, one of the new nodes may fail."""
+        """Make the new nodes voters. From now on, the cluster needs two of its three nodes."""
         self.cluster.members.keep_copies()
         self.cluster.members.give_votes()
 
     def open_new(self) -> None:
-        """End the pin, and wait until any node can take over."""
+        """Allow the applications to run on the new nodes, and wait until they have started."""
         self.cluster.members.open_nodes(self.request.vip)
 
     def after_success(self) -> str:
-        """Say what the cluster has gained."""
+        """Return the message for a successful growth."""
         return "the cluster has three voters"
 
     def after_undo(self) -> str:
-        """Name both ways to go on."""
+        """Tell the operator to repeat the command, or else to remove the new nodes."""
         return self.if_unfinished()
 
     def if_unfinished(self) -> str:
-        """Name both ways to go on."""
+        """Tell the operator to repeat the command, or else to remove the new nodes."""
         return (
             "only the first node serves; remove the cause and repeat the command, or name both "
             "new nodes to `hamgr node remove`"
@@ -76,7 +79,10 @@ class GrowSteps(StepList["GrowCluster", GrowState]):
 
 
 class GrowCluster(AppProcedure, frozen=True):
-    """Gives the idle nodes of a pinned cluster the data, the votes and the groups."""
+    """The operation that grows a cluster from one node to three.
+
+    The command has already added the two new nodes, but they have no data, votes or groups yet.
+    """
 
     name = GROWTH
     step_list = GrowSteps
@@ -84,10 +90,14 @@ class GrowCluster(AppProcedure, frozen=True):
     app: str = ""
     witness: NodeName = ""
     vip: str = ""
-    """The new address of the only application, with its prefix length."""
+    """A virtual IP address for the application, as "ADDRESS/PREFIX", or "" for no change. It can be
+    given only if the cluster has exactly one application."""
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse during a trial, and while a group is stopped or in maintenance."""
+        """Refuse if a group is stopped or in maintenance.
+
+        Also refuse while a recent change of the configuration may still be rolled back.
+        """
         _require_normal_service(inputs)
         return ""
 
@@ -96,11 +106,12 @@ class ReturnState(Struct, forbid_unknown_fields=True):
     """The checkpoint of a return to one node."""
 
     was_pinned: bool = True
-    """The return ends an unfinished growth, whose pin an undo must leave in place."""
+    """Whether the cluster was already restricted to one node before this operation, as it is after
+    an unfinished growth. If so, undoing this operation must keep that restriction."""
 
 
 class ReturnSteps(StepList["ReturnToOne", ReturnState]):
-    """The steps from any stage of a growth, or from three voters, to two idle nodes."""
+    """The steps that shrink a cluster from three nodes to one, even after an unfinished growth."""
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order."""
@@ -125,17 +136,17 @@ class ReturnSteps(StepList["ReturnToOne", ReturnState]):
         self.cluster.members.gather(self.request.remaining)
 
     def pin(self) -> None:
-        """Keep the groups there, and wait until no commit needs another node."""
+        """Restrict the groups to the remaining node, and wait until its databases commit alone."""
         self.cluster.members.pin(self.request.remaining)
         self.cluster.members.await_independence()
 
     def unpin(self) -> None:
-        """Undo `pin`."""
+        """Let the groups use all nodes again, unless they were restricted before this operation."""
         if not self.state.was_pinned and self.cluster.members.is_pinned():
             self.cluster.members.pin("")
 
     def after_success(self) -> str:
-        """Name the node that serves."""
+        """Return the success message, which names the remaining node."""
         return f"{self.request.remaining} serves alone"
 
     def after_undo(self) -> str:
@@ -144,7 +155,7 @@ class ReturnSteps(StepList["ReturnToOne", ReturnState]):
 
 
 class ReturnToOne(AppProcedure, frozen=True):
-    """Makes all nodes but `remaining` idle."""
+    """The operation that takes the groups and the votes away from all nodes except `remaining`."""
 
     name = RETURN_TO_ONE
     step_list = ReturnSteps
@@ -153,7 +164,10 @@ class ReturnToOne(AppProcedure, frozen=True):
     remaining: NodeName = ""
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse during a trial, and while a group is stopped or in maintenance."""
+        """Refuse if a group is stopped or in maintenance.
+
+        Also refuse while a recent change of the configuration may still be rolled back.
+        """
         _require_normal_service(inputs)
         return ""
 

@@ -12,7 +12,10 @@ from hamgr.model.types import NodeName
 
 
 def server_origin(app: Application, node: NodeName) -> str:
-    """Return "SCHEME://ADDRESS:PORT" of a node's main server. HTTPS needs `peer_context`."""
+    """Return "SCHEME://ADDRESS:PORT" of the application's main web server on `node`.
+
+    With several nodes, the scheme is HTTPS, and a client needs the TLS settings of `peer_context`.
+    """
     address = bracketed(str(app.nodes[node][0]))
     port = app.ports[MAIN_SERVER]
     if len(app.nodes) == 1:
@@ -23,7 +26,8 @@ def server_origin(app: Application, node: NodeName) -> str:
 def peer_context(app: Application) -> ssl.SSLContext:
     """Return the TLS settings for a connection to the application's nodes. Raises OSError."""
     context = ssl.create_default_context(cafile=app.peer_ca_file)
-    context.check_hostname = False  # Only the nodes have certificates from this CA.
+    # The host name need not be checked, because only the nodes have certificates from this CA.
+    context.check_hostname = False
     context.load_cert_chain(app.peer_cert_file)
     return context
 

@@ -39,7 +39,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         yield Step("verifying the result", self.verify)
 
     def start_database(self) -> None:
-        """Have the nodes generate their files, and start the database and the shared files."""
+        """Set up the application on the nodes, and start its database and shared file system."""
         self.cluster.setup.announce(in_use=())
         self.cluster.setup.enter_stage(INITIALIZING)
         self.cluster.setup.await_groups("db", "data")
@@ -72,11 +72,11 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         return "kept the existing database"
 
     def after_undo(self) -> str:
-        """Say how to continue."""
+        """Tell the operator how to finish the failed installation."""
         return self.if_unfinished()
 
     def if_unfinished(self) -> str:
-        """Say how to continue."""
+        """Tell the operator how to finish the failed installation."""
         return (
             "the installation is not finished; see `hamgr status` and `hamgr app logs`, remove the "
             "cause, and repeat the command"

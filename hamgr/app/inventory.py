@@ -1,4 +1,7 @@
-"""The entries of an adoption's plan: what the single server has, and what becomes of it."""
+"""The entries of the plan that `hamgr app adopt` shows before it takes over an installation.
+
+Each entry names a part of the old installation, and says whether it is carried over.
+"""
 
 import re
 from collections.abc import Collection, Iterable
@@ -21,7 +24,7 @@ class ItemOutcome(StrEnum):
 
 
 class ItemTopic(StrEnum):
-    """The values of `hamgr app adopt --accept`."""
+    """The categories of an adoption's plan. `--accept TOPIC` accepts the losses in one of them."""
 
     FILES = "files"
     UNITS = "units"
@@ -39,7 +42,7 @@ class ItemTopic(StrEnum):
 
 @dataclass(frozen=True)
 class InventoryItem:
-    """One entry of the plan."""
+    """One entry of an adoption's plan: a part of the old installation, and what becomes of it."""
 
     topic: ItemTopic
     outcome: ItemOutcome
@@ -56,7 +59,10 @@ def lacking_consent(items: Iterable[InventoryItem], accepted: Collection[str]) -
 
 
 def other_clients(found: tuple[str, ...]) -> InventoryItem:
-    """Return the entry for the signs that others than the application use the database server."""
+    """Return the plan's warning that other clients will lose their access to the database.
+
+    `found` has the evidence of such clients, such as further logins or open connections.
+    """
     return InventoryItem(
         ItemTopic.CLIENTS,
         ItemOutcome.NOT_CARRIED,
@@ -68,7 +74,10 @@ def other_clients(found: tuple[str, ...]) -> InventoryItem:
 
 
 def shown_lines(lines: Iterable[str]) -> tuple[str, ...]:
-    """Return the lines of a file without comments, each cut off where a secret may begin."""
+    """Prepare the lines of a configuration file for display to the operator.
+
+    Blank lines and comments are dropped, and each line is cut off where a secret may begin.
+    """
     shown = []
     for line in lines:
         if line.strip() and not line.lstrip().startswith(("#", ";", "//")):
@@ -79,5 +88,5 @@ def shown_lines(lines: Iterable[str]) -> tuple[str, ...]:
 
 
 def may_have_secret(line: str) -> bool:
-    """Return whether `shown_lines` would cut a line off."""
+    """Return whether a line has a sign of a secret, such as the word "password" or "token"."""
     return bool(_BEFORE_SECRET.search(line))

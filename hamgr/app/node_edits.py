@@ -1,7 +1,8 @@
-"""The revisions between one node and three (protocol rules 23.7 to 23.9). No I/O.
+"""Edits the configuration to go from one node to three, or back (rules 23.7 to 23.9). No I/O.
 
-Each function takes the text of a valid configuration and returns the next text. It returns its own
-result unchanged, so that an interrupted step can be repeated.
+Each `with_` or `without_` function takes the text of a valid configuration and returns the new
+text. Applying it twice has the same effect as once, so an interrupted step can be repeated.
+`app.growth` defines the terms *pinned* and *idle*.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +21,10 @@ from hamgr.model.types import GroupName, NodeName
 
 
 def with_idle_nodes(text: str, nodes: Mapping[NodeName, Sequence[str]], revision: int) -> str:
-    """Pin a cluster of one node, and add nodes with these addresses, without votes or groups."""
+    """Return the configuration with `nodes`, {name: addresses}, added without votes or groups.
+
+    The cluster is also pinned to its only existing node, which thus keeps running everything.
+    """
     if not (config := valid_config(text)).stored.pinned_to:
         [first] = config.node
         text = with_pin(text, first)
@@ -35,10 +39,10 @@ def with_idle_nodes(text: str, nodes: Mapping[NodeName, Sequence[str]], revision
 
 
 def with_members(text: str, witness: NodeName) -> str:
-    """Have the idle nodes copy the applications' data.
+    """Return the configuration in which the new nodes receive the applications' data.
 
-    The result lists them as voters, from which the drivers derive the witness's work. The voters
-    that count are those of the plan, which change only on request.
+    The result already lists the new nodes as voters, because the drivers derive from that list what
+    to run on the witness. The nodes do not really vote until `MemberActions.give_votes` has run.
     """
     config, editor = _open(text)
     if len(voters(config)) > 1:
@@ -51,12 +55,18 @@ def with_members(text: str, witness: NodeName) -> str:
 
 
 def with_shared_files(text: str) -> str:
-    """Let the next start of each directory make it a replicated one."""
+    """Return the configuration in which the applications' directories may become replicated.
+
+    Each directory switches from local to replicated storage when it next starts.
+    """
     return with_stored(text, replace(valid_config(text).stored, copy_only=()))
 
 
 def without_pin(text: str, vip: str = "") -> str:
-    """Let all servers run the groups. The only application gets the address `vip`, if given."""
+    """Return the configuration in which the groups may run on all nodes except a witness.
+
+    If `vip` is given, there must be exactly one application, which gets this virtual IP address.
+    """
     config, editor = _open(text)
     if not config.stored.pinned_to:
         return text
@@ -70,12 +80,15 @@ def without_pin(text: str, vip: str = "") -> str:
 
 
 def with_pin(text: str, node: NodeName) -> str:
-    """Set `StoredTables.pinned_to`, and change nothing else."""
+    """Return the configuration with all servers and primaries restricted ("pinned") to `node`.
+
+    The value "" lifts the restriction.
+    """
     return with_stored(text, replace(valid_config(text).stored, pinned_to=node))
 
 
 def without_members(text: str) -> str:
-    """Make the other nodes of a pinned cluster idle."""
+    """Return the configuration in which only the node `stored.pinned_to` has a vote and groups."""
     config, editor = _open(text)
     if len(voters(config)) == 1:
         return text
@@ -85,7 +98,7 @@ def without_members(text: str) -> str:
 
 
 def without_idle_nodes(text: str) -> str:
-    """Remove the idle nodes and the pin, which leaves a cluster of one node."""
+    """Return the configuration of a one-node cluster, with only the node `stored.pinned_to`."""
     for name in others(valid_config(text)):
         config, editor = _open(text)
         editor.remove(name)
@@ -96,7 +109,7 @@ def without_idle_nodes(text: str) -> str:
 
 
 def others(config: Config) -> tuple[NodeName, ...]:
-    """Return the nodes that are joining or leaving a pinned cluster."""
+    """Return the nodes that are being added to a single node, or removed to leave a single node."""
     pinned = config.stored.pinned_to
     return tuple(name for name in config.node if pinned and name != pinned)
 
@@ -108,7 +121,10 @@ def own_groups(config: Config) -> list[GroupName]:
 
 
 def groups_with_data(config: Config) -> Iterator[GroupName]:
-    """Yield those of `own_groups` that replicate data. Only the operator changes their nodes."""
+    """Yield the groups that replicate data and belong to no application.
+
+    A growth does not add the new nodes to these groups; that is left to the operator.
+    """
     for name in own_groups(config):
         for service in config.group[name].service:
             offer = service.driver_class.offer(service.settings)

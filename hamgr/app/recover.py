@@ -40,7 +40,7 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         yield Step("verifying the result", install.verify)
 
     def revoke_access(self) -> None:
-        """Make the database's passwords and the sessions useless that an intruder has read."""
+        """Lock the database logins and end the user sessions that an intruder may have stolen."""
         self.cluster.nodes.call(tasks.RevokeAccess())
 
     @property
@@ -60,7 +60,7 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         return self._restore.after_success()
 
     def after_undo(self) -> str:
-        """Say how to continue."""
+        """Tell the operator how to finish the failed recovery."""
         return "the restore is not finished; remove the cause, and repeat the command"
 
 
@@ -75,7 +75,8 @@ class RecoverApp(InstallApp, frozen=True):
     target: float | None = None
     """The Unix time to restore, or None for the last archived commit."""
     follows_break_in: bool = False
-    """Whether the credentials in the restored data count as exposed."""
+    """Whether an intruder may know the passwords and sessions in the restored data, so that they
+    must be revoked."""
     is_rehearsal: bool = False
-    """Whether to stop before the restore. The command then restores into an isolated copy, so that
-    no process with the site's data can reach the network."""
+    """Whether this is only a test of the recovery. The operation then ends after setting up the
+    nodes, and the command restores the data into a temporary instance without network access."""

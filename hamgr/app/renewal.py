@@ -1,7 +1,8 @@
-"""The job that renews the users' certificate, if it is from hamgr's CA or from an ACME server.
+"""The job that renews the application's TLS certificate, if hamgr or an ACME server issued it.
 
-The result is stored as a revision. It thus reaches the backups and all nodes, including one that
-returns later. A failure changes nothing, and the status reports it like that of any job.
+The new certificate is stored in the cluster's configuration. It thus reaches the backups and all
+nodes, including one that is down now. If the renewal fails, the old certificate stays in use, and
+the status reports a failed job.
 """
 
 import os
@@ -24,7 +25,8 @@ from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import Trigger
 
 FIRST_PAUSE = timedelta(minutes=15)
-"""Let's Encrypt permits five failed validations in an hour."""
+"""The pause after a first failed order of a certificate; it doubles with each further failure. It
+keeps the job below Let's Encrypt's limit of five failed validations in an hour."""
 LONGEST_PAUSE = timedelta(hours=8)
 _APPLY_S = 120.0
 
@@ -33,20 +35,23 @@ class LastOrder(Struct, frozen=True, kw_only=True):
     """This node's last attempt to obtain a certificate."""
 
     settings: str
-    """What was ordered from whom. After a change, the attempt no longer counts."""
+    """The host name, ACME settings and account of the attempt. If they differ from the present
+    ones, this record is ignored."""
     time: datetime
     pause: timedelta = timedelta(0)
     error: str = ""
     chain: str = ""
-    """Kept in case the cluster cannot store it, because servers issue only a few in a week."""
+    """The certificate chain that was obtained, or "". If storing it in the cluster fails, the next
+    run reuses it, because ACME servers issue only a few certificates for a name in a week."""
 
 
 def renewed(
     app: Application, secrets: AppSecrets, order_file: Path, now: datetime, *, at_once: bool = False
 ) -> AppSecrets:
-    """Return the secrets, with a new certificate if one is due. Raises HamgrError and OSError.
+    """Return the secrets, with a new certificate if the present one needs renewal.
 
-    `at_once` ignores the pause after a failure.
+    `order_file` records the last order from an ACME server. After a failed order, the next one is
+    delayed, unless `at_once` is set. Raises HamgrError and OSError.
     """
     if not app.uses_acme:
         return certificate.with_own_renewed(app, secrets, now)
@@ -75,7 +80,8 @@ def _order(
         return last
     pause = min(max(2 * last.pause, FIRST_PAUSE), LONGEST_PAUSE)
     order = LastOrder(settings=settings, time=now, pause=pause, error="lego was interrupted")
-    # Write first: with a full disk, each run would otherwise order a certificate and lose it.
+    # Record the attempt before ordering, so that a full disk fails here. Otherwise, each run would
+    # use up the ACME server's quota for a certificate that it then cannot save.
     write_file(file, json.encode(order))
     try:
         chain = acme.obtain(app, secrets)
@@ -89,7 +95,10 @@ def _order(
 
 
 def renew(name: str, *, at_once: bool) -> str:
-    """Renew and store a certificate that is due. Return the result. Raises HamgrError, OSError."""
+    """Renew the certificate of the application `name` if necessary, and store it in the cluster.
+
+    Return a message for the job's output. Raises HamgrError and OSError.
+    """
     _, app, before = read_application(name)
     order_file = STATE_DIR / f"acme-{name}.json"
     after = renewed(app, before, order_file, datetime.now(UTC), at_once=at_once)

@@ -9,7 +9,10 @@ from hamgr.status.inputs import StatusInputs
 
 
 class SetReporting(Procedure, frozen=True):
-    """Runs one repeatable task, so an interruption leaves nothing to undo."""
+    """The operation that enables or locks the read-only database login for reporting tools.
+
+    It consists of one repeatable task, so an interruption leaves nothing to undo.
+    """
 
     name = "app reporting"
     app: str
@@ -21,7 +24,7 @@ class SetReporting(Procedure, frozen=True):
         return ""
 
     def run(self, run: OperationAttempt) -> str:
-        """Change the login."""
+        """Enable or lock the read-only login, and return a message with its new state."""
         with run.scope("login"):
             NodeCalls(run, self.app).call(tasks.SetReportingLogin(self.is_open))
         return "the login is open" if self.is_open else "the login is locked"

@@ -37,7 +37,7 @@ class RestartApp(Procedure, frozen=True):
     app: str
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse a group that could not start again."""
+        """Refuse if one of the groups could not start again. Otherwise return any warnings."""
         groups = (f"{self.app}-app", *self._single_groups(inputs))
         return " ".join(RestartGroup(group).check(inputs) for group in groups)
 

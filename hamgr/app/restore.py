@@ -79,7 +79,10 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.cluster.database.await_archive(self.request.target)
 
     def stage(self) -> None:
-        """Restore the database and the files, both at once, beside the data that is in use."""
+        """Restore the database and the files in parallel, into separate directories.
+
+        The data that is in use is not changed.
+        """
         self._on_primary(self._stage)
 
     def _stage(self, member: RestoreDatabase) -> None:
@@ -151,9 +154,9 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
     def _replace_database(self, member: RestoreDatabase) -> None:
         self.state.replica_warning = self.cluster.database.install(member)
         self.cluster.nodes.call(tasks.SetPassword())
-        # A failover can promote a replica with the former data until the restored database has
-        # committed a transaction (rule R14). Setting the password was such a transaction, so if the
-        # primary has the restored data now, no failover can undo the restore.
+        # Verify that the primary has the restored data. Until the restored database commits its
+        # first transaction, a failover can promote a replica with the former data (rule R14).
+        # Setting the password was such a transaction, so the result of this check is final.
         self.cluster.database.require_replaced(member)
 
     def is_replaced(self) -> bool:
@@ -263,7 +266,8 @@ class RestoreState(Struct, forbid_unknown_fields=True):
     has_member_failed: bool = False
     failovers: int = 0
     former_origin: Ballot | None = None
-    """Identifies the database's data before the restore. Each restore gives it a new origin."""
+    """The identifier of the database's data before the restore. Each restore changes this
+    identifier, so a different value proves that the data has been replaced."""
     has_new_database: bool = False
     """Whether the restored database has committed a transaction. From then on, a failover cannot
     bring the former data back."""

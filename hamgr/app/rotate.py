@@ -1,7 +1,7 @@
 """`hamgr app rotate-secrets`: replaces the database's passwords and the replaceable secrets.
 
-The application stops meanwhile. A role has only one password, and servers with different keys would
-reject each other's cookies.
+The application is stopped on all nodes meanwhile. Changing one node at a time would not work: a
+database role has only one password, and servers with different keys reject each other's cookies.
 """
 
 from collections.abc import Iterator
@@ -36,7 +36,11 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         yield Step("starting the application, unless it was stopped", self.finish)
 
     def note_stop_order(self) -> None:
-        """Record whether the application is stopped. Refuse if the rotation could not finish."""
+        """Record whether the application is stopped already, so that it stays stopped afterwards.
+
+        Refuse if another command is unfinished, or if the database has no primary on which to
+        change the passwords.
+        """
         order = self.cluster.downtime.order()
         if order and order.until not in ("", self.request.name):
             raise OperationError(f"`hamgr {order.until}` has not finished", "repeat that first")
@@ -49,20 +53,23 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         self.cluster.downtime.begin(self.request.name)
 
     def resume(self) -> None:
-        """Undo `stop`."""
+        """Start the application again, unless it was stopped before this operation."""
         self.cluster.downtime.abandon(self.state.former_order)
 
     def set_password(self) -> None:
-        """Give the database the stored passwords."""
+        """Change the passwords of the database's logins to the newly stored ones."""
         self.cluster.nodes.call(tasks.SetPassword())
 
     def finish(self) -> None:
-        """End the downtime, also that of an earlier rotation which has failed."""
+        """Start the application, unless the operator had stopped it before the rotation.
+
+        If an earlier, failed rotation has left the application stopped, it is started too.
+        """
         order = self.state.former_order
         self.cluster.downtime.abandon(None if order and order.until else order)
 
     def after_success(self) -> str:
-        """Describe the result."""
+        """Return the message for a successful rotation."""
         return f"{self.request.app} has new secrets"
 
     def after_undo(self) -> str:
@@ -71,7 +78,7 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
 
 
 class RotateSecrets(AppProcedure, frozen=True):
-    """Replaces those secrets of an installed application that encrypt no data."""
+    """The operation that replaces an application's secrets, except those that may encrypt data."""
 
     name = "app rotate-secrets"
     step_list = RotateSteps

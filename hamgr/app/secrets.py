@@ -25,7 +25,8 @@ from hamgr.options.secrets import SecretFileError
 PASSPHRASE = "backup"
 ACME_ACCOUNT = "secret.acme account"
 _IDENTITY = "backup.identity"
-"""Names for `AppSecrets.value`."""
+"""The names under which `AppSecrets.value` returns the backups' passphrase, the secret of the ACME
+account, and the installation's ID."""
 _KEY_PURPOSE = b"hamgr app key"
 
 
@@ -68,7 +69,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
         return self.value(_IDENTITY)
 
     def value(self, name: str) -> str:
-        """Return the value of a secret variable."""
+        """Return the secret `name`: its entry in `values`, or else a value derived from `seed`."""
         if name.startswith(OPTION_PREFIX) and not self.values.get(name):
             option = name.removeprefix(OPTION_PREFIX)
             raise AppError(
@@ -80,16 +81,19 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 
 
 def lasting_secrets(app: Application) -> list[str]:
-    """Return the secret variables that may encrypt data, or that only the operator can change."""
+    """Return the names of the secrets that a rotation must keep.
+
+    They either may encrypt stored data, or can be changed only by the operator.
+    """
     profile = app.profile
     own = (f"secret.{name}" for name in profile.secrets if name not in profile.replaceable_secrets)
     return [ADMIN_PASSWORD, *own, *(OPTION_PREFIX + name for name in app.table.secret_options)]
 
 
 def rotated(app: Application, secrets: AppSecrets, *, keeps_accounts: bool) -> AppSecrets:
-    """Return the secrets with a new seed, and so with new values for all but `lasting_secrets`.
+    """Return `secrets` with new random values, except for those that `lasting_secrets` names.
 
-    `keeps_accounts` also keeps the generated passphrase of the backups and the ACME account.
+    With `keeps_accounts`, the backups' generated passphrase and the ACME account are kept too.
     """
     accounts = (PASSPHRASE, ACME_ACCOUNT) if keeps_accounts else ()
     names = (_IDENTITY, *accounts, *lasting_secrets(app), *(secrets.values.keys() & {CODE}))

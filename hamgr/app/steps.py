@@ -24,7 +24,8 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.model.errors import HamgrError
 
 ATTEMPTS = 3
-"""How often an action is tried when going back is impossible: after the commit, or in an undo."""
+"""How often a failing action is tried if it cannot be undone instead. This applies from the
+irreversible step on, and to the undoing actions themselves."""
 RETRY_S = 5.0
 
 Action = Callable[[], None]
@@ -77,7 +78,7 @@ class StepList(Generic[RequestT, StateT]):
         raise NotImplementedError
 
     def after_success(self) -> str:
-        """Describe the result."""
+        """Return the message that the operator reads after all steps have succeeded."""
         raise NotImplementedError
 
     def after_undo(self) -> str:
@@ -126,8 +127,9 @@ class _Commit(StrEnum):
 
 class _Position(Struct, forbid_unknown_fields=True):
     actions: list[str]
-    """The names of all actions. A new leader compares them with its own, because the counts below
-    would mean other steps in another version of hamgr."""
+    """The names of all actions of the procedure. A new leader refuses to continue if its own list
+    differs, as it can in another version of hamgr, because the counts below would refer to other
+    steps."""
     begun: int = 0
     finished: int = 0
     """How many steps have begun, and how many have finished."""
@@ -160,9 +162,9 @@ class _Runner:
     def finish(self) -> str:
         position = self._position
         if failure := self._run.checkpoint.failure:
-            # The agent marks the operation as failed when its worker process has crashed several
-            # times, even if the irreversible step is done. In that case, clear the mark and
-            # continue. Otherwise `_require_commit` raises, and the steps are undone.
+            # The agent marks an operation as failed when its worker process has crashed several
+            # times. If the irreversible step has not taken effect, `_require_commit` raises, and
+            # the steps are undone. Otherwise undoing is impossible, so clear the mark and continue.
             self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
             self._run.save(failure="")
         while position.finished < len(self._steps()):
@@ -247,7 +249,7 @@ class _Runner:
         self._save()
 
     def _allow_retry(self, error: OperationError) -> None:
-        """Pause before the next attempt, or raise `error` after the last."""
+        """Count a failure and pause before the retry. Raise `error` after ATTEMPTS failures."""
         self._position.failures += 1
         self._save()
         if self._position.failures >= ATTEMPTS:

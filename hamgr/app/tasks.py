@@ -65,7 +65,10 @@ class CopyOldFiles(NodeTask[None], frozen=True):
 
 
 class CompareAnswers(NodeTask[list[str]], frozen=True):
-    """Returns how the new servers on `nodes` answer differently from the old installation."""
+    """Sends the same requests to the old installation and to the new servers on `nodes`.
+
+    Returns a message for each difference between the answers.
+    """
 
     nodes: tuple[str, ...]
 
@@ -151,10 +154,11 @@ class RevokeAccess(NodeTask[None], frozen=True):
 
 
 class RehearseUpgrade(NodeTask[int | None], frozen=True):
-    """Tries an upgrade and its reversal on a copy of the data.
+    """Tries an upgrade and its reversal on a temporary instance, restored from the backups.
 
-    Returns the total seconds that the installation, the migration and the start took. Returns None
-    if the application cannot run on a copy; for an upgrade with a migration, that is an error.
+    Returns the total seconds that the installation, the migration and the start took. If the
+    application cannot run as such an instance, the task fails if `migrates` is set, and otherwise
+    returns None.
     """
 
     release: StoredRelease

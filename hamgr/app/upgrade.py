@@ -70,8 +70,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
             downtime.start_services,
             undo={"stopping the services": self.stop_again},
         )
-        # A restore replaces the files first, so that it can still go back if the database fails.
-        # This undo never returns to the migrated data, and replaces the database first: the task
+        # Unlike an ordinary restore, this undo replaces the database before the files. The task
         # that replaces the files runs on the primary's node, and a failed migration may leave no
         # primary until the database is restored.
         yield Step(
@@ -150,8 +149,8 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
 
         This time is after the users' last commit and before the migration.
         """
-        # A stray is an unreachable node that may have missed the order to stop. If its network
-        # returned, its users could write after the restore point, and with the old software.
+        # Refuse if an unreachable node may have missed the order to stop. If its network returned,
+        # its users could write after the restore point, and with the old software.
         self.cluster.releases.require_no_stray()
         self.state.restore_point = self.cluster.database.next_second()
 
@@ -296,7 +295,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         self.state.is_withdrawn = True
 
     def after_success(self) -> str:
-        """Say what has become of the data."""
+        """Return the success message, which says whether the data was restored too."""
         is_restored = bool(self.request.restore_point)
         data = self.restore.after_success() if is_restored else "its data is unchanged"
         return f"{self.request.app} has its former version; {data}"

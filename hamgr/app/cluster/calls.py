@@ -32,12 +32,12 @@ from hamgr.status.jobs import job_rows
 REPORT_S = 10.0
 """How long a task's report may take to arrive after its job has ended."""
 STARTS_MAX = 5
-"""Limits the repetitions of a task whose process or node keeps dying."""
+"""How often a task is started at most, if its process or its node keeps dying."""
 
 
 @dataclass(frozen=True)
 class NodeCalls:
-    """The tasks and the backup job of one application. The methods raise OperationError."""
+    """Runs one application's tasks and backups on the nodes. The methods raise OperationError."""
 
     run: OperationAttempt
     app: str
@@ -87,7 +87,8 @@ class NodeCalls:
 
     def _end_job(self, group: GroupName, name: str) -> None:
         def obstacle(_: StatusInputs) -> str:
-            # Cancel until no run is left, because a single request can be lost.
+            # Send the cancellation again at each poll until the job has ended, because a single
+            # request can be lost.
             try:
                 last = jobs.cancel(self.run.run_dir, group, name)
             except AgentRefused:
@@ -100,7 +101,10 @@ class NodeCalls:
 
 
 class _Call:
-    """Starts the job of one task, or follows the run that an earlier leader has started."""
+    """One execution of a task: starts the job that runs the task, and waits for its result.
+
+    If a former leader has already started the job, that job is awaited instead.
+    """
 
     def __init__(
         self,
@@ -176,8 +180,8 @@ class _Call:
             try:
                 self._job_run = jobs.start(run.run_dir, self._group, self._task.job, arguments)
             except AgentError as error:
-                # The job may have started although its answer was lost, so a second request could
-                # run the task twice.
+                # Do not retry a task that may run only once. The job may have started although the
+                # answer was lost, so a second request could run the task twice.
                 if not self._task.is_repeatable:
                     raise OperationError(error.cause, error.remedy) from None
                 return self._tolerate(error)

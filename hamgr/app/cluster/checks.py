@@ -44,7 +44,7 @@ def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
-    """Return the nodes that run a group, preceded by the nodes to which it could fail over."""
+    """Return the nodes to which a group could fail over, and then the nodes that run it."""
     running = running_on(inputs, group)
     spec = cluster_of(inputs).group(group)
     if spec is None or spec.clone or not running:
@@ -78,7 +78,11 @@ def versions(inputs: StatusInputs, app: str) -> list[str]:
 
 
 def require_changeable(inputs: StatusInputs, app: str) -> None:
-    """Refuse if a node would miss an order to stop, or the configuration may yet be rolled back."""
+    """Raise OperationError unless the application can safely be stopped now.
+
+    That is unsafe if a node would miss the order to stop, or if a recent change of the
+    configuration may still be rolled back automatically.
+    """
     groups = find_application(inputs, app).groups
     check_stop(inputs, [name for name in groups if cluster_of(inputs).group(name)])
     require_no_trial(inputs)
@@ -93,7 +97,7 @@ def require_restorable(inputs: StatusInputs, app: str) -> None:
 
 
 def require_one_version(inputs: StatusInputs, app: str) -> None:
-    """Refuse unless all nodes that answer are set up, with the same version."""
+    """Refuse unless each reachable node has set up the application, all with the same version."""
     for node, report in reports(inputs, app).items():
         if report.problems or report.is_outdated:
             raise OperationError(f"{app} is not set up on {node}", "see `hamgr status`")

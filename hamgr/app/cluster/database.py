@@ -66,10 +66,11 @@ class DatabaseActions:
         self, target: float | None, backup: str, *, is_old_site_down: bool
     ) -> RestoreDatabase:
         """Build a request to restore the database to `target`, without sending it."""
-        # Remove the last task from the checkpoint. It may be the `SetPassword` of an earlier
-        # attempt on another node, and a new leader would then skip that task in this attempt. But
-        # `SetPassword` makes the first commit in the restored database, without which a failover
-        # can bring the former data back (rule R14).
+        # Clear the checkpoint's record of the last task, so that `SetPassword` runs again. The
+        # record may be from an earlier attempt of the restore on another node, and a new leader
+        # would take it as proof that the task is done. `SetPassword` must not be skipped: it makes
+        # the first commit in the restored database, without which a failover can bring the former
+        # data back (rule R14).
         self.run.save(task=None)
         order = self._order(self.acting_node(), target)
         return structs.replace(
@@ -80,7 +81,7 @@ class DatabaseActions:
         )
 
     def keep_staging(self, order: RestoreDatabase) -> None:
-        """Like `restore_beside`, but only start the work or keep it going, and return at once."""
+        """Start or continue restoring the database into a separate directory, without waiting."""
         order.keep_staging(self.run)
 
     def restore_beside(self, order: RestoreDatabase) -> None:
@@ -89,7 +90,7 @@ class DatabaseActions:
             order.stage(self.run)
 
     def install(self, order: RestoreDatabase) -> str:
-        """Replace the database with the restored copy, and wait until a replica has copied it.
+        """Replace the live database with the restored data, and wait until a replica has it.
 
         Return "", or a warning to append to the operation's result if no replica runs.
         """
@@ -101,10 +102,10 @@ class DatabaseActions:
         order.require_replaced(self.run)
 
     def cancel(self, order: RestoreDatabase) -> Ballot | None:
-        """Cancel the restore, and return the origin of the data that its node has afterwards.
+        """Cancel the restore, and return the origin of the database on `order.node`.
 
-        The origin is an identifier that changes with each restore. The result is None if the node
-        does not answer.
+        The *origin* is an identifier of the data that changes with each restore, so it shows
+        whether the restore has taken effect. The result is None if the node does not answer.
         """
         return order.cancel(self.run)
 

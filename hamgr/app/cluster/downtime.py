@@ -31,15 +31,17 @@ class Downtime:
     app: str
 
     def order(self) -> StopOrder | None:
-        """Return the stop order of the application's servers, or None if they are meant to run."""
+        """Return the record of who stopped the servers and why, or None if they should run."""
         return self.run.inputs().group_plan(self._servers).stop
 
     def begin(
         self, operation: str, planned_s: float = RESTORE_S, *, keeps_backups: bool = False
     ) -> None:
-        """Stop the servers, services and schedulers until the operation with this name succeeds.
+        """Stop the application's servers, services, schedulers and backups.
 
-        An outage that lasts for more than `planned_s` after the first call raises an alert.
+        `operation` is the command that must succeed before they may start again, such as "app
+        upgrade", or "" if there is none. `keeps_backups` leaves the backups running. An alert is
+        raised if the outage lasts for more than `planned_s` seconds after the first call.
         """
         run = self.run
         until = run.checkpoint.planned_until or int(time.time() + planned_s)

@@ -1,4 +1,10 @@
-"""Changes the members and voters of a cluster between one node and three, for `app.growth`."""
+"""Changes the members and voters of a cluster between one node and three, for `app.growth`.
+
+While the number of nodes changes, the cluster is *pinned* to one node, which alone runs all servers
+and database primaries. An *idle* node is in the configuration, but has no vote and runs no group. A
+*member* is a node that is not idle. The *plan* is the leader's record of its decisions, including
+the list of voters.
+"""
 
 import math
 import time
@@ -38,22 +44,28 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 
 STOPPED_S = 60.0
-"""The limit of each wait during which users have no service."""
+"""The time limit, in seconds, for stopping the applications when their files are switched between
+local and replicated storage. It is short, because users have no service meanwhile."""
 RELOAD_S = 10.0
 REPORT_S = 20.0
-"""How long the copies of a directory may take to report after its stop or start."""
+"""How many seconds to wait for the nodes to report the state of a replicated directory after it has
+been stopped or started."""
 
 
 @dataclass(frozen=True)
 class MemberActions:
-    """The actions on all nodes and applications. The methods raise HamgrError."""
+    """The actions that grow a cluster to three nodes or shrink it to one. They raise HamgrError."""
 
     run: OperationAttempt
 
     # ---- From one node to three
 
     def test_growth(self, witness: NodeName, vip: str) -> None:
-        """Wait for idle nodes, and have all nodes test the configuration that ends the growth."""
+        """Wait until all nodes are online, and have each test the final three-node configuration.
+
+        The configuration is not applied. The test is skipped if an earlier attempt has already
+        added the new nodes as voters.
+        """
         self._announce()
         if len(voters(self._config())) > 1:
             return
@@ -66,7 +78,10 @@ class MemberActions:
         client.amend(record, proposal=None)
 
     def await_independence(self) -> None:
-        """Wait until the pinned node's databases would keep working without the other nodes."""
+        """Wait until the databases on one node can commit without the other nodes.
+
+        That node is `stored.pinned_to`, which serves alone while nodes are added or removed.
+        """
         node = self._config().stored.pinned_to
 
         def obstacle(inputs: StatusInputs) -> str:
@@ -81,37 +96,51 @@ class MemberActions:
                     return f"{group} does not work on {node} alone yet"
             return ""
 
-        # Members that only copy were added after this wait, and the pin has lasted since. Their
-        # removal must not wait for a primary: a restarted Galera server may be waiting for them.
+        # Skip the wait if the other nodes are still only receiving data (`copy_only`). They were
+        # added after an earlier call had succeeded, and no commit has depended on them since.
+        # Waiting could also block their removal: a restarted Galera server may not become the
+        # primary until they answer or are removed.
         if not self._config().stored.copy_only:
             self.run.require(obstacle)
 
     def add_members(self, witness: NodeName) -> None:
-        """Have the idle nodes set up the applications and copy their data."""
+        """Store a configuration that makes the new nodes set up the applications and copy data."""
         self._apply(partial(node_edits.with_members, witness=witness))
 
     def await_copies(self) -> None:
-        """Wait until the new nodes have the same software and nearly all data."""
+        """Wait until the new nodes have the first node's software and nearly all of its data."""
         if self._config().stored.copy_only:
             self._await_progress(lambda inputs: self._absent_node(inputs) or self._copying(inputs))
 
     def abandon_copies(self) -> None:
-        """Undo `add_members`, unless an earlier operation has gone beyond `keep_copies`."""
+        """Undo `add_members`, so that the new nodes stop receiving data.
+
+        Do nothing if an earlier attempt has already called `keep_copies`, because the applications
+        may then depend on the files on the new nodes.
+        """
         if self._settled().stored.copy_only:
             self._apply(node_edits.without_members)
 
     def keep_copies(self) -> None:
-        """Let the directories become replicated ones, after which only `drop_members` is safe."""
+        """Allow each application's directory to become a replicated directory at its next start.
+
+        From then on, the files on the new nodes may be in use. Only `drop_members`, which stops the
+        applications first, can then remove those nodes safely.
+        """
         self._apply(node_edits.with_shared_files)
 
     def give_votes(self) -> None:
-        """Give both new nodes their votes at once, in ZooKeeper and then in the plan."""
+        """Make both new nodes voters, first in ZooKeeper's ensemble and then in hamgr.
+
+        Both are added in one change, because with two voters the failure of either would stop the
+        cluster (rule 23.7).
+        """
         nodes = voters(self._config())
         self._set_servers(nodes)
         self.run.request("changing the voters", RequestKind.VOTERS, RETRY_S, voters=nodes)
 
     def share_files(self) -> None:
-        """Restart each application, which gives it the replicated directory and its new peers."""
+        """Restart each application that does not use the replicated files or new settings yet."""
         for app in self._config().applications.values():
             with self.run.scope(app.name):
                 if self.run.remember("due", partial(self._await_switch, app)):
@@ -120,19 +149,24 @@ class MemberActions:
                     raise OperationError(cause)
 
     def open_nodes(self, vip: str) -> None:
-        """End the pin, and wait until the groups run on all nodes that are up."""
+        """Allow the groups to run on the new nodes too, and wait until they have started.
+
+        `vip` is a new virtual IP address for the application, or "".
+        """
         self._announce()
         self._apply(partial(node_edits.without_pin, vip=vip))
         for name in self._config().applications:
             SetupActions(self.run, name).await_groups(*GROUP_SUFFIXES)
 
     def verify(self) -> None:
-        """Wait until the status has no problem. Fail with those that remain after SETTLE_S."""
+        """Wait until the status shows no problem, and fail if any remains after SETTLE_S."""
         config = self._config()
         first = next(iter(config.node))
         for app in config.applications.values():
             if _summary(self.run.inputs(), first, app.group("db"), DATABASE).arbitrator:
-                # Galera has longer timeouts with an arbitrator, and reads them only at a start.
+                # Restart the database on the first node, once the cluster has settled. A Galera
+                # cluster with an arbitrator (a voter without data) uses longer timeouts, and the
+                # server reads them only when it starts.
                 self.run.poll(_problems, SETTLE_S)
                 with self.run.scope(app.name):
                     self.run.require(partial(_missing_vote, first, app.group("db")))
@@ -143,11 +177,14 @@ class MemberActions:
     # ---- From three nodes to one
 
     def is_pinned(self) -> bool:
-        """Return whether the cluster is pinned, once no delayed write can change that."""
+        """Return whether the configuration restricts all servers and primaries to one node.
+
+        The answer is final: `_settled` makes sure that no delayed write can still succeed.
+        """
         return bool(self._settled().stored.pinned_to)
 
     def gather(self, node: NodeName) -> None:
-        """Move every group that has a holder to `node`."""
+        """Move each group that is active on only one node, such as a database, to `node`."""
         self._announce()
         for group in self._config().group:
             holder = self.run.inputs().group_plan(group).holder
@@ -156,19 +193,23 @@ class MemberActions:
                 self.run.request(f"moving {group}", kind, RETRY_S, group=group, node=node)
 
     def pin(self, node: NodeName) -> None:
-        """Pin the cluster to `node`, or with "" to none."""
+        """Restrict all servers and primaries to `node`, or lift that restriction if it is ""."""
         self._apply(partial(node_edits.with_pin, node=node))
 
     def drop_members(self) -> None:
-        """Make the other nodes idle. Applications with replicated files are stopped meanwhile."""
+        """Remove all nodes from the groups, except the one node that is to remain.
+
+        Applications with replicated files are stopped during this change, and then started again.
+        """
 
         def sharing() -> str:
             config = self._config()
             apps = () if config.stored.copy_only else config.applications.values()
             names = [app.name for app in apps if app.has_replicated_files]
             if names:
-                # The pin has reloaded the proxy. A stop does not wait for the requests of its
-                # former process, so they would fail.
+                # Give running HTTP requests time to finish before the applications stop. The
+                # previous step has reloaded the proxy, and the stop does not wait for requests that
+                # the proxy's former process still handles, so they would fail.
                 self.run.poll(lambda _: "waiting for running requests", RELOAD_S)
             return " ".join(names)
 
@@ -178,7 +219,9 @@ class MemberActions:
             try:
                 self._apply(node_edits.without_members)
             except OperationError:
-                # A write that arrived after the start would remove copies that are in use.
+                # Make sure that the failed write of the configuration cannot still succeed. The
+                # applications start again next, and a late write would remove replicas of their
+                # files while they are in use.
                 self._settled()
                 raise
 
@@ -186,11 +229,14 @@ class MemberActions:
         self._restart([*map(self._config().application, names)], drop)
 
     def are_dropped(self) -> bool:
-        """Return whether `drop_members` has taken effect, once no delayed write can change that."""
+        """Return whether `drop_members` has stored a configuration with only one voter.
+
+        The answer is final: `_settled` makes sure that no delayed write can still succeed.
+        """
         return len(voters(self._settled())) == 1
 
     def take_votes(self) -> None:
-        """Take the votes of both idle nodes at once, in the plan and then in ZooKeeper."""
+        """Remove both leaving nodes from the voters, first in hamgr and then in ZooKeeper."""
         nodes = voters(self._config())
         self.run.request("changing the voters", RequestKind.VOTERS, RETRY_S, voters=nodes)
         self._set_servers(nodes)
@@ -201,7 +247,10 @@ class MemberActions:
             self.run.require(lambda _: ensemble.try_members(config, numbers))
 
     def _restart(self, apps: Sequence[Application], meanwhile: Callable[[], None]) -> None:
-        """Stop the groups that use the applications' files, and start them even after an error."""
+        """Stop the groups that use the files of `apps`, call `meanwhile`, and start them again.
+
+        The groups are started even if the stop or `meanwhile` fails.
+        """
         run = self.run
         known = self._config().group
         names = [name for app in apps for name in _users_of_files(app) if name in known]
@@ -221,20 +270,28 @@ class MemberActions:
         run.save(restarting={})
 
     def _await_switch(self, app: Application) -> str:
-        """Wait until a restart would be brief. Return why the application needs one, or ""."""
+        """Wait until the new nodes have nearly all files, so that a restart will be brief.
+
+        Return the reason why the application needs a restart, or "" if it needs none.
+        """
         self._await_progress(lambda _: "; ".join(self._missing_files(app)))
         inputs = self.run.inputs()
         is_outdated = any(each.needs_restart for each in reports(inputs, app.name).values())
         return self._unshared(app, inputs) or ("it has new settings" if is_outdated else "")
 
     def _await_progress(self, obstacle: Callable[[StatusInputs], str]) -> None:
-        """Wait until there is no obstacle. Fail if its text stays the same for a whole timeout."""
+        """Wait until `obstacle`, which returns the reason to keep waiting, returns "".
+
+        A new reason counts as progress. Raise OperationError if there is no progress for the
+        operation's timeout.
+        """
         seen: set[str] = set()
         deadline = math.inf
 
         def watched(inputs: StatusInputs) -> str:
             nonlocal deadline
-            # Only a text that is new counts, or a copy that keeps starting over would never fail.
+            # Extend the deadline only for a reason that has never been seen. If any change counted,
+            # a data transfer that keeps starting over would never time out.
             if (cause := obstacle(inputs)) not in seen:
                 seen.add(cause)
                 deadline = time.monotonic() + self.run.timeout_s
@@ -290,7 +347,10 @@ class MemberActions:
         return valid_config(settled_record(self.run).document)
 
     def _apply(self, change: Callable[[str], str]) -> None:
-        """Store a revision, and wait for the nodes. Fail if one that still matters rejects it."""
+        """Edit the configuration's text with `change`, store it, and wait for the nodes.
+
+        Fail if a voter rejects the new revision. Other nodes run nothing, so they are ignored.
+        """
         await_revision(self.run, store_revision(self.run, change))
         for node, status in self.run.inputs().agents.items():
             if status.process.config_refused and node in voters(self._config()):
@@ -304,7 +364,7 @@ def _users_of_files(app: Application) -> list[GroupName]:
 
 
 def _summary(inputs: StatusInputs, node: NodeName, group: GroupName, service: str) -> Summary:
-    """Return a node's view of a database, which is empty if the node has none."""
+    """Return what `node` reports about a database, or an empty `Summary` without a report."""
     with suppress(KeyError):
         return inputs.agents[node].databases[group][service]
     return Summary()
@@ -327,7 +387,11 @@ def _missing_vote(node: NodeName, group: GroupName, inputs: StatusInputs) -> str
 
 
 def _unequal_software(inputs: StatusInputs, app: Application, first: NodeName) -> Iterator[str]:
-    """Yield why a new node must not run the application on the first node's data."""
+    """Yield a message for each new node that has not finished setting up the application.
+
+    Raise OperationError if a node has another software version or user ID than the node `first`,
+    because waiting would not correct that.
+    """
     found = reports(inputs, app.name)
     for node in (each for each in app.nodes if each != first):
         if node not in found or first not in found:

@@ -67,7 +67,7 @@ class ReleaseChange:
         checks.require_no_stray(self.run.inputs(), self.name)
 
     def add(self, number: str, release: StoredRelease) -> None:
-        """Store a revision with the release. All nodes begin to install it."""
+        """Add `release` to the configuration, which makes the nodes install its software."""
         change = partial(edits.with_release, name=self.name, number=number, release=release)
         digest = store_revision(self.run, change)
         # Wait until the local agent has read the new revision back. Later actions ask this agent
@@ -83,12 +83,18 @@ class ReleaseChange:
             raise OperationError(f"the nodes have got the versions {' and '.join(versions)}")
 
     def withdraw(self, number: str) -> None:
-        """Store a revision without the release, and wait until the running nodes have read it."""
+        """Remove release `number` from the configuration, so that the nodes revert its software.
+
+        Wait until the running nodes have read the change, but not until they have reverted.
+        """
         self._remove(number)
         self._clear_failures()
 
     def roll_out(self, number: str, release: StoredRelease, nodes: Sequence[NodeName]) -> None:
-        """Like `add`, but let one node after the other install the release and pass the check."""
+        """Add `release` to the configuration, and have `nodes` install it one at a time.
+
+        Each node must pass the health check before the next one begins.
+        """
         self.run.remember("spare all", lambda: self._spare([*self.app.nodes]))
         self.add(number, release)
         await_revision(self.run, self._digest())
@@ -110,10 +116,11 @@ class ReleaseChange:
                 self._vacate(node)
 
     def follow_rehearsal(self) -> None:
-        """On one node, stop the application for as long as a rehearsal has replaced its software.
+        """In a one-node cluster, keep the application stopped while a rehearsal uses new software.
 
-        Call this repeatedly during the rehearsal. Users thus keep working while it restores the
-        backups, which takes most of its time.
+        A rehearsal tries an upgrade on a restored backup, and temporarily installs the new version
+        for that. Call this method repeatedly during the rehearsal. Users can then keep working
+        while the backup is restored, which takes most of the time.
         """
         if not self._has_one_node:
             return
@@ -124,11 +131,15 @@ class ReleaseChange:
                 self._resume()
 
     def end_rehearsal(self) -> None:
-        """Wait for the present version, and end a downtime that `follow_rehearsal` has begun."""
+        """Wait until the node that has rehearsed an upgrade is back on the present version.
+
+        If `follow_rehearsal` has stopped the application, start it again.
+        """
         if not self._has_one_node:
             self.await_software()
             return
-        # After an interruption, the node must revert its software, and waits for this stop.
+        # Stop the application if the node still has to revert its software, as after an interrupted
+        # rehearsal. The node does not begin to revert while the application runs.
         self.follow_rehearsal()
         self.await_software()
         if self.run.checkpoint.planned_until:
@@ -143,16 +154,22 @@ class ReleaseChange:
         return len(self.app.nodes) == 1
 
     def _pause(self) -> None:
-        """Stop the application. Its data stays consistent, so `hamgr app start` may start it."""
+        """Stop the application for a change of its software.
+
+        The data is not changed, so the operator may end this stop with a plain `hamgr app start`.
+        """
         Downtime(self.run, self.name).begin("", keeps_backups=True)
 
     def _resume(self) -> None:
         Downtime(self.run, self.name).end()
-        # A later downtime of this operation gets its own time limit.
+        # Clear the downtime's deadline, so that a later downtime of this operation gets a new one.
         self.run.save(planned_until=0)
 
     def _switch_in_place(self) -> None:
-        """Change the software of the only node, and let users in once it passes the check."""
+        """Stop the application in a one-node cluster, change its software, and start it again.
+
+        Users get the maintenance page until the servers pass the health check.
+        """
         downtime = Downtime(self.run, self.name)
         self.run.remember("pause", self._pause)
         self._spare([])
@@ -230,7 +247,7 @@ class ReleaseChange:
                 self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=group)
 
     def _clear_failures(self) -> None:
-        """Forget the failures of one version, so that they do not delay the start of another."""
+        """Clear the groups' recorded failures, which would delay the start of the next version."""
         for group in self.app.process_groups:
             self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
 

@@ -36,7 +36,8 @@ SETTLE_S = 60.0
 """How long to wait after a start for health checks to pass and for warnings to end."""
 FAILURES_MAX = 3
 ADOPTED_START_SHARE = 0.2
-"""The share of a step's timeout that an adopted database gets to restart: 2 minutes by default."""
+"""The fraction of a step's timeout within which an adopted database must start under hamgr. With
+the default timeout, this is 2 minutes."""
 FIRST_INSTALLATION_S = 6 * 3600
 """An installation or adoption raises an alert if it takes longer than this. The limit is generous,
 because an adoption has to copy all data."""
@@ -81,7 +82,10 @@ class SetupActions:
         self._apply(change)
 
     def settled_stage(self) -> str:
-        """Return the installation's stage, once no delayed write can change it."""
+        """Return the installation's stage, after making sure that no delayed write can change it.
+
+        Unlike `stage`, this is reliable after a write of the configuration has timed out.
+        """
         return valid_config(settled_record(self.run).document).application(self.name).state.stage
 
     def test_stage(self, stage: str) -> None:
@@ -97,7 +101,10 @@ class SetupActions:
         self._apply(edits.with_alerts)
 
     def rotate_secrets(self) -> None:
-        """Store new secrets, once in each operation, and wait until the running nodes have them."""
+        """Generate and store new secrets, and wait until the running nodes have them.
+
+        If the same operation calls this again, the secrets of its first call are kept.
+        """
 
         def change(text: str) -> str:
             key = secrets_key(valid_config(text))
@@ -116,7 +123,7 @@ class SetupActions:
         self.run.require(partial(missing_group, app, groups, needs_all=True))
 
     def await_old_server(self) -> None:
-        """Wait until the node of the old installation answers, for however long it is off."""
+        """Wait, without a time limit, until the node of the old installation answers."""
         node = self._application().old_server
         absent = f"the old installation is on {node}, which does not answer; start that node"
         self.run.poll(lambda inputs: "" if node in inputs.agents else absent, math.inf)
@@ -126,7 +133,8 @@ class SetupActions:
         app = self._application()
         group = app.group("db")
         self._clear_failures([group])
-        # The drivers repeat a failed start indefinitely, so only a time limit detects the failure.
+        # Wait only for a short time. The database's driver retries a failed start forever, so a
+        # timeout is the only sign that the start has failed.
         within_s = self.run.timeout_s * ADOPTED_START_SHARE
         if cause := self.run.poll(partial(missing_group, app, [group], needs_all=True), within_s):
             groups = (each for each in build_status(self.run.inputs()).groups if each.name == group)
@@ -166,7 +174,7 @@ class SetupActions:
             raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
 
     def tried_nodes(self) -> tuple[str, ...]:
-        """Return the nodes on which a new server runs. There is at least one."""
+        """Return the nodes that run the application's new servers. Fail if there are none."""
         nodes = running_on(self.run.inputs(), f"{self.name}-app")
         if not nodes:
             raise OperationError("no new server runs", "see `hamgr app logs`")
@@ -193,11 +201,12 @@ class SetupActions:
                 )
 
     def end_trial_of_single_server(self) -> None:
-        """Stop the new server after its test, if the profile allows only one server at a time.
+        """Stop the new server after an adoption has tested it, if it must start afresh for users.
 
-        Such a server caches data. If it kept running until the users switch over, its caches would
-        miss the changes that the old installation makes meanwhile. A server that has run beside the
-        old one stops too if it uses paths that the cutover replaces.
+        This is necessary in two cases. If the profile allows only one server at a time, that server
+        caches data, and would miss the changes that the old installation still makes. And a server
+        that was tested on the old installation's own node may use paths that are replaced when the
+        users switch over.
         """
         group = f"{self.name}-app"
 
@@ -214,7 +223,10 @@ class SetupActions:
             self.run.require(obstacle)
 
     def await_replicas(self) -> None:
-        """Wait until each node has a copy of the database, for as long as a copy makes progress."""
+        """Wait until the database runs without a problem on each of its nodes.
+
+        Fail if the transfer of the data to the replicas makes no progress for a whole timeout.
+        """
         group = f"{self.name}-db"
 
         def obstacle(inputs: StatusInputs) -> str:
@@ -273,7 +285,10 @@ class SetupActions:
 
 
 class OperationClient(ConfigClient):
-    """Changes the configuration for the running operation, while other writers are refused."""
+    """The client through which an operation changes the configuration.
+
+    While an operation runs, the agent refuses changes that lack that operation's ID.
+    """
 
     def __init__(self, run: OperationAttempt) -> None:
         super().__init__(run.run_dir, Path(files.CONFIG), operation=run.id)
@@ -288,7 +303,7 @@ class OperationClient(ConfigClient):
 
 
 def applied_application(run: OperationAttempt, name: str) -> Application:
-    """Return an application as the latest revision has it. Raises OperationError."""
+    """Return the application `name` from the applied configuration. Raises OperationError."""
     config = valid_config(applied_record(run.run_dir).document)
     if name not in config.app:
         raise OperationError(f"the configuration has no application {name}", "repeat the command")

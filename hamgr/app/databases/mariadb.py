@@ -25,7 +25,8 @@ _DATABASES = (
 _WITHOUT_DEFINERS = (
     r"""mariadb-dump "$@" | sed -E '/^(\/\*!|CREATE )/s/DEFINER=`[^`]*`@`[^`]*`//'"""
 )
-"""The views and triggers of an adopted database name an account that the new server lacks."""
+"""A shell command that runs mariadb-dump and removes the DEFINER clauses from its output. In an
+adopted database, they name an account that the server which loads the dump will not have."""
 _LOGINS = (
     "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
     "('', 'root', 'mysql', '{new}') "
@@ -44,8 +45,10 @@ FROM (
 WHERE SUBSTRING_INDEX(grantee, '@', 1) = QUOTE('{old}') AND privilege <> 'USAGE ON'
 AND ('mysql' NOT LIKE db OR name LIKE 'time_zone%');
 """
-"""Lists an account's grants on databases and tables, except those with which it could change
-accounts. Hexadecimal keeps the client from escaping the backslash in a pattern."""
+"""A query that returns the start of a GRANT statement for each privilege of the account `old` on a
+database or table. Privileges on the database `mysql`, except its time zones, are left out, because
+they would allow changing accounts. The rows are hexadecimal, because the client would otherwise
+escape the backslashes in database name patterns."""
 _LOCK_OTHERS = """
 SELECT HEX(CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host),
     IF(host = 'localhost' AND user IN ('root', '{system}'),
@@ -83,7 +86,8 @@ class LocalMariadb(LocalServer):
 
     @staticmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        # Only the local proxy can reach a primary on another node. It shares no sessions.
+        # Connect through the local proxy instead of to `host`, because a primary on another node is
+        # reachable only that way. The proxy gives each client its own session, as a dump needs.
         port = app.variables()["database.port"]
         login = ("--host=127.0.0.1", f"--port={port}", f"--user={app.database_user}")
         contents = ("--single-transaction", "--routines", "--events", "--no-tablespaces")
@@ -201,14 +205,15 @@ class LocalMariadb(LocalServer):
     def inherit_login(self, old: str) -> None:
         adoption = self._app.adoption
         account = f"'{self._app.database_user}'@'%'"
-        # A plugin such as CiviCRM can have a second database, and reads the tables of time zones.
+        # Copy the old account's grants on other databases too. A plugin such as CiviCRM can have a
+        # second database, and reads the server's time zone tables.
         rows = self.sql(_GRANTS.format(old=old)).split()
         script = [f"{bytes.fromhex(row).decode()} TO {account};" for row in rows]
-        # With READ_ONLY ADMIN, the application could write to a replica.
+        # Never grant READ_ONLY ADMIN, which would let the application write to a replica.
         names = ", ".join(each for each in adoption.privileges if each != "READ_ONLY ADMIN")
         if names and adoption.keeps_privileges:
             script.append(f"GRANT {names} ON *.* TO {account};")
-        elif names:  # An earlier attempt may have granted them.
+        elif names:  # An earlier attempt may have granted these privileges, so revoke them.
             script.append(f"REVOKE {names} ON *.* FROM {account};")
         repeat_until_accepted(lambda: self.sql("\n".join(script)))
 
@@ -218,7 +223,10 @@ class LocalMariadb(LocalServer):
         return mariadb_inventory.inventory(self.sql, self.settings, adoption)
 
     def set_privileges(self, *, are_withdrawn: bool) -> None:
-        """Do nothing: the new account has only what `inherit_login` has granted."""
+        """Do nothing: in MariaDB, the new account does not use the old account's privileges.
+
+        It has its own grants, which `inherit_login` has already limited.
+        """
 
     def open_reporting(self, password: str) -> None:
         if accounts := ", ".join(self.sql(_OPEN_ACCOUNTS).split()):
@@ -249,7 +257,8 @@ class LocalMariadb(LocalServer):
             system=self.settings.user, owner=app.database_user, reader=app.reporting_user
         )
         changes = (bytes.fromhex(row).decode() for row in self.sql(query).split())
-        # QUOTE escapes with backslashes, which the server's own sql_mode may disable.
+        # Reset sql_mode first. The statements contain names that QUOTE has escaped with
+        # backslashes, and the mode NO_BACKSLASH_ESCAPES would make the server misread them.
         script = "\n".join(("SET NAMES utf8mb4, sql_mode = '';", *changes))
         repeat_until_accepted(lambda: self.sql(script))
 

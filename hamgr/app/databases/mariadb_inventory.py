@@ -41,7 +41,11 @@ AND user NOT RLIKE '^hamgr_' AND (host NOT IN ('localhost', '127.0.0.1', '::1')
 def inventory(
     sql: Sql, settings: MariadbSettings, adoption: StoredAdoption
 ) -> tuple[StoredAdoption, list[InventoryItem]]:
-    """See `LocalServer.inventory`."""
+    """Examine the settings, accounts and grants of the MariaDB server that is to be adopted.
+
+    Return `adoption` with the settings and privileges found, and the entries for the plan that the
+    operator reviews. `sql` runs a script as the superuser.
+    """
 
     def column(query: str) -> tuple[str, ...]:
         return tuple(sql(query.format(login=adoption.login, user=adoption.user)).splitlines())
@@ -59,8 +63,9 @@ def inventory(
 
 
 def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[InventoryItem]]:
-    # Carry only the options that a server knows without plugins. Any other would keep the server of
-    # a new node from starting.
+    # Ask the server program which options it knows without plugins. Only those are copied to the
+    # cluster's configuration, because an unknown option would keep a new node's server from
+    # starting.
     shown = (settings.program, "--no-defaults", "--datadir=/nonexistent", "--verbose", "--help")
     known = parse_help(_output(settings, *shown))
     parameters: dict[str, Scalar] = {}
@@ -81,7 +86,10 @@ def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[Inve
 
 
 def _configured(settings: MariadbSettings, known: Mapping[str, str]) -> dict[str, str | None]:
-    """Return the options in the server's files. None stands for a flag that takes no value."""
+    """Return {name: value} for the options in the server's configuration files.
+
+    The value is None for an option that is given without a value and is not an ON/OFF switch.
+    """
     file = f"--defaults-file={settings.config_file}"
     switches = {name for name, default in known.items() if default in ("ON", "OFF")}
     values: dict[str, str | None] = {}
@@ -89,7 +97,7 @@ def _configured(settings: MariadbSettings, known: Mapping[str, str]) -> dict[str
         name, separator, value = line.removeprefix("--").partition("=")
         name = name.replace("-", "_").removeprefix("loose_")
         if name == "plugin_load_add" and value.startswith("provider_"):
-            continue  # Debian's packages of compression libraries add these on each node.
+            continue  # Debian's packages already load these compression plugins on each node.
         if separator:
             values[name] = value
         elif name in switches:

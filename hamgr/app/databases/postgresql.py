@@ -36,10 +36,10 @@ RESET search_path;
 SELECT * FROM pg_temp.query();
 ROLLBACK;
 """
-"""Runs a query with the privileges of the application's role. The query can execute the
-application's code, for example through a view. After SET ROLE, that code could become the superuser
-again with RESET ROLE, which a SECURITY DEFINER function forbids. The rollback discards anything
-that the code has left to run later, such as a trigger."""
+"""A script that runs a query with only the privileges of the application's role, because the query
+can execute the application's code, for example through a view. It uses a SECURITY DEFINER function
+instead of SET ROLE, after which that code could become the superuser again with RESET ROLE. The
+rollback discards anything that the code has left to run later, such as a trigger."""
 _DATABASES = "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';"
 _CREATION = r"""
 SELECT pg_catalog.format(
@@ -81,7 +81,9 @@ DO $$ DECLARE found name; BEGIN
     END LOOP;
 END $$;
 """
-"""The role pg_read_all_data is no substitute, because it can read the passwords of all roles."""
+"""A script that grants `role` privileges on all schemas, tables and sequences except the system's.
+Granting the built-in role pg_read_all_data would be simpler, but would also expose the password
+hashes of all roles."""
 _LOCK_OTHERS = r"""
 ALTER ROLE SESSION_USER PASSWORD NULL;
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
@@ -115,7 +117,8 @@ class LocalPostgresql(LocalServer):
 
     @staticmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        # The new server lacks the other roles, and only its owner may comment on an extension.
+        # Leave out what could fail to load on another server: that server lacks this one's roles
+        # and tablespaces, and a comment on an extension can only be set by the extension's owner.
         portable = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
         server = f"host={host} port={app.database_port} channel_binding=require"
         return ["pg_dump", "-w", f"--dbname={server}", *portable]
@@ -235,7 +238,8 @@ class LocalPostgresql(LocalServer):
         grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
         self.sql(grant + _COPY_SETTINGS.format(old=old, new=new, database=self._name))
         if "SUPERUSER" in self._app.adoption.privileges:
-            # A superuser has needed no grants, for example for tables that postgres has restored.
+            # Grant the old role access to the whole database, because it may lose SUPERUSER later.
+            # So far it has needed no grants, even for tables that belong to other roles.
             script = _GRANT_IN_SCHEMAS.format(role=old, on_schemas="ALL", on_tables="ALL")
             self._sql_in(self._name, f'GRANT ALL ON DATABASE "{self._name}" TO "{old}"; {script}')
 
@@ -243,7 +247,8 @@ class LocalPostgresql(LocalServer):
         return postgresql_inventory.inventory(lambda sql: self._sql_in(self._name, sql), adoption)
 
     def set_privileges(self, *, are_withdrawn: bool) -> None:
-        # The new role acts as the old one, so the old one must lose the privileges.
+        # Change the privileges of the old role, because each session of the new role switches to
+        # the old role (see `inherit_login`).
         adoption = self._app.adoption
         login = f'"{adoption.login}"'
         prefix = "NO" if are_withdrawn else ""

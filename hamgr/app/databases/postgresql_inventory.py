@@ -19,7 +19,8 @@ _REPLACED = re.compile(
     r"|update_process_title|wal_recycle|dynamic_shared_memory_type"
 )
 _LOCAL = re.compile(r"ssl_.*|archive_.*|.*_command|huge_pages|fsync|full_page_writes")
-"""These depend on this machine's files and programs, or would put the other copies at risk."""
+"""Matches the settings that are not copied to the other nodes. They either depend on this machine,
+or could endanger the replicas' data, as `fsync = off` does."""
 _DEBIAN_CERTIFICATE = "/ssl-cert-snakeoil."
 _SETTINGS = """
 SELECT DISTINCT ON (1) lower(name) AS name, setting FROM pg_file_settings
@@ -64,7 +65,11 @@ WHERE tableowner <> '{login}' AND schemaname !~ '^(pg_|information_schema$)' LIM
 
 
 def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
-    """See `LocalServer.inventory`. `sql` runs a script in the application's database."""
+    """Examine the settings, roles and clients of the PostgreSQL server that is to be adopted.
+
+    Return `adoption` with the settings and privileges found, and the entries for the plan that the
+    operator reviews. `sql` runs a script in the application's database.
+    """
     parameters: dict[str, Scalar] = {}
     items = []
     replaced = []

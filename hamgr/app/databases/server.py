@@ -17,7 +17,8 @@ SQL_S = 600.0
 """The time limit of an SQL script. It is long, because a profile's query may read a large table."""
 REPEAT_S = 120.0
 REPORTING_CONNECTIONS = 10
-"""Half of the connections that `config.sizing` leaves beside the application's."""
+"""The connection limit of the read-only login for reporting tools. It is half of the connections
+that `config.sizing` reserves for hamgr, backups and administrators."""
 REPORTING_IDLE_S = 600
 """A reporting tool's idle transaction ends after this time, because its locks block migrations."""
 
@@ -29,12 +30,14 @@ class LocalServer(ABC):
     """The user that Debian's package creates for the server."""
     default_port: ClassVar[int]
     script_client: ClassVar[str]
-    """The command with which an administrator runs an SQL script up to its first error."""
+    """The command line that runs an SQL script and stops at the first error. It appears in the
+    instructions that `hamgr app export` writes."""
     conflicting_unit: ClassVar[str] = ""
-    """A unit of Debian's package that would start a second server on the adopted data."""
+    """The systemd unit of Debian's package that must not run beside hamgr, because it would start a
+    second server on the same data. It is "" if there is no such unit."""
 
     def __init__(self, app: Application, settings: Any) -> None:
-        """`settings` are those of the database's service."""
+        """Keep the application and its database driver's `settings`, such as port and user."""
         self._app = app
         self.settings = settings
         self._name = app.database_name
@@ -59,20 +62,28 @@ class LocalServer(ABC):
     @staticmethod
     @abstractmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        """Return the command that prints one snapshot as SQL. It needs `client_environment`."""
+        """Return the command that prints a consistent SQL dump of the application's database.
+
+        `host` is the address of the primary. The command must run with the variables from
+        `client_environment`.
+        """
 
     @staticmethod
     @abstractmethod
     def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:
-        """Return the superuser's SQL that lets the application's login load the dump elsewhere.
+        """Return SQL that creates the application's login and empty database on another server.
 
-        `query` returns the rows of a statement in the application's database.
+        That server's superuser runs it before the dump is loaded. `query` is a function that runs a
+        statement in the present database and returns the rows.
         """
 
     @staticmethod
     @abstractmethod
     def client_environment(app: Application, password: str) -> dict[str, str]:
-        """Return the variables with which the client library reaches the application's pooler."""
+        """Return the environment variables that connect a client to the application's database.
+
+        The connection goes through the pooler or proxy on this node.
+        """
 
     @staticmethod
     @abstractmethod
@@ -89,14 +100,20 @@ class LocalServer(ABC):
 
     @abstractmethod
     def of_copy(self, directory: Path, port: int) -> Self:
-        """Return an instance for the server of a restored copy, whose socket is in `directory`."""
+        """Return an instance for a temporary server that runs on a restored backup.
+
+        That server uses `port`, and has its socket in `directory`.
+        """
 
     @abstractmethod
     def required_directories(self) -> list[str]:
         """Return the directories that root must create for the server's user before a start."""
 
     def changing_schema(self) -> AbstractContextManager[None]:
-        """Return a context in which no backup makes a schema change fail. Raises OSError."""
+        """Return a context manager in which to change the schema. Raises OSError.
+
+        It keeps backups from running meanwhile, if their locks could make the change fail.
+        """
         return nullcontext()
 
     @abstractmethod
@@ -121,22 +138,26 @@ class LocalServer(ABC):
 
     @abstractmethod
     def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
-        """Examine the server to adopt, without changing it.
+        """Examine the server that is to be adopted, without changing it.
 
-        Return `adoption` with the server's parameters and the login's privileges, and the entries
-        of the plan about settings, logins and clients.
+        Return a pair: `adoption` with the server's parameters and the old login's privileges filled
+        in, and the entries about settings, logins and clients for the plan that the operator
+        reviews.
         """
 
     @abstractmethod
     def set_privileges(self, *, are_withdrawn: bool) -> None:
-        """Withdraw the old login's server-wide privileges from the new servers, or undo that."""
+        """Revoke the server-wide privileges, such as SUPERUSER, of an adopted application.
+
+        If `are_withdrawn` is False, grant them again.
+        """
 
     @abstractmethod
     def open_reporting(self, password: str) -> None:
         """Create or update the login that can read the application's present and future tables."""
 
     def update_reporting(self, password: str, *, is_open: bool) -> None:
-        """Open the reporting login, or else lock it and end its sessions."""
+        """Enable the read-only login if `is_open`. Otherwise lock it and end its sessions."""
         user = self._app.reporting_user
         if is_open:
             self.open_reporting(password)
@@ -200,7 +221,8 @@ class LocalServer(ABC):
     def lock_other_logins(self) -> None:
         """Lock each login whose password hamgr does not set.
 
-        The local superusers only lose their passwords, because their system users need none.
+        The local superusers stay unlocked, but their passwords are removed. They can still log in
+        through the Unix socket, which identifies them by their system user.
         """
 
     @abstractmethod

@@ -26,12 +26,13 @@ from hamgr.config.apps.table import (
 from hamgr.config.schema import Config
 
 Corrections = Callable[[Application], tuple[Mapping[str, object], Mapping[str, str]]]
-"""Returns the operator's keys and secrets for an application that has the old options."""
+"""A function that applies the operator's overrides to an adoption. It receives the application with
+the options of the old installation, and returns the `[app]` keys and the secrets to set."""
 
 
 @dataclass(frozen=True)
 class AdoptionPlan:
-    """A draft, and what it does with each part of the old installation."""
+    """The configuration for an adoption, and a list of what is carried over, replaced or lost."""
 
     draft: AppDraft
     items: list[InventoryItem]
@@ -40,7 +41,7 @@ class AdoptionPlan:
 
 @dataclass(frozen=True)
 class AppAdoption(AppChanges):
-    """Examines the installation on this node."""
+    """Examines the existing installation on this node, and drafts a configuration to adopt it."""
 
     is_dry_run: bool = False
 
@@ -54,9 +55,10 @@ class AppAdoption(AppChanges):
         *,
         corrections: Corrections,
     ) -> AdoptionPlan:
-        """Take the inventory, and return a draft with all that can be carried over.
+        """Examine the old installation, and return the plan and the configuration to adopt it.
 
-        Nothing is changed, but the old modules are packed on this node unless `is_dry_run`.
+        The old installation and the cluster are not changed. Unless `is_dry_run` is set, the
+        installation's own modules (plugins) are packed into an archive on this node.
         """
         examined = self.examine(name, keys, alerts, adoption, given)
         app = examined.app
@@ -81,7 +83,9 @@ class AppAdoption(AppChanges):
         )
         found, database_items = server.inventory(found)
 
-        # As in `examine`, discard the secrets that were encrypted with a temporary key.
+        # Discard the encrypted secrets that `examine` has generated. In a cluster without
+        # applications, each call of `draft` generates its own encryption key, so the calls below
+        # could not decrypt them.
         stored = self.applied()[1].stored.app.get(name, StoredApp())
         state = structs.replace(app.state, adoption=found, secrets=stored.secrets)
         keys = {**options.keys, **keys}
@@ -149,7 +153,11 @@ class AppAdoption(AppChanges):
 
 
 def _pack_old_modules(app: Application, directories: list[Path]) -> str:
-    """Pack them as the old installation's user, who can often edit the option that lists them."""
+    """Pack the modules in `directories` into an archive, and return the archive's ID.
+
+    The files are read as the old installation's user, not as root. That user can often edit the
+    option that lists the directories, and could otherwise obtain files that only root may read.
+    """
     units = sorted(app.adoption.units, key=lambda each: each not in app.profile.replaces)
     users = (systemctl.show(unit, "User").get("User", "") for unit in units)
     user = next(filter(None, users), "")
@@ -165,7 +173,11 @@ def _pack_old_modules(app: Application, directories: list[Path]) -> str:
 
 
 def _require_own_processes(app: Application) -> None:
-    """Refuse a profile whose processes could not be tried beside those of the old installation."""
+    """Refuse a profile in which a process has a fixed systemd unit or port.
+
+    With one node, the new processes are tested while the old installation still runs there, so the
+    two cannot share a unit or a port.
+    """
     shared = [name for name, each in app.processes.items() if each.unit]
     shared += (name for name, each in app.profile.server.items() if each.port)
     if shared:
@@ -177,13 +189,13 @@ def _require_own_processes(app: Application) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class AdoptionWithoutCluster(AppAdoption):
-    """Plans an adoption on a machine that is not a node yet. It can apply nothing."""
+    """Plans an adoption on a machine without a cluster. The plan can be shown, but not applied."""
 
     text: str
     """The configuration that the cluster would get."""
 
     def applied(self) -> tuple[str, Config, int]:
-        """Return `text` in the place of the first revision."""
+        """Return `self.text`, its parsed form and revision 1, as if a cluster had applied it."""
         return self.text, validated(self.text), 1
 
 

@@ -15,19 +15,25 @@ from hamgr.config.apps.table import POSTGRESQL
 
 @dataclass(frozen=True)
 class OldModules:
-    """Where the modules are that the old database needs."""
+    """The locations of the modules (plugins) that the installation to adopt uses."""
 
     directories: list[Path]
-    """Those that hamgr distributes."""
+    """The directories of modules that hamgr copies to all nodes."""
     others: tuple[str, ...]
-    """The names of the modules that are not in `directories`."""
+    """The names of the needed modules that are not in `directories`, so hamgr does not copy
+    them."""
     missing: tuple[str, ...]
-    """Those of `others` that not even the new server on this node would find."""
+    """The names in `others` that are not in any directory that the new server on this node
+    searches."""
     items: list[InventoryItem]
 
 
 def find_modules(app: Application, listed: str, needed: Sequence[str]) -> OldModules:
-    """Locate the `needed` modules. `listed` is the value of the profile's `modules_option`."""
+    """Locate the modules named in `needed`, and decide which directories hamgr copies to all nodes.
+
+    `listed` has the module directories from the old installation's configuration, separated by
+    commas.
+    """
     patterns = map(app.render, app.profile.adopt.module_directories)
     standard = [os.path.realpath(path) for each in patterns for path in glob.glob(each)]
     directories = []
@@ -61,13 +67,13 @@ def find_modules(app: Application, listed: str, needed: Sequence[str]) -> OldMod
 
 
 def needed_modules(app: Application, server: LocalServer, password: str) -> list[str]:
-    """Return the modules that the database names. Raises AppError."""
+    """Query the application's database for the names of the modules it needs. Raises AppError."""
     query = app.render(app.profile.adopt.modules_query)
     return sorted(filter(None, server.query(query, password).splitlines())) if query else []
 
 
 def configured_items(app: Application) -> Iterator[InventoryItem]:
-    """Yield the entries that follow from the drafted configuration."""
+    """Yield the entries of an adoption's plan that can be read from the configuration of `app`."""
     found = app.adoption
     table = app.table
     for path in found.directories.values():

@@ -1,4 +1,7 @@
-"""The certificate that users see: the operator's, an ACME server's, or one that hamgr issues."""
+"""Provides the TLS certificate that users' browsers see.
+
+It comes from the operator's file, from an ACME server such as Let's Encrypt, or from hamgr's CA.
+"""
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -14,7 +17,7 @@ from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import Application
 
 LIFETIME = timedelta(days=820)
-"""Apple's systems reject a server certificate that is valid for more than 825 days."""
+"""How long a certificate that hamgr issues is valid. Apple's systems reject more than 825 days."""
 _RENEWAL_MARGIN = timedelta(days=30)
 _CLOCK_ERROR = timedelta(minutes=5)
 
@@ -24,7 +27,10 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
 
     The certificate is read from the file that the `[app]` table names; if it names none, hamgr
     issues a certificate. Without `renew`, a valid stored certificate is replaced only if such a
-    file exists on this node. With ACME, hamgr's certificate serves until the job has obtained one.
+    file exists on this node.
+
+    With ACME, this function orders nothing. hamgr issues a provisional certificate if necessary,
+    which the job in `app.renewal` replaces later.
     """
     host = app.hostname.strip("[]")
     table = app.table
@@ -54,10 +60,14 @@ def is_due(app: Application, text: str, now: datetime) -> bool:
 
 
 def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> AppSecrets:
-    """Return the secrets with a new certificate if theirs is from hamgr, and is due."""
+    """Renew the certificate in `secrets` if hamgr has issued it and it expires soon.
+
+    Return the new secrets, or `secrets` itself if nothing was renewed.
+    """
     host = app.hostname.strip("[]")
     issuer = certificates.KeyPair(secrets.authority_key, secrets.authority)
-    # Another host name needs a new CA, which only the operator can make browsers trust.
+    # Do not renew if the stored CA may not sign for this host name. That would create a new CA,
+    # which browsers reject until the operator has installed it in them.
     if not certificates.is_constrained_to(secrets.authority, host):
         return secrets
     if not certificates.is_issued_for(secrets.certificate, issuer, ()):
@@ -70,7 +80,11 @@ def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> Ap
 
 
 def _margin(lifetime: timedelta) -> timedelta:
-    """A third of 45 days would leave only one day before the status warns of the expiry."""
+    """Return how long before its expiry a certificate with this lifetime is renewed.
+
+    Short-lived certificates are renewed with half of their lifetime left, not the customary third.
+    A third of 45 days is 15, and the status already warns 14 days before the expiry.
+    """
     return min(lifetime / 2, _RENEWAL_MARGIN)
 
 

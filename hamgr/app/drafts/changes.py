@@ -67,14 +67,16 @@ from hamgr.status.inputs import StatusInputs
 from hamgr.waiting import wait_while
 
 FIRST_USER_ID = 60800
-"""Neither Debian nor systemd assigns the IDs from here to 61183 (systemd's UIDS-GIDS)."""
+"""The Unix user ID of the first application; further applications get the following IDs. Neither
+Debian nor systemd assigns the IDs from here to 61183 (see systemd's document UIDS-GIDS)."""
 NODES_WAIT_S = 120.0
 POLL_S = 1.0
 BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
 _COPIED_KEYS = (*BACKUP_FILE_KEYS, "second_s3_key_file", "second_s3_secret_file", "second_ca_file")
 PASSPHRASE_CHARS_MIN = 20
-"""The key of the database's backups is a hash of the passphrase. The database's system user can
-read this key, and could find a short passphrase by trying candidates."""
+"""The minimum length of the backups' passphrase. The database's system user can read a hash of the
+passphrase, which is the key of the database's backups, and could find a short one by brute
+force."""
 
 
 @dataclass(frozen=True)
@@ -95,7 +97,7 @@ class AppDraft:
 
     @property
     def app(self) -> Application:
-        """The drafted application. Its installation stage is still the one in the cluster."""
+        """The application as this draft configures it, at its present installation stage."""
         return self.config.application(self.name)
 
     def at_stage(self, stage: str) -> str:
@@ -131,7 +133,7 @@ class AppChanges:
     # ---- Before anything changes
 
     def await_leader(self) -> None:
-        """Wait for a cluster that is still starting, as it is after a power cut."""
+        """Wait until the cluster has a leader. It may still be starting, as after a power cut."""
 
         def obstacle(inputs: StatusInputs) -> str:
             if inputs.agent is None or not tracking.has_leader(inputs.agent):
@@ -213,7 +215,10 @@ class AppChanges:
     def edit(
         self, name: str, keys: Mapping[str, object], values: Mapping[str, str] | None = None
     ) -> AppDraft:
-        """Like `draft` for an installed application, but read no profile or other file again."""
+        """Return a draft that sets `keys` and the secret `values` of an installed application.
+
+        Unlike `draft`, this does not read the profile, the certificate or other files again.
+        """
         text, old, revision = self.applied()
         state = old.stored.app[name]
         key = secrets_key(old)
@@ -283,8 +288,8 @@ class AppChanges:
         """
         text, _, revision = self.applied()
         diff = self._compare(with_release(text, name, str(revision + 1), release), revision)
-        # Rehearse without the new settings: they may name files that exist only after the release's
-        # install command has run.
+        # Check the release without its new settings, because they may name files that exist only
+        # after its install command has run.
         if release.install and release.settings:
             return self.check_release(name, structs.replace(release, settings={}))
         return rehearse(self._client(), diff).adoption
@@ -316,7 +321,8 @@ class AppChanges:
                 AppRepository(app.backup, draft.secrets.copies, app).create()
             self.progress("updating the nodes")
             applied = self._apply(draft, draft.text, rollback=True)
-            # Restart before waiting for the health check, which the former options may be failing.
+            # Restart the servers before waiting for the health check. The operator may be
+            # correcting an option with which the servers fail that check.
             if restarts and running_on(self._client().inputs(), app.group("app")):
                 self._restart_servers(app)
             self._await_groups(app)
@@ -331,7 +337,7 @@ class AppChanges:
         return problems
 
     def problems(self, app: Application, within_s: float = 0) -> list[str]:
-        """Wait until the status has no problem of the application. Return those that remain."""
+        """Wait up to `within_s` for the application's problems to end. Return those that remain."""
 
         def present() -> list[str]:
             try:
@@ -346,7 +352,11 @@ class AppChanges:
         self._apply(draft, draft.text)
 
     def store_certificate(self, app: Application, before: AppSecrets, after: AppSecrets) -> bool:
-        """Replace the secrets `before`, unless another change interferes. Return whether it did."""
+        """Replace the secrets `before` with `after`, which has a renewed certificate.
+
+        Return True on success. Return False, and store nothing, if the application's table or
+        secrets have changed meanwhile, or if another change of the cluster is in progress.
+        """
         text, config, revision = self.applied()
         key = secrets_key(config)
         state = config.stored.app[app.name]
@@ -360,9 +370,12 @@ class AppChanges:
             return False
         diff = self._compare(with_stored(text, stored), revision)
         record = diff.applied.record
-        if record.trial is not None:  # A further revision would prevent its automatic rollback.
+        # The last change of the configuration may still be rolled back automatically. Store nothing
+        # now, because a newer revision would prevent that rollback.
+        if record.trial is not None:
             return False
-        # With a test, an unrelated fault of one node would let the certificate expire on all.
+        # Skip the nodes' test of the new configuration. An unrelated fault on one node could fail
+        # that test and block the renewal, and the certificate would then expire on all nodes.
         options = ApplyOptions(
             test=False, rollback=False, is_external=record.is_external, note="certificate renewal"
         )
@@ -455,7 +468,10 @@ class AppChanges:
             )
 
     def _poll(self, obstacle: Callable[[StatusInputs], str], within_s: float) -> str:
-        """Wait until `obstacle` returns "", and show each new cause. Return its last result."""
+        """Wait up to `within_s` until `obstacle`, which returns a reason to wait, returns "".
+
+        Each new reason is shown to the operator. Return "", or the last reason after a timeout.
+        """
         shown = {""}
 
         def shown_cause() -> str:
@@ -482,10 +498,10 @@ def _require_secret_options(app: Application, secrets: AppSecrets) -> None:
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
-    """Return {path: contents} for the files of backup credentials and of alert receivers.
+    """Return {path: contents} for the files of backup and ACME credentials and alert receivers.
 
-    A file of the `backup` table is read from this node if possible. Otherwise its stored copy is
-    used.
+    A file that the `backup` table names is read from this node if possible. Otherwise, the contents
+    that `secrets` has from an earlier command are used.
     """
     generated = {backup_file(app.name, "encryption_key_file"): f"{secrets.value(PASSPHRASE)}\n"}
     known = generated | secrets.copies

@@ -69,14 +69,18 @@ class LostSite:
     """The number of the new site, which is higher than the lost site's. Only the site with the
     highest number may write backups, so the lost site cannot write any if it comes back."""
     next_repository: str = ""
-    """If set, the lost site's secrets count as exposed, and new backups go to this place."""
+    """The repository for new backups in a recovery after a break-in, or "" in an ordinary recovery.
+    If it is set, the secrets are replaced too, because the intruder may know them."""
     is_rehearsal: bool = False
 
     @classmethod
     def read(
         cls, access: Mapping[str, Any], texts: Mapping[str, str], at: float | None = None
     ) -> "LostSite":
-        """Read the configuration of a Unix time, or the latest. Raises HamgrError or OSError."""
+        """Read the lost site's configuration from its backups. Raises HamgrError or OSError.
+
+        `at` selects the configuration as of that Unix time, and None selects the latest one.
+        """
         repository = AppRepository(backup_settings(access), texts)
         saved = repository.configuration() if at is None else repository.configuration(at)
         if (config := parse(saved.document, placeholders=True).config) is None:
@@ -92,7 +96,7 @@ class LostSite:
 
     @property
     def access_files(self) -> dict[str, str]:
-        """Where the new nodes keep the files that `access` names, by its key."""
+        """The path on the new nodes of each credentials file, by its key in the `backup` table."""
         name = self.saved.app
         paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
         if self.next_repository:
@@ -101,7 +105,7 @@ class LostSite:
 
     @property
     def carried_files(self) -> dict[str, str]:
-        """The saved files that root writes on the new nodes, by path."""
+        """{path: contents} for the lost site's files that are written to the new nodes as root."""
         app = self.config.application(self.saved.app)
         # Leave out the lost site's backup credentials, because the operator has given new ones.
         unused = (*app.table.backup.values(), app.database_key_file)
@@ -112,7 +116,11 @@ class LostSite:
         return {} if self.is_rehearsal else copies
 
     def new_secrets(self) -> AppSecrets:
-        """Return the secrets for the new site. Exposed ones are replaced anew by each call."""
+        """Return the secrets for the new site, which are normally those of the lost site.
+
+        After a break-in (`next_repository` is set), the replaceable secrets are generated at
+        random, so each call returns different values.
+        """
         if not self.next_repository:
             return self.saved.secrets
         app = self.config.application(self.saved.app)
@@ -132,8 +140,9 @@ class LostSite:
     def require_not_serving(self) -> None:
         """Raise AppError if the lost site still serves users at its name or one of its addresses.
 
-        A site whose backups fail leaves no trace in the repository. Its certificate tells it apart
-        from another server that has the address now, which must not prevent the recovery.
+        Watching the repository for new backups is not enough, because a site can run while its
+        backups fail. A server counts only if it presents the lost site's certificate, so an
+        unrelated server that has taken over an address does not prevent the recovery.
         """
         app = self.config.application(self.saved.app)
         saved = "".join(self.saved.secrets.certificate.split())
@@ -154,7 +163,11 @@ class LostSite:
                 )
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:
-        """Return the tables that the new cluster takes over, by path, without fence devices."""
+        """Return the lost site's configuration tables that the new cluster takes over.
+
+        Each key is a table's path, such as ("app", "crm"). `hosts` are the new nodes that will run
+        the application. Fence devices are left out, because they belong to the old machines.
+        """
         name = self.saved.app
         tree = self.tree
         app = self.config.application(name)
@@ -168,8 +181,9 @@ class LostSite:
         if app.adoption.port and isinstance(own.get("database"), dict):
             own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
         if self.is_rehearsal:
-            # Leave out all that the running site still uses: its address, its shared mount, its
-            # receivers of alerts, and whatever its own jobs and services reach.
+            # In a rehearsal, the original site still runs and must not be disturbed. Return only
+            # the `[app]` table, without that site's address, shared mount and certificate. The
+            # other tables could send alerts, or add jobs and services that reach live systems.
             shared = ("address", "files", "certificate", "certificate_key", "acme")
             own = {key: value for key, value in own.items() if key not in shared}
             hostname = "rehearsal.invalid" if ":" in app.hostname else app.hostname
@@ -254,7 +268,8 @@ class AppRecovery(AppChanges):
                 raise AppError(
                     "another kind of recovery has begun here", "repeat that, or use fresh nodes"
                 )
-            # The new repository may exist already, and needs the first attempt's passphrase.
+            # When a recovery after a break-in is repeated, keep the first attempt's secrets. That
+            # attempt may already have created the new repository with its passphrase.
             secrets = known if lost.next_repository else secrets
         tree: Any = tomlkit.parse(without_stored(text))
         for path, table in lost.tables(hosts_of(old)).items():
@@ -288,7 +303,8 @@ class AppRecovery(AppChanges):
         try:
             secrets = with_certificate(app, secrets, renew=False)
         except AppError as error:
-            # The saved certificate has expired, or the host name has changed.
+            # The saved certificate has expired, or is for another host name. Issue a new one
+            # instead of failing the recovery.
             self.progress(f"hamgr issues a certificate, because the old one is unusable ({error})")
             app = replace(app, table=structs.replace(app.table, certificate=""))
             secrets = with_certificate(app, secrets, renew=True)

@@ -16,7 +16,8 @@ from hamgr.model.types import SECOND
 from hamgr.options.values import Scalar
 
 _UNLIMITED_S = 24 * 3600
-"""Replaces a time limit of 0, because the proxy needs one."""
+"""The proxy's response timeout if the old installation has the time limit 0, which means unlimited.
+The proxy needs a finite value."""
 _PHP_TOKEN = re.compile(
     r"""(?P<ignored> /\*.*?\*/ | (?://|\#)[^\n]* | <\?php | \?> )
     | '(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | \w+ | .""",
@@ -37,14 +38,14 @@ class OldOptions:
 
     found: dict[str, Scalar] = field(default_factory=dict)
     keys: dict[str, object] = field(default_factory=dict)
-    """For the [app] table."""
+    """The keys to set in the new `[app]` table, such as "options.NAME", with their values."""
     secrets: dict[str, str] = field(default_factory=dict)
-    """For `AppSecrets.values`."""
+    """The values of the options that look like secrets. They are stored in `AppSecrets.values`."""
     items: list[InventoryItem] = field(default_factory=list)
-    """What is replaced or not carried over."""
+    """The entries of the adoption's plan for the options that are replaced or not carried over."""
 
     def lose(self, text: str, remedy: str, lines: tuple[str, ...] = ()) -> None:
-        """Add an entry that needs the operator's consent."""
+        """Record in the plan that something is not carried over, which the operator must accept."""
         self.items.append(
             InventoryItem(ItemTopic.OPTIONS, ItemOutcome.NOT_CARRIED, text, remedy, lines)
         )
@@ -113,7 +114,7 @@ def _without_secrets(app: Application, text: str) -> str:
 
 
 def _parse(app: Application, text: str) -> tuple[dict[str, Scalar], str]:
-    """Return the options in a file, and the part of its text that they do not cover."""
+    """Return the options in a configuration file's text, and the text that was not understood."""
     declared = app.profile.options
     with suppress(configparser.Error, ValueError):
         if declared.format == INI:
@@ -148,7 +149,11 @@ def _parse_environment(text: str) -> tuple[dict[str, Scalar], str]:
 
 
 def _parse_php(text: str) -> tuple[dict[str, Scalar], str]:
-    """Take only the constants that have a literal value and no condition."""
+    """Return the constants that a PHP file defines, and the rest of its code.
+
+    Only an unconditional `define` with a literal value is recognized, because anything else could
+    be evaluated only by running the code.
+    """
     tokens = [each[0] for each in _PHP_TOKEN.finditer(text) if not each["ignored"]]
     if _PHP_UNCERTAIN.intersection(map(str.lower, tokens)):
         return {}, text
@@ -160,7 +165,8 @@ def _parse_php(text: str) -> tuple[dict[str, Scalar], str]:
         depth += (token == "{") - (token == "}")
         if depth == 0 and token in (";", "}"):
             if match := _PHP_CONSTANT.fullmatch(statement.strip()):
-                values.setdefault(match["name"], _php_value(match))  # PHP keeps the first.
+                # If a constant is defined twice, keep the first value, as PHP does.
+                values.setdefault(match["name"], _php_value(match))
             else:
                 rest += statement
             statement = ""

@@ -1,4 +1,7 @@
-"""Reads the repository of another site, and never writes to it. Raises HamgrError or OSError."""
+"""Reads another site's backup repository, and never writes to it.
+
+The functions raise HamgrError or OSError.
+"""
 
 import os
 from collections.abc import Mapping
@@ -36,20 +39,29 @@ def backup_settings(access: Mapping[str, Any]) -> AppBackup:
 
 
 def access_to(repository: str, access: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys of a `backup` table for another place with the same credentials."""
+    """Return the `backup` table `access`, changed to point to `repository`.
+
+    The S3 settings and credentials are kept, unless `repository` is a local directory.
+    """
     if repository.startswith("/"):
         access = {k: v for k, v in access.items() if not k.startswith("s3_") and k != "ca_file"}
     return {**access, "repository": repository}
 
 
 def silence_s(app: Application) -> float:
-    """Return the seconds within which a running site writes a backup, even without users."""
+    """Return the most seconds between two writes of a running site to its backup repository.
+
+    The limit holds even while no user is working.
+    """
     assert app.backup is not None
     return app.backup.archive_interval / SECOND + _UPLOAD_S
 
 
 def require_unused(store: ObjectStore, within_s: float) -> None:
-    """Raise AppError if an object appears within that time. This relies on no site's clock."""
+    """Watch `store` for `within_s` seconds, and raise AppError if another site writes to it.
+
+    Listings are compared instead of timestamps, so a wrong clock at either site does no harm.
+    """
     before = store.sizes().items()
     if not wait_while(lambda: store.sizes().items() <= before, within_s, within_s / _LISTINGS):
         raise AppError(
@@ -60,23 +72,25 @@ def require_unused(store: ObjectStore, within_s: float) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class WorkingCopy:
-    """A copy of the old repository, from which a site is restored.
+    """A temporary duplicate of the lost site's backup repository, from which the data is restored.
 
-    It is needed because restic and pgBackRest cannot read the earlier versions of objects.
+    An S3 bucket with versioning still has the backups that an intruder has deleted or overwritten.
+    restic and pgBackRest cannot read such earlier versions, so they are copied here first.
     """
 
     source: ObjectStore
     parent: ObjectStore
-    """The place of the new backups. The copy is a subdirectory, which those do not use."""
+    """The repository for the new site's backups. The old backups are copied into its subdirectory
+    `name`, which the new backups do not use."""
     name: str
 
     @property
     def location(self) -> str:
-        """The copy's value of `backup.repository`."""
+        """The path or URL of the duplicated repository, in the format of `backup.repository`."""
         return f"{str(self.parent).rstrip('/')}/{self.name}"
 
     def fill(self) -> None:
-        """Create or complete the copy."""
+        """Copy the backups from `source` to `location`, or complete an interrupted attempt."""
         self._require_free_place()
         settings = structs.replace(self.parent.settings, repository=self.location)
         copy = replace(self.parent, settings=settings)

@@ -9,10 +9,11 @@ from hamgr.config.apps.profile import MAIN_FILE, read_profile
 
 
 def carried_items(lost: LostSite) -> Iterator[str]:
-    """Yield a line for each setting and file that the new nodes take over.
+    """Yield a line for each setting and file that the new nodes take over from the lost site.
 
-    All settings are listed, because root can also be reached without a `command`: through a unit,
-    an image, a directive or a path. Control characters are escaped, or one line could hide others.
+    The operator reviews these lines for an intruder's changes. All settings are listed, not only
+    commands, because a unit, an image, a directive or a path can also give root access. Control
+    characters are escaped, so that one line cannot hide others in the terminal.
     """
     for line in _items(lost):
         yield "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
