@@ -146,6 +146,7 @@ test-simulator: $(TEST_VENV) ## simulate replication, engine faults, incidents, 
 	@$(SIMULATE) --fresh --seeds 50 --jobs $(JOBS)
 
 test-unit: $(VENV) ## run the unit tests of all places
+	@.ci/setup --unit
 	@$(UNIT_TESTS)
 
 test-integration: ## run the integration suites in SUITE="lab backup", or only their PLACE=affected (needs root)

@@ -44,7 +44,7 @@ def all_suites() -> list[Stage]:
     directories = sorted({path.parent.name for path in ROOT.glob("tests/integration/*/test_*.py")})
     commands = {
         "check": "make check",
-        "unit-and-mutants": ".ci/setup --unit; make test-unit",
+        "unit-and-mutants": "make test-unit",
         "models": "make check-models PLACE=",
         "seeds": "make sim SEEDS=2000 FIRST={seed}",
         "fuzz": "make fuzz",
