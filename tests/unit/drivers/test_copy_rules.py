@@ -80,7 +80,7 @@ def repaired(module, first, second, marked_name):
     module.time = SimpleNamespace(sleep=lambda _: readings.append(second))
     module.wait_while = lambda *_: None
     comparison = object.__new__(module._CopyComparison)
-    comparison._volume = SimpleNamespace(hosts=HOSTS, node="n1")
+    comparison._volume = SimpleNamespace(hosts=HOSTS, node="n1", arbiter="")
     comparison._roots = dict.fromkeys(HOSTS, SimpleNamespace(is_mount=lambda: True))
     comparison._is_accessible = lambda path: True
     comparison._has_marks = lambda path: path.name == marked_name
