@@ -126,6 +126,6 @@ def offer_trial(app: Application, run_dir: Path) -> None:
         browser = "chromium --user-data-dir=$(mktemp -d)"
         screen.echo(f"  {browser} --host-resolver-rules='{rule}' {app.url}")
         screen.echo("You change the real database. Users get your uploads when the trial ends.")
-        screen.echo("Press Enter to end it.")
+        screen.echo("Changes to existing files are discarded then. Press Enter to end it.")
         sys.stdin.readline()
     screen.echo("the old installation has the users; to switch, repeat the command without --try")

@@ -57,14 +57,14 @@ def examine(store: ObjectStore) -> ProtectionVerdict:
 
 
 def has_lost_protection(store: ObjectStore, state: HistoryProtection, *, accepts: bool) -> bool:
-    """Return whether the store was protected once but is deletable now. Raises OSError.
+    """Return whether the store was protected once but fails the test now. Raises OSError.
 
     A protected `state` is remembered in two markers. One is in the bucket, where another node finds
     it after a failover. The other is on this node, because whoever removes the protection can
     delete the bucket's marker. With `accepts`, the operator accepts a loss, and both markers are
     removed.
     """
-    if not store.is_bucket or state is HistoryProtection.UNVERIFIED:
+    if not (store.is_bucket and store.access_key):
         return False
     file = STATE_DIR / f"{_MARKER}-{store.settings.checksum}"
     key = _key(store, _MARKER)
@@ -127,7 +127,8 @@ def _successful(response: s3.S3Response) -> s3.S3Response:
 def main(name: str, *arguments: str) -> None:
     """Test the protection of each repository. Exit with status 1 if one has lost it.
 
-    An unreachable repository does not fail this job, because the backup jobs already report that.
+    A protection that can no longer be verified counts as lost, and an unreachable bucket fails the
+    job too. The backups could otherwise become deletable without an alert.
     """
     try:
         _, app, secrets = read_application(name)
@@ -145,7 +146,7 @@ def main(name: str, *arguments: str) -> None:
                 sys.exit(f"cannot record the protection of {store}: {error}; check the service")
             if is_lost:
                 sys.exit(
-                    f"{store} is no longer protected: {verdict.reason}; correct the bucket, or run "
+                    f"{store} is now {verdict.state}: {verdict.reason}; correct the bucket, or run "
                     f"`hamgr job run {app.group('backup')}/{PROTECTION_JOB} {ACCEPT}`"
                 )
             show(f"hamgr-value {detail}={verdict.state}")

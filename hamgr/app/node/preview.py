@@ -26,14 +26,23 @@ _CLOCK_DIFFERENCE_S = 60
 _CHECK_S = 30
 _COPY_NEW_FILES = """
 as() { setpriv --reuid "$1" --regid "$(id -g "$1")" --init-groups -- env -C "$2" "${@:3}"; }
+as "$3" "$4" rm -rf .hamgr-trial
+as "$3" "$4" mkdir .hamgr-trial
 as "$1" "$2" find . -type f -newermt "@$5" ! -name '.hamgr*' -print0 |
     as "$1" "$2" tar --create --null --files-from=- |
-    as "$3" "$4" tar --extract --skip-old-files
+    as "$3" "$4/.hamgr-trial" tar --extract
+sync --file-system "$4"
+as "$3" "$4/.hamgr-trial" find . -type f -exec sh -ec '
+    for file; do
+        [ -e "../$file" ] || { mkdir -p "../${file%/*}"; ln -T "$file" "../$file"; }
+    done' link {} +
+as "$3" "$4" rm -rf .hamgr-trial
 sync --file-system "$4"
 """
 """A shell script that copies the files modified after the Unix time $5 from the directory $2 to $4,
 without replacing any. It reads as the user $1 and writes as the user $3, so that a link planted in
-either directory cannot make use of root's permissions."""
+either directory cannot make use of root's permissions. A file gets its name only when it is
+complete, because a repetition would keep a truncated file that an interrupted run has left."""
 
 
 @contextmanager
