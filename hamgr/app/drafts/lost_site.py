@@ -226,13 +226,20 @@ class LostSite:
     def state(self) -> StoredApp:
         """Return the application's initial state at the new site.
 
-        An adopted application keeps the names of its database, user and directories. The facts
+        An adopted application keeps its names and the settings of its database. The other facts
         about the server from which it was adopted are dropped, because that server is gone.
         """
         app = self.config.application(self.saved.app)
         old = app.adoption
         adoption = StoredAdoption(
-            product=old.product, database=old.database, user=old.user, directories=old.directories
+            product=old.product,
+            database=old.database,
+            user=old.user,
+            directories=old.directories,
+            login=old.login,
+            parameters=old.parameters,
+            max_connections=old.max_connections,
+            uses_sessions=old.uses_sessions,
         )
         return StoredApp(
             stage=REMOVED,

@@ -26,6 +26,7 @@ def _items(lost: LostSite) -> Iterator[str]:
         if path[0] == "app":
             own["backup"] = {k: v for k, v in own["backup"].items() if k not in lost.access}
         yield from _settings(".".join(path), own)
+    yield from _settings("adopted database parameters", app.adoption.parameters)
     yield from (f"file {path}" for path in sorted(lost.carried_files))
     with suppress(OSError):
         if read_profile(app.table.profile) == app.texts:

@@ -72,6 +72,17 @@ def test_an_adopted_database_keeps_its_names_but_not_the_old_server() -> None:
     assert found.database_port != 5432
 
 
+def test_an_adopted_database_keeps_its_settings() -> None:
+    names = {"node": "n1", "product": "postgresql", "port": 5432, "database": "a", "user": "b"}
+    lost = site(**names, parameters={"work_mem": "77MB"}, max_connections=900, uses_sessions=True)
+    config = validated(draft(lost).at_stage(RUNNING))
+    parameters = config.group["crm-db"].service[0].settings.parameters
+    assert parameters["work_mem"] == "77MB"
+    assert parameters["max_connections"] >= 900
+    assert config.application("crm").adoption.uses_sessions
+    assert any("77MB" in line for line in carried_items(lost))
+
+
 def test_planted_jobs_and_files_are_listed() -> None:
     lost = site(ROOT_JOB)
     lost.saved.files["/etc/cron.d/one"] = ""
