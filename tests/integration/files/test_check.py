@@ -172,4 +172,4 @@ def test_interrupted_pass_does_not_count_and_continues(
     assert state.finding(n1.volume, time.time() + 2 * check_state.DAY_S)
     n2.start("brick")
     assert not compare(n1).is_due(time.time())
-    assert sorted(compared) == [*"012345"]
+    assert sorted(compared) == ["", *"012345"]  # The top directory has no name.
