@@ -48,6 +48,7 @@ from hamgr.drivers.replicated_directory.volume import (
     DATA,
     SWITCH,
     Volume,
+    description_file,
 )
 from hamgr.drivers.replicated_directory.worker import HANDLER, CheckDisk, DiskState, ListConnections
 from hamgr.drivers.settings import Diagnosis, Offer, ServiceConfig, ServiceKey
@@ -409,13 +410,14 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 task.cancel()
 
     async def _watch_backlogs(self, directory: _Directory) -> None:
-        """Run `handles` while another copy's backlog persists although all hosts are online."""
+        """Run `handles` while any copy's backlog persists although all hosts are online."""
         was_behind = False
         while True:
             await asyncio.sleep(_BACKLOG_S)
             volume = self._volume(directory.service)
             reports = self._reports(directory.service)
             is_behind = any(each.has_backlog for each in reports.values())
+            is_behind |= directory.has_backlog
             is_behind &= {*volume.hosts} - reports.keys() == {volume.node}
             is_behind &= bool(directory.outcome and directory.outcome.is_running)
             is_managed = directory.service.group not in self.context.topology().maintenance
@@ -426,10 +428,12 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             was_behind = is_behind
 
     async def _restore_handles(self, volume: Volume) -> None:
+        description = description_file(Path(volume.run_dir), volume.path)
         result = await self._run(
             *("/usr/bin/systemd-run", "--quiet", "--wait", "--pipe", "--collect", "--nice=10"),
             *(f"--unit={volume.unit('handles')}", f"--property=PartOf={volume.unit('brick')}"),
-            *(sys.executable, "-I", "-m", handles.__name__, str(volume.directory / "brick")),
+            "--property=PrivateMounts=yes",
+            *(sys.executable, "-I", "-m", handles.__name__, str(description)),
             timeout_s=math.inf,
         )
         if not result.ok:

@@ -3,7 +3,8 @@
 A brick creates a file first, and then its *handle* in `.glusterfs`, by which it finds the file from
 its ID. A full disk or a crash can come between the two. The other copies then record the missed
 writes, but GlusterFS never heals the file, because it looks for the handle. The agent runs this
-program while a backlog persists. The argument is the brick's directory.
+program while a backlog persists. It also removes the other known obstacle to healing (see
+`missed_links`). The argument is the volume's `description_file`.
 """
 
 import errno
@@ -15,10 +16,13 @@ import time
 import uuid
 from pathlib import Path
 
+import msgspec
+
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, handle_name
 from hamgr.drivers.replicated_directory.brick_walk import entries, opened, path_of
+from hamgr.drivers.replicated_directory.missed_links import unmark_missed_links
 from hamgr.drivers.replicated_directory.transfer import DISCARDED_PREFIX
-from hamgr.drivers.replicated_directory.volume import FILL, SEED
+from hamgr.drivers.replicated_directory.volume import FILL, SEED, Volume
 
 _SKIPPED = (".glusterfs", FILL, SEED, DISCARDED_PREFIX)
 """A restore's directory is examined, because its files are healed like the users'."""
@@ -67,8 +71,15 @@ def _handle_name(entry: int) -> Path:
     return Path(handle_name(identity))
 
 
+def main(description: Path) -> None:
+    """Remove the local obstacles to healing. Raises OSError."""
+    volume = msgspec.json.decode(description.read_bytes(), type=Volume)
+    restore_handles(volume.directory / "brick")
+    unmark_missed_links(volume)
+
+
 if __name__ == "__main__":
     try:
-        restore_handles(Path(sys.argv[1]))
+        main(Path(sys.argv[1]))
     except OSError as failure:
         sys.exit(str(failure))

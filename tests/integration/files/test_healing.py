@@ -1,5 +1,6 @@
 """A copy receives the writes that it has missed."""
 
+import msgspec
 import pytest
 
 from hamgr.drivers.replicated_directory import handles
@@ -22,6 +23,28 @@ def test_copy_is_healed_after_a_crash() -> None:
         n3.start("brick")
         n1.start("heal")
         wait_for(lambda: n3.contents() == {"a": b"missed"}, "the healing")
+
+
+@pytest.mark.parametrize("arbiter", ["", "n3"])
+def test_copy_receives_links_that_were_created_and_changed_without_it(arbiter: str) -> None:
+    with running_volume(arbiter=arbiter) as (n1, n2, n3):
+        n1.run(f"cd {n1.volume.path}; ln -s a old; ln -s b before")
+        n2.kill("brick")
+        n1.run(f"""cd {n1.volume.path}; mv before renamed; ln -s c new
+            mkdir sub; ln -s /etc sub/new; chown -h 1234 old renamed new sub/new""")
+        n2.start("brick")
+        for node in (n1, n3):
+            description = node.volume.run_file("volume")
+            description.write_bytes(msgspec.json.encode(node.volume))
+            with node.entered():
+                handles.main(description)
+            assert node.backlog()
+        for node in (n1, n3):
+            node.start("heal")
+        wait_for(lambda: not n1.backlog() and not n3.backlog(), "the healing")
+        for name in ("old", "renamed", "new", "sub/new"):
+            assert (n2.brick / name).readlink() == (n1.brick / name).readlink()
+            assert (n2.brick / name).lstat().st_uid == 1234
 
 
 def test_restored_handles_equal_those_of_glusterfs() -> None:
