@@ -44,7 +44,8 @@ def test_entry_round_trips(tmp_path: Path) -> None:
     )
     recorder.write(recorder.take_block(8))
     (entry,) = read(tmp_path)
-    assert (entry.at, entry.event, entry.fields) == (7, "StopRequested", {"reason": "SIGTERM"})
+    assert (entry.at, entry.event) == (7, "StopRequested")
+    assert entry.fields == {"reason": "SIGTERM", "ends_lease": False}
     assert entry.effects == (
         ("SetDeadline", {"deadline": 9, "serial": 2, "confirm": False}),
         (
