@@ -171,7 +171,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         self.cluster.nodes.call(tasks.StopOldInstallation())
 
     def give_up_cutover(self) -> None:
-        """Store the stage COPYING, at which the old installation's node starts it without a task.
+        """Store the stage COPYING, which makes the old server start the old installation again.
 
         Relying on `resume_old` alone could wait forever. Its task starts only after the task of
         `stop_old` has ended, and that task can survive SIGKILL if it hangs on the shared files.

@@ -59,6 +59,6 @@ class RestartApp(Procedure, frozen=True):
     def _single_groups(self, inputs: StatusInputs) -> list[GroupName]:
         specs = (cluster_of(inputs).group(f"{self.app}-{each}") for each in ("services", "jobs"))
         # Skip the groups that depend on the servers' group, because they have restarted with it.
-        # This applies to the scheduler of an application that runs on only one node at a time.
+        # With `single_server`, the scheduler's group NAME-jobs depends on the servers' NAME-app.
         done = cluster_of(inputs).dependents.get(f"{self.app}-app", ())
         return [spec.name for spec in specs if spec and spec.services and spec.name not in done]

@@ -219,7 +219,8 @@ class _Runner:
     def _require_commit(self, step: Step, error: OperationError) -> None:
         """Decide whether to undo the procedure after a step has failed with `error`.
 
-        Raise `error` if the irreversible step has not taken effect; the worker then calls `undo`.
+        A procedure can be undone until its commit, which is its one irreversible step. Raise
+        `error` if the commit has not taken effect; the worker then calls `undo`.
         Otherwise return, and the caller tries the failed step again.
         """
         position = self._position

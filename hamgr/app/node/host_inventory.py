@@ -91,7 +91,7 @@ def served_certificate(app: Application, listener: Listener) -> str:
 
 
 def certificate_items(app: Application, new: str, old: Iterable[str]) -> Iterator[InventoryItem]:
-    """Yield what the adoption does with each certificate that the old installation presents.
+    """Yield an entry of the adoption's plan for each certificate of the old installation.
 
     `old` has those certificates, and `new` is the one that hamgr will present, all in PEM format.
     """
