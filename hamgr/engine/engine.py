@@ -700,6 +700,7 @@ class Engine:
     def _stop(self, event: ev.StopRequested, now: Instant, effects: list[fx.Effect]) -> None:
         reason = event.reason or str(Code.SHUTDOWN_REQUESTED())
         if event.ends_lease:
+            # A survivor already runs the groups, so a handover would prolong that (rule 28.5).
             if self.lease_manager.state in LEASED_STATES:
                 self._end_generation(Code.SHUTDOWN_REQUESTED(), effects)
             self._stop_request = reason
