@@ -48,6 +48,8 @@ def without_systemd(monkeypatch) -> None:
     for name in ("check", "stop", "load_filter"):
         monkeypatch.setattr(host, name, lambda *_: None)
     monkeypatch.setattr(host, "local_node", lambda *_: "n1")
+    # No interface lists this loopback address, so the node would seem to have lost it.
+    monkeypatch.setattr(preparation, "local_node_addresses", lambda c: c.node["n1"].addresses)
 
 
 def former_cluster(root: Path, server: Server) -> Config:
