@@ -343,6 +343,15 @@ class TestWordpress(CasesWithAllAddresses):
         session.write("moved")
         work(app, self.watch_s)
         assert problems(app) - {SATURATED}
+        with Visitors(app) as crowd:
+            answers = crowd.arrive(probe(), 1)
+            broken.reboot()
+            wait_for(lambda: broken.processes(cluster.MOUNT_PROCESS), "its files", 300)
+            wait_for_pool(app, [app.holder("jobs")], self.proxy(broken))
+            work(app, self.watch_s)
+        assert_statuses(answers, 200, NO_RESPONSE)
+        assert app.holder("app") != broken
+        assert problems(app) - {SATURATED}
         app.product.repair_code(broken)
         broken.run(f"hamgr switchover crm-app --to {broken} --yes")
         wait_for_pool(app, [broken])
