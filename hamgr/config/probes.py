@@ -9,6 +9,7 @@ from hamgr.config.apps.application import FILES_JOB
 from hamgr.config.apps.table import RETURNING
 from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
+from hamgr.drivers.balancer.peer_tls import tls_port
 from hamgr.drivers.checks.settings import ProbePlan
 from hamgr.drivers.protocols import as_proxy
 from hamgr.drivers.settings import Offer
@@ -207,10 +208,18 @@ def _node_ports(config: Config, name: GroupName) -> Iterator[Target]:
                 kind=ProbeKind.PORT,
                 group=name,
                 host=host,
-                port=offer.port,
+                port=_port_for_peers(config, node, offer.port),
                 node=node,
                 must_accept=offer.is_balancer,
             )
+
+
+def _port_for_peers(config: Config, node: NodeName, port: int) -> int:
+    """Return the TLS port if an application closes `port` to the other nodes, or else `port`."""
+    for app in config.applications.values():
+        if node in app.nodes and len(app.nodes) > 1 and port in app.tls_targets:
+            return tls_port(port)
+    return port
 
 
 def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:

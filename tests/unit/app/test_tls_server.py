@@ -9,6 +9,7 @@ from hamgr.admin.provision.filter_rules import private_ports, tls_targets
 from hamgr.app.node.peer_certificate import peer_files
 from hamgr.app.node.tls_server import server_files
 from hamgr.config.apps import application
+from hamgr.config.probes import probe_plan
 from hamgr.config.specs import service_configs
 from hamgr.drivers.balancer.peer_tls import tls_port
 from tests.unit.config.applications import COMPLETE, TABLE, stored_text, valid
@@ -34,6 +35,14 @@ def test_every_connection_to_another_node_is_verified(database: str) -> None:
                 assert f":{tls_port(port)} ssl" in served
                 assert port in tls_targets([text]) & private_ports([text])[0]
     assert not server_files(replace(app, nodes={node: app.nodes[node]}), node)
+
+
+def test_no_probe_asks_for_a_port_that_is_closed_to_other_nodes() -> None:
+    text = stored_text(f'{TABLE}database = "mariadb"\n', COMPLETE)
+    config = valid(text)
+    probed = {each.port for each in probe_plan(config).expected.targets}
+    assert probed.isdisjoint(tls_targets([text]))
+    assert tls_port(config.applications["crm"].database_port) in probed
 
 
 def test_certificate_changes_only_with_the_key(
