@@ -35,6 +35,7 @@ class ItemTopic(StrEnum):
     PORTS = "ports"
     CRON = "cron"
     DATABASE = "database"
+    LOGIN = "login"
     CLIENTS = "clients"
     PRIVILEGES = "privileges"
     COMPARISON = "comparison"

@@ -13,7 +13,7 @@ from hamgr.app.drafts import adoption_plan
 from hamgr.app.drafts.changes import AppChanges, AppDraft, validated
 from hamgr.app.drafts.old_options import read_options
 from hamgr.app.inventory import InventoryItem
-from hamgr.app.node import host_inventory, modules
+from hamgr.app.node import host_inventory, login_search, modules
 from hamgr.app.node import old_installation as old
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import DATABASE_PASSWORD, Application
@@ -63,7 +63,8 @@ class AppAdoption(AppChanges):
         examined = self.examine(name, keys, alerts, adoption, given)
         app = examined.app
         server = old.database_server(app)
-        options = read_options(app, old.settings_files(app, given))
+        settings = old.settings_files(app, given)
+        options = read_options(app, settings)
         needed = adoption_plan.needed_modules(
             app, server, examined.secrets.value(DATABASE_PASSWORD)
         )
@@ -106,6 +107,7 @@ class AppAdoption(AppChanges):
             *host_inventory.port_items(app, ports),
             *host_inventory.cron_items(),
             *database_items,
+            *login_search.login_items(app, settings, options.found, own_modules.directories),
         ]
         return AdoptionPlan(draft, [*dict.fromkeys(items)], own_modules.missing)
 

@@ -1,5 +1,6 @@
 """What an adoption carries over, what needs consent, and what stops its cutover."""
 
+import os
 import threading
 from contextlib import contextmanager
 from dataclasses import replace
@@ -14,7 +15,8 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.app.drafts.adoption import AdoptionPlan
 from hamgr.app.drafts.adoption_plan import find_modules
 from hamgr.app.drafts.old_options import read_options
-from hamgr.app.node import comparison, export, host_inventory
+from hamgr.app.inventory import lacking_consent
+from hamgr.app.node import comparison, export, host_inventory, login_search
 from hamgr.app.secrets import AppError
 from hamgr.cli.app_adoption import require_consent
 from hamgr.config.apps.profile import read_profile
@@ -149,3 +151,33 @@ def test_export_names_the_other_databases_of_an_adopted_server():
     assert not [*export.omissions(app, server)]
     names.append("civicrm")
     assert "civicrm" in next(export.omissions(app, server))
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_listed"),
+    [
+        ("civicrm.settings.php", "define('CIVICRM_DSN', 'mysql://wp:a%40b@localhost/c');", True),
+        ("sync.php", "new mysqli('localhost', 'wp', $password);", True),
+        ("sync.py", "connect(*ACCOUNT, 's3cr3t-word')", True),
+        ("config.json", '{"username": "wp"}', True),
+        (".env", "DB_USER=wp", True),
+        ("dump.sh", "mariadb-dump -u wp c", True),
+        ("civicrm.settings.php", "'mysql://' . DB_USER; on('wp', 'f'); $user = wp_a();", False),
+        ("letter.pdf", "DB_USER=wp", False),
+    ],
+)
+def test_copy_of_the_old_login_needs_consent(tmp_path, name, text, is_listed):
+    file = tmp_path / "uploads/civicrm" / name
+    file.parent.mkdir(parents=True)
+    file.write_text(text)
+    os.mkfifo(file.with_name("pipe.php"))
+    file.with_name("loop.php").symlink_to(file.parent)
+    main = tmp_path / "etc/config-site.php"
+    main.parent.mkdir()
+    main.write_text("<?php define('DB_USER', 'wp'); define('DB_PASSWORD', 's3cr3t-word');")
+    app = shipped("wordpress", login="wp", directories={"uploads": f"{tmp_path}/uploads"})
+    found = read_options(app, [str(main)]).found
+    items = [*login_search.login_items(app, [str(main)], found, [])]
+    assert [each.lines for each in items] == [(str(file),)] * is_listed
+    assert bool(lacking_consent(items, ["files", "clients"])) == is_listed
+    assert "s3cr3t" not in str(items)
