@@ -2,6 +2,7 @@
 
 import configparser
 import http.client
+import os
 import re
 import shutil
 import socket
@@ -158,3 +159,42 @@ def test_parameter_reaches_no_restricted_route_of_wordpress(tmp_path):
             assert not is_served("POST", "/wp/v2/USERS\n")
         finally:
             proxy.kill()
+
+
+_WORDPRESS = os.environ.get("HAMGR_WORDPRESS", "/usr/share/wordpress")
+_BATCH = """
+define('WPINC', 'wp-includes');
+define('WP_DEBUG', false);
+define('REST_REQUEST', true);
+function __($text) { return $text; }
+foreach (['compat', 'load', 'plugin', 'functions', 'formatting', 'http', 'rest-api'] as $name) {
+    require_once ABSPATH . WPINC . "/$name.php";
+}
+class WP_Http { const MULTI_STATUS = 207; }
+spl_autoload_register(function ($class) {
+    $name = strtolower(strtr($class, '_', '-'));
+    require glob(ABSPATH . WPINC . "/{,rest-api/}class-$name.php", GLOB_BRACE)[0];
+});
+$wp_rest_server = new WP_REST_Server();
+foreach (['users', 'posts'] as $name) {
+    $write = function () use ($name) { echo "$name "; return []; };
+    $route = ['methods' => 'POST', 'callback' => $write, 'allow_batch' => ['v1' => true]];
+    $wp_rest_server->register_route('wp/v2', "/wp/v2/$name", [$route]);
+}
+$batch = new WP_REST_Request('POST', '/batch/v1');
+$batch['requests'] = [['path' => '//host/wp/v2/USERS?a'], ['path' => '/wp/v2/posts']];
+$wp_rest_server->serve_batch_request_v1($batch);
+"""
+"""Runs a batch in WordPress's REST server, without a database, and prints the routes reached."""
+
+
+@pytest.mark.skipif(not os.path.isdir(_WORDPRESS), reason="needs WordPress, or HAMGR_WORDPRESS")
+@pytest.mark.parametrize(
+    ("refused", "reached"), [("", "users posts "), ("/a, /wp-json/wp/v2/users/", "posts ")]
+)
+def test_batch_reaches_no_restricted_route_of_wordpress(refused, reached):
+    settings = _file("wordpress", "config-hamgr.php", "PASS", {}).removeprefix("<?php")
+    request = f"define('ABSPATH', '{_WORDPRESS}/'); $_SERVER['HTTP_X_REFUSED_PATHS'] = '{refused}';"
+    script = f"<?php {request} {settings} {_BATCH}"
+    argv = ["php", "-n", "-derror_reporting=E_ERROR"]
+    assert subprocess.check_output(argv, input=script, text=True) == reached

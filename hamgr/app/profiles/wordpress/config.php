@@ -27,15 +27,32 @@ define('WP_CRON_LOCK_TIMEOUT', 1);
 // PHP resolves links in __FILE__, from which a plugin derives its name and its URLs.
 define('WP_PLUGIN_DIR', '{{files}}/plugins');
 define('WPMU_PLUGIN_DIR', '{{files}}/mu_plugins');
-// The parameter rest_route reaches /wp-json from any path, and the proxy cannot read it in a form.
-foreach (array_filter([$_GET['rest_route'] ?? null, $_POST['rest_route'] ?? null], 'is_string') as $hamgr_route) {
-    $hamgr_route = '/wp-json/' . trim($hamgr_route, "/\\\n") . '/';
-    foreach (preg_split('/[, ]+/', $_SERVER['HTTP_X_REFUSED_PATHS'] ?? '', -1, PREG_SPLIT_NO_EMPTY) as $hamgr_path) {
-        if (stripos($hamgr_route, $hamgr_path) === 0) {
-            http_response_code(403);
-            exit;
+// The proxy names the paths that this client may not use. It cannot see a route in a request's body.
+if (!empty($_SERVER['HTTP_X_REFUSED_PATHS'])) {
+    $hamgr_is_refused = function ($route) {
+        foreach (preg_split('/[, ]+/', $_SERVER['HTTP_X_REFUSED_PATHS'], -1, PREG_SPLIT_NO_EMPTY) as $path) {
+            if (is_string($route) && stripos('/wp-json/' . trim($route, "/\\\n") . '/', $path) === 0) {
+                return true;
+            }
         }
+        return false;
+    };
+    // The parameter rest_route reaches /wp-json from any path.
+    if ($hamgr_is_refused($_GET['rest_route'] ?? null) || $hamgr_is_refused($_POST['rest_route'] ?? null)) {
+        http_response_code(403);
+        exit;
     }
+    // One route can call others, as /batch and _embed do. Calls that only render a page stay allowed.
+    // add_filter does not exist yet, but WordPress takes over the filters in this variable.
+    $GLOBALS['wp_filter']['rest_request_before_callbacks'][PHP_INT_MAX][] = [
+        'accepted_args' => 3,
+        'function' => function ($response, $handler, $request) use ($hamgr_is_refused) {
+            if (defined('REST_REQUEST') && $hamgr_is_refused($request->get_route())) {
+                return new WP_Error('rest_forbidden', 'This route is restricted to other networks.', ['status' => 403]);
+            }
+            return $response;
+        },
+    ];
 }
 {{options}}
 if (file_exists('/etc/wordpress/local.php')) {
