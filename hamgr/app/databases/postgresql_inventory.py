@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from hamgr.app.inventory import InventoryItem, ItemOutcome, ItemTopic, other_clients
+from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import StoredAdoption
 from hamgr.databases.postgresql.settings import MANAGED_PARAMETERS
 from hamgr.options.secrets import is_secret
@@ -52,6 +53,11 @@ FROM pg_hba_file_rules WHERE type <> 'local' AND auth_method <> 'reject'
 AND address NOT IN ('127.0.0.1', '::1', 'localhost')
 AND NOT user_name && ARRAY['hamgr_replication', '{user}']
 """
+_TRUST_RULES = """
+SELECT coalesce(to_jsonb(rule) ->> 'file_name', current_setting('hba_file')) || ':' || line_number
+FROM pg_hba_file_rules AS rule WHERE auth_method = 'trust'
+"""
+"""The column file_name exists from PostgreSQL 16 on, where a rule can be in an included file."""
 _OTHER_SESSIONS = """
 SELECT DISTINCT usename || ' from ' || coalesce(host(client_addr), 'this node')
 FROM pg_stat_activity WHERE client_port IS NOT NULL AND usename !~ '^hamgr_' AND usename <> '{user}'
@@ -70,6 +76,15 @@ def inventory(sql: Sql, adoption: StoredAdoption) -> tuple[StoredAdoption, list[
     Return `adoption` with the settings and privileges found, and the entries for the plan that the
     operator reviews. `sql` runs a script in the application's database.
     """
+    # Under hamgr, the server's superuser can read the keys of the backups and log in to the other
+    # members. Hiding such a rule instead would lock out an old installation that depends on it.
+    if rules := _column(sql, _TRUST_RULES, adoption):
+        raise AppError(
+            f"PostgreSQL admits clients without authentication ({', '.join(rules)}), which would "
+            "expose the other nodes and the backups",
+            "replace `trust` with `peer` in `local` lines, or with `scram-sha-256` and a password; "
+            "reload PostgreSQL, and check that the application still works",
+        )
     parameters: dict[str, Scalar] = {}
     items = []
     replaced = []

@@ -129,6 +129,12 @@ def postgresql(stack: ExitStack) -> LocalServer:
 
 
 def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
+    # The server is not reloaded, so the logins below meet `trust` as if it had been added later.
+    rules = Path(postgresql.sql("SHOW hba_file;"))
+    for kind in ("host all all all", "local all all"):
+        with pytest.raises(AppError, match=rf"{rules}:\d"):
+            postgresql.inventory(OLD)
+        rules.write_text(rules.read_text().replace(f"{kind} trust", f"{kind} md5"))
     found, items = postgresql.inventory(OLD)
     config = configured(found)
     parameters = config.group["crm-db"].service[0].settings.parameters
