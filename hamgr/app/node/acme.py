@@ -43,9 +43,8 @@ def thumbprint(secrets: AppSecrets) -> str:
 def read_files(app: Application, known: dict[str, str]) -> dict[str, str]:
     """Return the contents of `acme.ca_file` and `acme.environment_file`, by path.
 
-    A file that this node cannot read is taken from `known`, which maps paths to contents that were
-    stored earlier. Raises AppError if it is not there either, or if the environment file is
-    invalid.
+    `known` maps paths to contents that were stored earlier. It supplies any file that this node
+    cannot read. Raises AppError if `known` lacks that file, or if the environment file is invalid.
     """
     settings = app.table.acme
     texts = {}
@@ -98,8 +97,8 @@ def obtain(app: Application, secrets: AppSecrets) -> str:
 def _challenge_options(app: Application, directory: str) -> list[str]:
     settings = app.table.acme
     if not settings.dns:
-        # hamgr's proxies answer the HTTP challenge, so lego must not listen on port 80 itself. Give
-        # it a web root instead: it then only writes its answer to a file, which nobody reads.
+        # Give lego a dummy web root, so that it does not try to listen on port 80. hamgr's proxies
+        # already use that port, and answer the HTTP challenge themselves.
         return ["--http", f"--http.webroot={directory}"]
     options = [f"--dns={settings.dns}"]
     if settings.resolver:
@@ -120,8 +119,8 @@ def _variables(path: str, texts: dict[str, str]) -> dict[str, str]:
 
 
 def _account_key(secrets: AppSecrets) -> ec.EllipticCurvePrivateKey:
-    # Derive the key from the secret named ACME_ACCOUNT. That name contains a space, which the
-    # secret names in a profile cannot, so no profile can pass this secret to the application.
+    # The application cannot obtain the secret from which this key is derived. The secret's name
+    # contains a space, and a profile can only refer to names without spaces.
     text = certificates.derive_key(bytes.fromhex(secrets.value(ACME_ACCOUNT)))
     key = serialization.load_pem_private_key(text.encode(), password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)

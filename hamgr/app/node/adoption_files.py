@@ -18,10 +18,12 @@ def beside_old_installation(
 ) -> dict[str, GeneratedFile]:
     """Return the generated `files` that can be written without disturbing the old installation.
 
-    In a cluster of one node, the new servers are tested on this node, beside the old ones. Their
-    units are then changed to mount the new settings files over the old ones, visibly only to
-    themselves, and to make the old caches read-only. `own` has the paths of the files that hamgr
-    has written before.
+    `own` has the paths of the files that hamgr has written before.
+
+    In a one-node cluster, hamgr tests its own units on the same machine as the old installation.
+    Both expect their settings files at the same paths. hamgr therefore writes its settings files
+    elsewhere, and bind-mounts them to those paths inside its units. The old installation's caches
+    are read-only inside these units.
     """
     prefix = f"{app.directory}/"
     kept = {path: file for path, file in files.items() if file.is_copy or path.startswith(prefix)}
@@ -29,8 +31,8 @@ def beside_old_installation(
         return kept
     settings = [f"ReadOnlyPaths=-{path}\n" for path in caches.outer_links(app)]
     outer = sorted(files.keys() & app.templates.keys() - kept.keys())
-    # Provide the settings files outside hamgr's own directory only in CUTOVER_STAGES. They name the
-    # new database login, which does not exist at the earlier stages of an adoption.
+    # Omit the settings files outside hamgr's directory until the adoption reaches CUTOVER_STAGES.
+    # These files name a database login that hamgr has not created before then.
     for number, path in enumerate(outer if app.state.stage in CUTOVER_STAGES else ()):
         if path in own or not os.path.lexists(path):
             kept[path] = files[path]

@@ -2,13 +2,13 @@
 
 Usage: python -m hamgr.app.node.backup NAME [create] [allow-empty] [accept-deletion] [--order ID]
 
-The job reads this node's copy of the replicated files if that copy is up to date, and otherwise
-reads through the mount. Any file that exists from the beginning of one snapshot to the end of the
-next is in one of the two.
+The job reads this node's copy of the replicated files directly from the disk. If that copy is out
+of date, it reads through the network mount. A file is certain to be saved if it exists throughout
+two consecutive snapshots.
 
-A *recoverable period* is a series of snapshots without a gap. A gap is a pause that is longer than
-`files_interval` and that the job's own running time does not explain. A slow scan therefore makes
-snapshots less frequent, but it is never aborted and does not end the period.
+A *recoverable period* is a series of snapshots without a gap. A pause longer than `files_interval`
+counts as a gap, unless the job was merely slow. A slow job takes fewer snapshots, but is never
+aborted.
 """
 
 import errno
@@ -77,12 +77,12 @@ from hamgr.options.times import format_time
 from hamgr.ports import AppReport
 
 CREATE = "create"
-"""With this argument, which only an operator's command gives, the job creates the repository."""
+"""The argument that lets the job create a missing repository. Scheduled runs never pass it."""
 
 HOUR_S = 3600
 REDUNDANT_MAX = 500
-"""How many redundant snapshots may accumulate, which is about a day's worth. They are removed in
-one batch, because each removal locks the repository."""
+"""Redundant snapshots (see `_Growth.redundant`) are removed once there are more than this many,
+about once a day. Removing them one by one would lock the repository too often."""
 CATCH_UP_S = 30
 """How long a backup waits for this node's copy of the files to catch up with the other nodes. After
 that time it reads through the mount, which is far slower."""
@@ -95,18 +95,18 @@ wait until the removal has ended."""
 _STATUS_EACH_SECOND = ("env", "RESTIC_PROGRESS_FPS=1")
 _TAIL_BYTES = 1 << 16
 _OWN_MOUNTS = ("unshare", "--mount", "--propagation=slave")
-"""A command prefix that gives restic its own mount namespace, in which the node's unmounts still
-take effect. Otherwise a running backup would keep unrelated file systems mounted, and their devices
-could not fail over to another node."""
+"""A command prefix that gives restic its own mount namespace. With slave propagation, a file system
+that the node unmounts is unmounted there too. Otherwise a running backup would keep its device
+busy, and the device could not fail over to another node."""
 _WITHOUT_LINKS = 'mount -i -o remount,bind,ro,nosymfollow "$0" && cd "$0" && exec "$@"'
-"""A shell script that remounts the directory $0 so that no symbolic link is followed, and runs a
-command there. Otherwise the application could have root read any file, by replacing a directory
-with a link during the scan. The script fails unless $0 is a mount point."""
+"""A shell script that remounts the mount point $0 with symbolic links disabled, and runs a command
+there. Otherwise the application could replace a directory with a link during the backup, and trick
+root into reading any file."""
 _AS_MOUNT = 'mount -i --bind "$0" "$0" && '
 _WITHOUT_TRUSTED = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin", "--")
-"""Runs restic without CAP_SYS_ADMIN, so that it does not see and save GlusterFS's `trusted.*`
-attributes, which a restore must not bring back. restic still runs as root: if it ran as the
-application's user, that user could read the repository's keys from the process."""
+"""A command prefix that drops CAP_SYS_ADMIN. This hides GlusterFS's `trusted.*` attributes from
+restic, because they must not be restored. restic still runs as root, so that the application's user
+cannot read the repository's keys from the process."""
 
 
 class BackupOptions(Struct, frozen=True, kw_only=True):
@@ -159,14 +159,15 @@ class _Growth(Struct):
     has_only_added: bool = False
     """Whether the snapshot `last` contains every file of the snapshot before it, unchanged."""
     redundant: list[str] = []
-    """The short IDs of the snapshots that can be removed early. A snapshot is redundant if both it
-    and the next snapshot only added files, because the next snapshot then has all its files."""
+    """The short IDs of the snapshots that can be removed before they expire. Of three consecutive
+    snapshots, the second is redundant if no file was changed or deleted between the first and the
+    third. The third then contains all its files."""
     uncounted: dict[str, int] = {}
-    """For each directory, how many files have been added, changed or deleted since it was last
-    counted. This is an upper bound, because it includes the changes in all other directories. A
+    """For each directory, an upper bound on the files added, changed or deleted since its files
+    were last counted. restic reports only totals, so each change is charged to every directory. A
     directory is absent if the number is unknown."""
     took_s: float = 0
-    """The seconds for which the job ran after it began the snapshot `last`."""
+    """The seconds from the start of the snapshot `last` to the end of that run of the job."""
 
 
 class AppBackupRun:
@@ -218,8 +219,8 @@ class AppBackupRun:
             self._save_configuration(saved)
             restores = self._restores()
             lines = [*self._save_files(allows_empty=options.allows_empty)]
-            # Save the file count only if no restore has replaced the files during the scan. Such a
-            # scan describes neither the former files nor the restored ones.
+            # Skip the file count if a restore has finished during the snapshot. The snapshot can
+            # then mix files from before and after the restore.
             if self._app.saved_directories and restores == self._restores():
                 self._save_count(restores, is_accepted=options.accepts_deletion)
         except ResticError:
@@ -249,10 +250,10 @@ class AppBackupRun:
             ) from None
 
     def _may_be_returned(self) -> bool:
-        """Return whether an operation has replaced the shared files and is still running.
+        """Return whether a restore has replaced the shared files, and can still be undone.
 
-        Such an operation can still put the former files back. A snapshot taken in the meantime
-        would then contain files that never matched the database.
+        A restore can be undone until its operation ends. A snapshot taken before the undo would
+        contain files that do not match the database.
         """
         replaced = [*Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")]
         request = running_operation(self._app.name) if replaced else None
@@ -269,7 +270,7 @@ class AppBackupRun:
         )
 
     def _save_count(self, restores: tuple[str, ...], *, is_accepted: bool) -> None:
-        """Count the files in the new snapshot, and store the counts so that a mass deletion shows.
+        """Store the latest snapshot's number of files per directory, to detect mass deletions.
 
         Counting is slow, so a directory keeps its previous count if few files have changed. All
         directories are counted after a restore, and when the operator accepts a deletion.
@@ -297,7 +298,7 @@ class AppBackupRun:
         self._store_growth(replace(self._growth, uncounted=uncounted | dict.fromkeys(due, 0)))
 
     def _shrinkage(self) -> Shrinkage | None:
-        """Return a large drop in the number of files that is not yet resolved, or None.
+        """Return a large drop in the number of files that still needs attention, or None.
 
         Directories that have been removed from the profile are ignored.
         """
@@ -354,10 +355,10 @@ class AppBackupRun:
         within_s = 0 if is_urgent else CATCH_UP_S
         result = self._scan(used, within_s)
         new = self._repository.part(FILES)[-1]
-        # Take a second snapshot in two cases. An operation (`is_urgent`) relies on an exact
-        # snapshot, but one with the tag `unchecked` may have missed a change. In any other run, a
-        # snapshot without the tag `since` belongs to no recoverable period, and the second snapshot
-        # begins a new period.
+        # Take a second snapshot if the first is not good enough. An operation (`is_urgent`) needs
+        # an exact snapshot, and the tag `unchecked` means that changes may have been missed. Other
+        # runs need a snapshot in a recoverable period. The first snapshot after a gap is in none
+        # (it has no tag `since`), and the second starts a new period.
         if new.value("unchecked") if is_urgent else not new.value("since"):
             self._scan(used, within_s)
         yield from self._period_values()
@@ -371,9 +372,9 @@ class AppBackupRun:
         if last.value("since"):
             yield f"hamgr-value {RECOVERABLE_FROM}={format_time(int(first.began))}"
             yield f"hamgr-value {RECOVERABLE_UNTIL}={format_time(int(last.began))}"
-        # A file that this scan has just missed is saved only when the next scan ends, so it can
-        # lack a backup for the duration of two scans. Report that time if it exceeds the configured
-        # interval.
+        # Report how long a new file can go without a backup, if that exceeds the configured
+        # interval. The worst case is two runs: one run just misses the file, and the next must
+        # finish to save it.
         interval_s = 2 * self._growth.took_s
         if interval_s > self._interval_s:
             yield f"hamgr-value {FILES_INTERVAL_S}={math.ceil(interval_s)}"
@@ -382,10 +383,10 @@ class AppBackupRun:
         return next(reversed(self._repository.part(FILES)), None)
 
     def _took_s(self, last: ResticSnapshot) -> float:
-        """Return the seconds for which the job that took the snapshot `last` ran.
+        """Return the duration in seconds of the backup run that took the snapshot `last`.
 
-        Only the node that took it knows the exact time. Other nodes use its tag `took`, which has
-        the duration of the run before.
+        Only the node that took the snapshot knows the exact duration. Other nodes estimate it from
+        the snapshot's tag `took`, which is the duration of the preceding run.
         """
         is_own = last.id[:8] == self._growth.last
         return self._growth.took_s if is_own else float(last.value("took") or 0)
@@ -400,14 +401,14 @@ class AppBackupRun:
         Returns "" if the period has been interrupted since the previous snapshot, `last`. `began`
         is the Unix time at which the job began to prepare the new snapshot.
         """
-        # End the period if too much time has passed since the last snapshot. Allow for the wait
-        # until the next scheduled run, and for two scans, because a failover can abort the first.
+        # End the period if the last snapshot is too old. Tolerate the wait for the next scheduled
+        # run plus the duration of two backups, because a failover can abort one backup.
         needed_s = self._interval_s / 2 + 2 * self._took_s(last)
         if not 0 <= began - last.began < max(self._interval_s, needed_s):
             return ""
-        # End the period if a restore has replaced the files since the last snapshot: the files that
-        # were uploaded just before that restore are in no backup. Do so after an undone restore
-        # too, because the last snapshot may have read some of its files.
+        # End the period if a restore has replaced the files since the last snapshot, because files
+        # uploaded just before the restore are in no backup. An undone restore counts too: the last
+        # snapshot may contain files that the undo has taken away again.
         root = Path(self._app.files)
         replaced = [
             *root.glob(f"{RESTORE_PREFIX}*/old"),
@@ -418,7 +419,7 @@ class AppBackupRun:
         return last.value("since") or str(int(began))
 
     def _scan(self, used: set[str], within_s: float) -> str:
-        """Take a snapshot of the files, and return a line for the operator with the numbers saved.
+        """Take a snapshot of the files, and return a message that says how many were saved.
 
         Waits up to `within_s` seconds for this node's copy of the files to be up to date, and
         otherwise reads through the mount. `used` names the directories that are not empty.
@@ -538,15 +539,17 @@ class AppBackupRun:
         points = restore_points.kept_points(times, start, self._settings.point_days)
         starts = dict.fromkeys((FILES, CONFIGURATION, COUNTS), start)
         if self._settings.point_days:
-            # Keep the configurations back to the oldest point. If there are no file snapshots from
-            # which to compute the points, keep all: the database's backups can still have points.
+            # Keep the saved configurations back to the oldest weekly or monthly restore point. If
+            # the file snapshots yield no such point, keep all configurations, because an old
+            # database backup may still need one.
             starts[CONFIGURATION] = min(start, *points) if points else -math.inf
-            # Keep all snapshots after a point that is less than a day before the retention starts.
-            # Removing them could leave a gap too short for `is_expired_between` to detect, and a
-            # time in that gap would still appear restorable.
+            # If a restore point lies less than a day before `start`, keep all snapshots after that
+            # point. Removing them could leave a gap too short for `is_expired_between` to detect,
+            # so a time in the gap would wrongly appear restorable.
             starts[FILES] = min([start, *(at for at in points if at > start - retention.DAY_S)])
-        # Keep four snapshots around each point. A restore uses two before its target and one after
-        # it. The fourth is needed if a scan began in the very second of the point.
+        # Keep two snapshots before each restore point and two after it. A restore uses two before
+        # and one after. It needs the fourth only if a snapshot began in the same second as the
+        # point.
         kept = {
             each.id
             for index in restore_points.last_before(times, points)
@@ -556,8 +559,8 @@ class AppBackupRun:
         for name, since in starts.items():
             part = repository.part(name)
             count = retention.expired_count([each.began for each in part], since, now)
-            # Keep one snapshot more than `expired_count` does, because a restore to the start of
-            # the retention needs two snapshots from before that time.
+            # Keep one extra snapshot. A restore to the oldest retained time needs two earlier
+            # snapshots, and `expired_count` leaves only one.
             if name != COUNTS:
                 count = max(0, count - 1)
             expired += [each for each in part[:count] if each.id not in kept]
@@ -576,9 +579,9 @@ class AppBackupRun:
         days = self._settings.retention_days
         expired = self._expired(now, days) if is_accepted or not self._shrinkage() else []
         is_due = is_urgent or bool(self._expired(now, days + 1))
-        # Thin out the redundant snapshots, but keep the first and last of each recoverable period.
-        # Also keep one in each hour: a restore includes the files of the first snapshot after its
-        # target time, so that snapshot should not be much later.
+        # Select the redundant snapshots to remove. Keep the first and last snapshot of each
+        # recoverable period. Also keep one per hour: a restore adds the files of the first snapshot
+        # after its target time, and should not add files from many hours later.
         redundant = [
             each
             for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
@@ -620,14 +623,14 @@ def _refuse_incomplete(source: CurrentFiles, line: str) -> None:
         return
     if re.search(r'"Err":2\b|no such file', line):
         return
-    # Examine the file to learn the cause, which restic 0.14 omits from some errors.
+    # Check whether the file has been deleted. restic 0.14 omits the cause from some errors.
     try:
         os.lstat(source.directory / item)
     except OSError as error:
         if error.errno == errno.ENOENT and (source.is_local or is_mount_point(source.directory)):
             return
-    # Name the file only in the log: the error appears in the status, and a file name can be a
-    # user's data.
+    # Write the file's name only to the log, because it can be confidential. The AppError below
+    # appears in `hamgr status`.
     sys.stderr.write(line)
     raise AppError("a file cannot be read", "`hamgr app logs` names it")
 

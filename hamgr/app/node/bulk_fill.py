@@ -20,9 +20,11 @@ from hamgr.drivers.replicated_directory.brick_format import BrickEntry, TreeItem
 def copy_tree(app: Application, source: Path, target: Path, progress: ProgressSink | None) -> bool:
     """Copy the tree `source` in bulk to the new shared directory `target`. Raises OSError.
 
-    `source` must not change meanwhile. The result is durable, and belongs to the application's
-    user. Returns False if the caller has to copy through the mount instead: if the tree is small,
-    the shared files are not replicated by hamgr, or the bulk copy has failed.
+    `source` must not change meanwhile. The copy is flushed to disk, and belongs to the
+    application's user.
+
+    Returns False if the tree is small, if hamgr does not replicate the shared files, or if the bulk
+    copy fails. The caller must then copy the tree through the mount.
     """
     if not (app.has_replicated_files and stat.S_ISDIR(source.lstat().st_mode)):
         return False

@@ -1,9 +1,8 @@
 """Manages the cache directories of an application that runs on only one node at a time.
 
-Each cache is a link to a directory on the node's own disk. A node cannot know what has changed
-since it last ran the application, nor whether a crash has left a file half-written. It therefore
-empties the caches before each start of a server, and before a command that runs while the servers
-are stopped.
+Each cache is a link to a directory on the node's own disk. A cache goes stale while the application
+runs on another node, and a crash can leave a file half-written. The caches are therefore emptied
+before each start of the application, and before commands such as a migration.
 """
 
 import shlex
@@ -22,7 +21,7 @@ def local_directory(app: Application) -> Path:
 
 
 def outer_links(app: Application) -> dict[str, str]:
-    """Map the path of each cache's link to its target. Omit links inside shared directories."""
+    """Return {link: target} for the caches whose links lie outside the shared directories."""
     return {
         str(path): str(local_directory(app) / name)
         for name, path in app.cache_paths.items()
@@ -43,7 +42,7 @@ def unit_name(app: Application) -> str:
 def emptying_command(app: Application) -> str:
     """Return a shell command that empties each cache, to be run as the application's user.
 
-    Root must not run it, because it deletes paths that the application can redirect with links.
+    Never run it as root: the application could plant a link, and have root delete other files.
     """
     return shlex.join(("/bin/sh", "-ec", "\n".join(_emptying_lines(app))))
 
@@ -56,8 +55,8 @@ def _emptying_lines(app: Application) -> Iterator[str]:
     yield f"mv -T {local} $(mktemp -d {local}.XXXXXX)"
     yield from (f"mkdir -p {local / name}" for name in app.profile.cache)
     if app.has_replicated_files:
-        # Wait until the kernel's cached metadata of the shared files has expired. The node that ran
-        # the server before may have changed those files a moment ago.
+        # Wait until the kernel's cached metadata of the shared files has expired. The application
+        # may have changed the files on another node just before it moved here.
         yield f"sleep {CACHE_S} &"
     yield from (f"rm -rf {local}.* || true", "wait")
     for name, path in app.cache_paths.items():
@@ -68,8 +67,8 @@ def _emptying_lines(app: Application) -> Iterator[str]:
         # Create the link to the cache again if necessary: a restore removes it, and the application
         # can replace it with a directory.
         create = f"rm -rf {path}; mkdir -p {path.parent}; ln -sT {local / name} {path}"
-        # Creating the link can fail on a full disk, which must not keep the server from starting.
-        # Accept that failure if no stale files remain at the cache's path.
+        # If the link cannot be created, as on a full disk, let the application start anyway. Fail
+        # only if stale files remain at the cache's path.
         is_empty = f'[ -z "$(ls -A {path}/)" ]'
         yield f'[ "$(readlink {path})" = {local / name} ] || {{ {create}; }} || {is_empty}'
 

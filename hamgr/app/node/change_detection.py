@@ -1,12 +1,13 @@
 """Chooses how restic recognizes unchanged files, which a backup need not read again.
 
 restic compares each file's size, modification time, change time and inode number with a *parent*
-snapshot. Change times and inode numbers differ between the nodes' copies and the mount, so the
-parent is the latest snapshot that was read from the same place (the tag `source`).
+snapshot. A backup reads from one of several *sources*: a node's local copy of the files, or the
+network mount. Change times and inode numbers differ between sources, so the parent is the latest
+snapshot from the same source.
 
-If there is no such snapshot, restic compares only sizes and modification times, and can miss a
-change. The new snapshot then gets the tag `unchecked`, with a Unix time. The next backup from the
-same place reads every file that has changed since that time.
+In the first backup from a source, restic compares only sizes and modification times, and can miss a
+change. That snapshot gets the tag `unchecked`, with the Unix time from which changes may be
+missing. The next backup from the same source reads every file changed since then.
 """
 
 import os
@@ -23,8 +24,8 @@ from hamgr.drivers.replicated_directory.local_copy import CurrentFiles
 
 CLOCK_ERROR_S = 60
 _RENEWED_MAX = 10_000
-"""The most files whose change time is updated to make restic read them again. Each update is a
-synchronous write, so beyond this number it is faster to let restic read all files."""
+"""The maximum number of files that `_renew_change_times` touches. Each costs a synchronous write,
+so beyond this number it is faster to let restic read all files."""
 
 
 @dataclass(frozen=True)
@@ -68,8 +69,8 @@ def _renew_change_times(top: Path, names: Sequence[str], since: float) -> bool:
     files = (file for name in names for file in walk_subdirectory(top, name))
     changed = (file for file in files if file.status.st_ctime >= since)
     for count, file in enumerate(changed):
-        # Give up if there are too many files, or if this file has a set-user-ID or set-group-ID
-        # bit, which the chown that updates the change time would clear.
+        # Give up if there are too many files. Also give up at a set-user-ID or set-group-ID file:
+        # `_renew_change_time` calls chown, which would clear those bits.
         if count >= _RENEWED_MAX or file.status.st_mode & (stat.S_ISUID | stat.S_ISGID):
             return False
         with suppress(FileNotFoundError):

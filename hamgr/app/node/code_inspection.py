@@ -2,9 +2,9 @@
 
 Usage: python -m hamgr.app.node.code_inspection NAME VERSION
 
-An idle node runs no server, so no health check would notice damaged code there. Instead, `hamgr
-status` reports nodes whose checksums differ. A file that is patched equally on all nodes is not
-reported.
+Health checks cannot notice damaged code on a node that is not running the application. `hamgr
+status` therefore compares the nodes' checksums, and reports differences. A file that has the same
+patch on all nodes is not reported.
 
 The module `setup` starts this program in the background, so that a change of the configuration need
 not wait for it. A file is read again only if its inode number, change time or size has changed.
@@ -39,8 +39,8 @@ from hamgr.model.errors import Finding, HamgrError
 _LISTING_S = 60.0
 _STRAYS_MAX = 3
 _SETTLED_S = 60
-"""The age at which a file in the home directory is reported as data that other nodes lack. A
-younger file may be just the temporary file of a running request."""
+"""A file in the application's home directory is reported as unreplicated data once it is this many
+seconds old. A younger file may be just the temporary file of a running request."""
 _NOT_CODE = ("/etc/", *(f"/usr/share/{name}/" for name in ("doc", "info", "locale", "man")))
 """The directories whose packaged files are left out of the checksum. They may differ between
 healthy nodes, because they contain settings, or documentation that minimal installations omit."""
@@ -61,11 +61,11 @@ class CodeInspection(Struct, kw_only=True):
 
     version: str = ""
     since: float = 0
-    """The Unix time of this version's first inspection. Files in the code directories that are
-    older count as installed software, and not as data that the application has written."""
+    """The Unix time at which `version` was first inspected. In the code directories, only files
+    modified after this time can count as data that the application has written."""
     checksum: str = ""
     strays: tuple[str, ...] = ()
-    """Some directories in which the application has written files that no other node gets."""
+    """Up to _STRAYS_MAX locations where the application has written unreplicated files."""
     failure: Finding | None = None
 
 
@@ -158,8 +158,9 @@ def _code_roots(app: Application) -> Iterator[str]:
 def _loaded_code(app: Application) -> Iterator[str]:
     """Yield lines that say whether Apache would start, and which extensions its PHP can load.
 
-    These lines stand in for checksums of the system's libraries. Such checksums would raise a false
-    alert whenever a security update has reached only some of the nodes.
+    The lines go into the node's checksum, so that a broken system library is noticed. Hashing the
+    libraries themselves would raise a false alert whenever a security update has reached only some
+    nodes.
     """
 
     def run(*argv: str, **variables: str) -> programs.ProgramResult:
@@ -181,7 +182,7 @@ def _loaded_code(app: Application) -> Iterator[str]:
 
 
 def _single_files(app: Application) -> Iterator[str]:
-    """Yield the paths that the profile's Debian packages contain or that its commands name.
+    """Yield the paths in the profile's Debian packages, and the paths in its command lines.
 
     Yields nothing if the profile lists its code explicitly in `code`, or uses a container image.
     """
@@ -237,10 +238,10 @@ def inspect(app: Application, version: str) -> CodeInspection:
 
 
 def _place(root: str, path: str) -> str:
-    """Return the location to show in the status for the stray file `path`, found below `root`.
+    """Return the location that `hamgr status` shows for the unreplicated file `path`.
 
-    That is the file's directory, because other users can read the status and a file name can be
-    confidential. Only a file that is `root`, or is directly in it, is named in full.
+    Normally only the file's directory is shown, because a file name can be confidential. The full
+    path is shown if the file is directly in the scanned directory `root`, or is `root` itself.
     """
     parent = os.path.dirname(path)
     return ascii(path if root in (parent, path) else parent)[1:-1][:200]
@@ -268,8 +269,9 @@ def main(name: str, version: str) -> None:
     except (HamgrError, OSError) as error:
         result.failure = explained("its code cannot be examined", error)
     if _update(Path(f"{app.home}.inspection"), json.encode(result)):
-        # If the setup unit is already running, it may have read the previous result, and `start`
-        # would only wait for that run. So wait for it first, and then start a new run.
+        # Start a fresh run of the setup unit to publish the result. If a run is in progress, wait
+        # for it first with a blocking `start`: it may have read the previous result, and systemd
+        # would not start a second run.
         if systemctl.show(UNIT, "ActiveState")["ActiveState"] == "activating":
             systemctl.attempt("start", UNIT)
         systemctl.attempt("start", "--no-block", UNIT)

@@ -1,6 +1,7 @@
-"""Compares the HTTP answers of hamgr's new servers with those of the installation being adopted.
+"""Checks that an application gives the same HTTP answers under hamgr as before its adoption.
 
-This code runs on the node that has the old installation.
+The *old server* is the web server of the installation that is being adopted. The *new servers* are
+the web servers that hamgr has started. This code runs on the old server's machine.
 """
 
 import glob
@@ -31,13 +32,13 @@ class _Answer(NamedTuple):
 
 
 def absent_modules(names: Iterable[str], directories: Iterable[str]) -> tuple[str, ...]:
-    """Return the modules that are in none of the directories, whose paths can contain `*`."""
+    """Return the add-on module `names` found in none of `directories`, which are glob patterns."""
     found = [path for each in directories for path in glob.glob(each)]
     return tuple(name for name in names if not any(os.path.exists(f"{d}/{name}") for d in found))
 
 
 def lasting_differences(app: Application, nodes: Iterable[str]) -> list[str]:
-    """Return the differences between the old and new servers that persist for _SETTLE_S seconds.
+    """Return the result of `differences`, retrying for up to _SETTLE_S seconds until it is empty.
 
     The comparison is repeated because answers can differ briefly, while a server is starting or
     when a user changes data between two requests.
@@ -51,17 +52,18 @@ def lasting_differences(app: Application, nodes: Iterable[str]) -> list[str]:
 
 
 def differences(app: Application, origins: Mapping[str, str]) -> Iterator[str]:
-    """Yield each answer of a new server that differs from the old one, or that is missing.
+    """Compare hamgr's web servers with the web server that is being adopted.
 
-    `origins` has "SCHEME://ADDRESS:PORT" of the new server on each node.
+    Yields a message for each HTTP answer that differs or is missing. `origins` maps each node to
+    the "SCHEME://ADDRESS:PORT" of hamgr's web server there.
     """
     for template, pattern in {app.profile.health.path: "", **app.profile.adopt.requests}.items():
         path = app.render(template)
         server = "the old server"
         try:
             old = _request(app, app.adoption.origin, path, pattern)
-            # Skip a path that the old web server refuses to this machine, as there is no answer to
-            # compare with. The adoption's plan has shown the operator that server's access rules.
+            # Skip the path if the old web server denies access, as there is no page to compare.
+            # `hamgr app adopt` has already shown that web server's access rules to the operator.
             if old.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
                 continue
             for server, origin in origins.items():

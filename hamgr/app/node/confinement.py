@@ -4,8 +4,10 @@ Their network access is restricted separately, by `app_filter`.
 
 The namespace is created by the *launcher*, the generated script that starts each of the
 application's commands. It is therefore the same for servers, jobs, migrations and `hamgr app run`.
-Settings of systemd units could not cover a migration: it is the child of a job that needs root, and
-must stay in that job's control group to be killed when the node's lease ends.
+
+systemd's sandbox settings cannot replace the launcher, because a migration has no unit of its own.
+It runs inside the unit of a job that needs root, so that both are killed when the node's lease
+ends.
 
 Nothing here sets no_new_privs or protects /var, because sendmail(8) changes its user or group and
 writes to its queue. Sources: mount_namespaces(7), systemd.exec(5).
@@ -26,8 +28,8 @@ UNIT_SETTINGS = (
     "SystemCallFilter=~@clock @module @raw-io @reboot @swap bpf syslog userfaultfd",
     "SystemCallErrorNumber=EPERM",
 )
-"""The sandbox settings of the systemd units that hamgr generates. Because those units start as
-root, systemd does not add NoNewPrivileges=, which would break sendmail."""
+"""The sandbox settings of the systemd units that hamgr generates. The units must start as root.
+With User=, some of these settings would imply NoNewPrivileges=, which breaks sendmail."""
 ENVIRONMENT = {"PYTHONNOUSERSITE": "1"}
 """Keeps Python from loading packages from the application's home directory. Code that an attacker
 put there would survive a restore, which does not replace that directory."""
@@ -38,8 +40,8 @@ _HIDDEN = (
     # program outside the restricted namespace.
     "/var/spool/cron",
     "/run/dbus",
-    # Hide PostgreSQL's Unix sockets. The packet filter does not apply to them, and an adopted
-    # server may let local users in without a password.
+    # Hide PostgreSQL's Unix sockets. They bypass the packet filter, and a PostgreSQL server that
+    # was set up before hamgr may let local users in without a password.
     _POSTGRESQL_SOCKETS,
 )
 _SCRIPT = """
@@ -79,9 +81,9 @@ program there, such as msmtp, which may need to change its user or group.
 def preparing_lines(app: Application, as_user: str) -> Iterator[str]:
     """Yield the shell lines that set `$built`, which must run before `command_prefix`.
 
-    `$built` names the directory of generated code, which the prefix makes read-only. It is empty if
-    the profile does not use that directory, and for the `before` commands, which write to it.
-    `as_user` is a command prefix that switches from root to the application's user.
+    `$built` is the directory of the code that the profile's `before` commands generate.
+    `command_prefix` makes that directory read-only. The variable is empty for the `before` commands
+    themselves, and if the profile does not use the directory.
     """
     if not any("{{built}}" in text for text in app.texts.values()):
         yield "built="
@@ -130,10 +132,10 @@ def _writable_paths(app: Application) -> list[str]:
 def postgresql_copy_settings(directory: Path, sockets: str) -> list[str]:
     """Return systemd settings that isolate a test instance's PostgreSQL server from production's.
 
-    The test server uses the restored data in `directory`. It executes a migration's statements as
-    the same system user as production's server. Without these settings, such a statement could read
-    the keys of the backups from the memory of production's server, or from pgBackRest's settings in
-    production's socket directory, `sockets`.
+    The test database in `directory` runs as the same system user as the production database.
+    Without these settings, SQL in a rehearsed migration could read the keys of the backups. The
+    keys are in the production database's memory, and in pgBackRest's settings in the directory
+    `sockets`.
     """
     places = {sockets, _POSTGRESQL_SOCKETS, "/var/lib/postgresql", "/run/hamgr", "/proc"}
     hidden = map(Path, sorted(places))

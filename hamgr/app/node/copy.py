@@ -73,8 +73,9 @@ _NO_UNIX_SOCKETS = (
     "SystemCallArchitectures=native",
 )
 _OWN_PROCESSES = ("/usr/bin/unshare", "--pid", "--fork", "--mount-proc", "--")
-"""Hides all other processes. The copy runs as production's user, so it could otherwise signal
-production's processes, and reach their files through /proc."""
+"""A command prefix that hides all other processes from the test instance. The instance runs as the
+same user as production. It could otherwise signal production's processes, and reach their files
+through /proc."""
 
 
 def obstacle(app: Application) -> Finding | None:
@@ -105,7 +106,8 @@ class AppCopy:
 
     config: Config
     app: Application
-    """The application as the copy runs it, possibly with other settings or images."""
+    """The application's configuration for the copy. Settings and images can differ from
+    production's."""
     secrets: AppSecrets
     progress: Progress
     kind: str = "copy"
@@ -115,7 +117,8 @@ class AppCopy:
     hostname: str = ""
     """The host name under which people reach `listener`."""
     properties: Sequence[str] = ()
-    """Further settings for the application's units, such as a BindPaths= with other software."""
+    """Extra systemd settings for the copy's units, such as a BindPaths= that mounts another version
+    of the software."""
     file_progress: ProgressSink | None = None
     _namespace: str = field(init=False, default="")
     _mounts: list[str] = field(init=False, default_factory=list)
@@ -311,9 +314,9 @@ class AppCopy:
             shutil.copytree(app.home, home, symlinks=True, ignore=skipped, dirs_exist_ok=True)
         self._mounts.append(f"BindPaths={home}:{app.home}")
         self._mounts += [f"BindPaths={self.files}:{app.files}"] if app.profile.directory else []
-        # A cache is normally a link into the home directory, of which the copy has its own. If
-        # production has replaced the link with a real directory, mount an empty directory over it,
-        # so that the copy does not read production's cache.
+        # Hide production's caches from the copy. Most need no action: they are links into the home
+        # directory, and the copy has its own home. If a cache is a real directory, mount an empty
+        # directory over it.
         for index, path in enumerate(caches.outer_links(app)):
             if os.path.isdir(path) and not os.path.islink(path):
                 empty = self._make_directory(f"cache{index}", app.user)
@@ -376,15 +379,16 @@ class AppCopy:
         tls = f"ssl crt {self.directory}/root{app.certificate_file} ssl-min-ver TLSv1.2"
         yield f"bind 127.0.0.1:{app.table.https_port} {tls}"
         yield from [f"bind fd@3 {tls}"] if self.listener else ()
-        # Redirect to the copy's own host name. Cookies ignore ports, so under production's name the
-        # copy's cookies would replace production's.
+        # Redirect every request to the copy's own host name. Browsers share cookies between the
+        # ports of a host, so a visit under production's host name would overwrite production's
+        # cookies.
         host = app.url.removeprefix("https://")
         yield f"http-request redirect prefix {app.url} unless {{ req.fhdr(host) -i {host} }}"
         yield r"http-response replace-header Set-Cookie '(?i)(.*);\s*domain=[^;]*(.*)' '\1\2'"
         yield "http-request set-header X-Forwarded-Proto https"
         yield f"http-request set-header X-Forwarded-Host {host}"
-        # Rewrite redirects to production's URL, which the copied database can contain, so that a
-        # user of the copy does not end up in production.
+        # The restored database can contain production's URL. Point redirects to that URL back at
+        # the copy, so that its users do not end up in production.
         production = rf"^https?://{re.escape(self._production.hostname)}(:\d+)?([/?].*)?$"
         yield rf"http-response replace-header Location '{production}' '{app.url}\2'"
         policy = "form-action 'self'; connect-src 'self' data: blob:"

@@ -1,4 +1,7 @@
-"""The tasks of an adoption, which run on the old server. They raise HamgrError or OSError.
+"""The tasks of `hamgr app adopt`, which run on the machine that is being adopted.
+
+The *old installation* is the application as it ran before hamgr. The *new installation* is the one
+that hamgr runs. The tasks raise HamgrError or OSError.
 
 All tasks refuse to run once the adoption has reached the stage RUNNING, because users may then have
 written to the new installation. Copying the old files again would delete their uploads, and
@@ -27,20 +30,19 @@ from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import CUTOVER_STAGES
 
 STALL_S = 90.0
-"""The cutover, which switches users from the old installation to the new one, fails if it reports
-no progress for this many seconds, because users have no service meanwhile. The limit allows for
-stopping the old units, which alone can take 40 seconds."""
+"""The task that stops the old installation fails after this many seconds without progress, because
+users have no service while it runs. Stopping the systemd units alone can take 40 seconds."""
 QUICK_PASS_S = 3.0
-"""Once a pass of copying the changed files takes at most this many seconds, no further pass is made
-before the old installation is stopped."""
+"""Changed files are copied in repeated passes while the old installation runs. The passes end once
+one takes at most this many seconds."""
 
 
 def execute(request: tasks.NodeTask[Any], context: TaskContext) -> None:
     """Do the work of one of the adoption's requests."""
     app = context.app
     _require_adopting(app)
-    # Relax the job's umask of 077. With it, a web server that runs as another user could not read
-    # the directories that this task creates.
+    # Replace the job's umask of 077, so that a web server running as another user can read the
+    # directories that this task creates.
     os.umask(0o022)
     match request:
         case tasks.ResumeOldInstallation():
@@ -65,10 +67,10 @@ def _require_adopting(app: Application) -> None:
     if not (config and config.application(app.name).is_adopting):
         raise AppError(f"the new installation of {app.name} may have had users already")
     if old.stop_files(app):
-        # The old units have been stopped, so the leader may be storing the stage RUNNING without
-        # this node knowing yet. To rule that out, rewrite the configuration's record with a
-        # compare-and-set. If the leader's write came first, ours fails and ends the task.
-        # Otherwise, the leader's write can no longer succeed.
+        # The old installation is stopped, so the leader may be finishing the adoption right now by
+        # storing the stage RUNNING. Rewrite the configuration record with a compare-and-set, so
+        # that only one of the two writes succeeds. If the leader wins, this call raises and ends
+        # the task.
         client.amend(applied.record, proposal=None)
 
 

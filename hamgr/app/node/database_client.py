@@ -14,11 +14,11 @@ _LOGIN_S = 15.0
 def query_as_owner(
     app: Application, password: str, statement: str, timeout_s: float = SQL_S
 ) -> str:
-    """Return the rows of a statement, one in each line. Raises AppError."""
+    """Run SQL with the application's login, and return one row per line. Raises AppError."""
     product = databases.product(app)
     path = os.environ.get("PATH", os.defpath)
-    # Run the client as the application's user, not as root: the application could have taken the
-    # database's port, and a false server can ask a client for its files.
+    # Run the client as the application's user, not as root. A compromised application could pose as
+    # the database on its port, and ask the client to send local files.
     result = programs.attempt(
         product.client_command(app),
         limit_s=timeout_s,

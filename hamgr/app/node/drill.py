@@ -78,7 +78,7 @@ def sample_files(directory: Path) -> list[Path]:
 
 
 def _find_named_file(copy: AppCopy, directory: str) -> None:
-    """Require that a file which the restored database refers to has been restored too."""
+    """Raise AppError if a sample file that the restored database refers to was not restored."""
     app = copy.app
     if query := app.profile.directory[directory].sample:
         with copy.network():
@@ -97,7 +97,8 @@ def _find_named_file(copy: AppCopy, directory: str) -> None:
 def _compare(restored: Path, present: Path, target: float) -> bool:
     """Return whether a restored file equals production's.
 
-    Raises AppError if they differ although production's has not changed since `target`.
+    Raises AppError if they differ although the production file, `present`, has not changed since
+    the Unix time `target`.
     """
     with suppress(FileNotFoundError):
         if filecmp.cmp(restored, present, shallow=False):

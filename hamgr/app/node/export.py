@@ -47,8 +47,8 @@ def omissions(app: Application, server: databases.LocalServer) -> Iterator[str]:
         if names := ", ".join(sorted({*server.database_names()} - {app.database_name})):
             yield f"these databases are not exported: {names}; {remedy}"
     except HamgrError as error:
-        # Only warn: this node's server may be a failed replica, and the export reads from the
-        # primary.
+        # Only warn. This node's database may be a failed replica, which does not affect the export:
+        # the dump reads from the primary.
         yield f"other databases are not exported, and cannot be listed ({error.cause}); {remedy}"
     if app.table.database.reporting_from or app.adoption.node:
         yield f"only the login {app.database_user} is exported; create others on the new server"
@@ -57,8 +57,8 @@ def omissions(app: Application, server: databases.LocalServer) -> Iterator[str]:
 def write_database(app: Application, secrets: AppSecrets, primary: str, directory: Path) -> None:
     """Dump the database at the address `primary` to `database.sql`, and write `create.sql`.
 
-    The dump is one consistent snapshot. It bypasses the connection pooler, which would later hand
-    the connection to the application with the dump's session settings still in effect.
+    The dump is one consistent snapshot. It bypasses the connection pooler. Otherwise the
+    application could later get a pooled connection that still has the dump's session settings.
     """
     product = databases.product(app)
     password = secrets.value(DATABASE_PASSWORD)
@@ -89,8 +89,8 @@ def write_files(app: Application, directory: Path, *, is_live: bool) -> None:
 def write_settings(app: Application, secrets: AppSecrets, directory: Path) -> None:
     """Write `settings.tar` and `variables`, which set up the application without hamgr.
 
-    The archive is to be unpacked in / on the new server. `variables` has shell assignments with the
-    names of the application's user, directories and units.
+    The operator unpacks the archive in / on the destination machine. `variables` has shell
+    assignments with the names of the application's user, directories and units.
     """
     alone = StandaloneApp.of(app)
     links = {

@@ -1,8 +1,8 @@
 """The changes that a restore makes to the shared files, and how they are made and undone.
 
-Root makes them, because a directory can be read-only, or belong to another user. It opens one
-component of a path at a time, and follows no link. A path is relative to the shared files, and is
-in bytes because a name need not be text. The functions raise OSError.
+This code runs as root, because a directory can be read-only or belong to another user. It opens
+paths one component at a time, and follows no link. Paths are relative to the top of the shared
+files. They are bytes, because a file name need not be valid UTF-8. The functions raise OSError.
 """
 
 import hashlib
@@ -29,9 +29,10 @@ class Permissions(Struct, frozen=True):
 
 
 class EntryChange(Struct, frozen=True, tag=True):
-    """A change that moves the live entry at `path` aside, with all its contents.
+    """A step of a restore that removes or replaces the file, link or directory at `path`.
 
-    A plan never has another change below that path.
+    The live entry is moved aside with all its contents, so a restore never has another change below
+    `path`.
     """
 
     path: bytes
@@ -109,8 +110,8 @@ def copy_entry(
 ) -> None:
     """Copy the file, link or tree `source` to `name` in the open `directory`, owned by `owner`.
 
-    Only root may have access to `source`. `count` is called once for each entry. The caller must
-    sync `directory`.
+    `source` must be inaccessible to all users but root. `count` is called once for each entry. The
+    caller must sync `directory`.
     """
     status = source.lstat()
     times = (status.st_atime_ns, status.st_mtime_ns)
@@ -122,8 +123,9 @@ def copy_entry(
 
     if stat.S_ISLNK(status.st_mode):
         text = os.readlink(source)
-        # Create the link as the user. If root created it, the user could rename it before the
-        # chown. It would then remain root's, and hamgr trusts and follows links that root owns.
+        # Create the link as `owner`, because hamgr trusts and follows links that root owns. If root
+        # created the link and then called chown, `owner` could rename it in between, and it would
+        # remain root's.
         with as_user(owner):
             os.symlink(text, name, dir_fd=directory)
             os.utime(name, ns=times, dir_fd=directory, follow_symlinks=False)
@@ -146,16 +148,16 @@ def copy_entry(
 class FileExchange:
     """Swaps live entries with restored entries, while the application is stopped.
 
-    The fields are descriptors of the directories with the live (`present`), restored (`new`) and
-    replaced (`old`) entries. The directory in which an entry is found shows how far its change has
-    come. After an interruption, any node can therefore call either `apply` or `undo`.
+    The fields are directory descriptors: `present` has the live entries, `new` the restored
+    entries, and `old` the replaced entries. An entry's location shows whether it has been swapped
+    yet. After an interruption, any node can therefore call either `apply` or `undo`.
     """
 
     present: int
     new: int
     old: int
-    """Receives the replaced entries. The parent directories of their paths must already exist in
-    it."""
+    """The directory to which replaced entries are moved, under their original paths. The caller
+    must create their parent directories in it."""
 
     def apply(self, changes: Iterable[FileChange]) -> None:
         """Move live entries to `old`, put restored entries in their place, and set permissions."""
@@ -170,7 +172,7 @@ class FileExchange:
                     os.rename(change.staged_name, name, src_dir_fd=self.new, dst_dir_fd=present)
 
     def undo(self, changes: Iterable[FileChange]) -> None:
-        """Undo those changes that have been made."""
+        """Reverse `apply`, skipping the changes that it has not made."""
         for change, name, present, old in self._located(changes):
             if isinstance(change, PermissionChange):
                 _set_permissions(present, name, change.former)

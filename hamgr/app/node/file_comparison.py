@@ -35,14 +35,14 @@ from hamgr.app.node.repository import SavedEntry
 from hamgr.app.secrets import AppError
 
 RECENT_S = 2.0
-"""Timestamps are coarse, so a file that changed within this many seconds can change again and keep
-the same change time. Its change time then does not prove that it is unchanged."""
+"""A change time younger than this many seconds is not trusted. Timestamps are coarse, so the file
+could change again and keep the same change time."""
 CLOCK_ERROR_S = 60.0
 """The largest difference between the clocks of two nodes that the comparison allows for."""
 WHOLE_MIN = 20
-"""A directory with at least this many changes is replaced as a whole, if the changes also outweigh
-its unchanged files. Each separate change costs two renames while the application is stopped,
-whereas a whole directory can be written in advance."""
+"""The minimum number of changes for replacing a directory as a whole (see `_Balance`). Each
+separate change costs two renames while the application is stopped, whereas a whole directory can be
+written in advance."""
 _BLOCK_BYTES = 1 << 18
 """The size of one read, and the unit of cost in `_Balance`: writing this many bytes to the shared
 files takes about as long as creating one file there."""
@@ -102,8 +102,9 @@ class FileComparison:
     ignored: Collection[bytes]
     owner: int
     foreign_since: float | None = None
-    """The Unix time at which the loaded snapshot began, if it was read from another place than
-    `present`, such as another node's replica, whose timestamps differ. Otherwise None."""
+    """The Unix time at which the snapshot given to `load` began. It is set only if the snapshot was
+    not taken from `present` but, for example, from another node's copy. Its timestamps then cannot
+    be compared exactly with those in `present`."""
 
     def __post_init__(self) -> None:
         self.lists.executescript(_SCHEMA)
@@ -177,9 +178,9 @@ class FileComparison:
         known = self._known(parent, name)
         if known is None:
             if self.lists.execute("SELECT 1 FROM changes WHERE path = ?", (path,)).fetchone():
-                # A change is already planned for this entry, which can be a large tree. The
-                # infinite cost keeps its parent from being replaced as a whole, which would write
-                # that tree again while the application is stopped.
+                # This entry is already planned for replacement or removal, and can be a large tree.
+                # Return an infinite cost, so that its parent is not replaced as a whole. Replacing
+                # the parent would write the tree again while the application is stopped.
                 return _Balance(rest=math.inf)
             self.add(EntryChange(path, is_staged=False))
             return _Balance(changes=1)
@@ -208,8 +209,8 @@ class FileComparison:
         status = status_of(directory, name)
         if self.is_local or status is None or not stat.S_ISREG(status.st_mode):
             return status
-        # An NFS client can have a cached status from before another node's write, until it opens
-        # the file (nfs(5), "Close-to-open cache consistency").
+        # Open the file to get its current status. Until then, an NFS client can return a cached
+        # status that lacks another node's write (nfs(5), "Close-to-open cache consistency").
         with open(os.open(name, _READ, dir_fd=directory), "rb", buffering=0) as file:
             return os.fstat(file.fileno())
 
@@ -221,9 +222,9 @@ class FileComparison:
         shift_s = abs(known.modified - status.st_mtime)
         if self.foreign_since is None:
             return max(shift_s, abs(known.changed - status.st_ctime)) < _ROUNDING_S
-        # The recorded times come from another replica of the files. Between replicas, modification
-        # times differ by a fraction of a second, and change times cannot be compared. So require
-        # instead that the file's last change here was clearly before the snapshot began.
+        # The snapshot was taken from another copy of the files. Modification times differ slightly
+        # between copies, so allow one second. Change times cannot be compared at all, so require
+        # that the live file last changed well before the snapshot began.
         return shift_s < 1 and status.st_ctime < self.foreign_since - CLOCK_ERROR_S
 
     def compare(self, restored: Path, count: Callable[[], None]) -> None:
@@ -317,7 +318,7 @@ class FileComparison:
 
 
 def _below(path: bytes) -> tuple[bytes, bytes]:
-    """Return two bounds between which exactly the paths below the directory `path` sort.
+    """Return (low, high) such that low < p < high exactly if p is below the directory `path`.
 
     The upper bound ends in "0", because that is the character after "/" in ASCII.
     """

@@ -53,8 +53,8 @@ class GeneratedFile(NamedTuple):
     """Whether this is a copy of a file that the operator has supplied, such as a certificate.
     Unlike the files that hamgr generates, it is not deleted when the application is removed."""
     needs_restart: bool = True
-    """Whether the application must restart after the file changes, as it reads it only at
-    startup."""
+    """True if the application reads this file only at startup, and so must be restarted when the
+    file changes."""
 
 
 def generated_files(
@@ -65,13 +65,14 @@ def generated_files(
     The launcher, the script that runs the application's commands, comes last, because its existence
     is taken as proof that the other files have been written.
 
-    `unprivileged` has the existing units that run all their commands as the application's user.
+    `unprivileged` names those of the application's own systemd units in which every command runs as
+    the application's user. Of its own units, only these get the environment file.
     """
     values = {name: secrets.value(name) for name in app.secret_names}
     files = copied_files(secrets)
     for name in values.keys() - {ADMIN_PASSWORD}:
-        # Strip the value: an adopted secret can begin with a space, and a job refuses a secret file
-        # with leading space.
+        # Strip the value, because jobs refuse a secret file that begins with a space. A secret
+        # taken over from an adopted installation can begin with one.
         files[app.secret_file(name)] = GeneratedFile(f"{values[name].strip()}\n", 0o600)
     files |= settings_files(app, secrets)
     if app.templates:
@@ -127,7 +128,7 @@ def _certificate_files(app: Application, secrets: AppSecrets) -> dict[str, Gener
 
 
 def local_server_lines(app: Application) -> Iterator[str]:
-    """Yield HAProxy's routes and servers for an application that runs on only this machine."""
+    """Yield HAProxy's `use-server` and `server` lines for an application on 127.0.0.1."""
     routes = [(p.rstrip("/"), n) for n, each in app.profile.server.items() for p in each.routes]
     # Sort in reverse, so that /a/b comes before /a: HAProxy uses the first rule that matches.
     for path, name in sorted(routes, reverse=True):
@@ -158,7 +159,7 @@ def replaced_unit_file(unit: str) -> Path:
 
 
 def links(app: Application) -> dict[str, str]:
-    """Return the symbolic links to the shared directories and the caches, as targets by path.
+    """Return {link: target} for the symbolic links to the shared directories and the caches.
 
     Each link is at the path where the application expects that directory.
     """
@@ -168,7 +169,10 @@ def links(app: Application) -> dict[str, str]:
 
 
 def command(app: Application, name: str) -> str:
-    """Return the command that starts the process `name`, for which the profile names no `unit`."""
+    """Return the command that starts the process `name`.
+
+    Not for a process that the profile starts through an existing systemd `unit`.
+    """
     if name in app.profile.server and app.profile.server[name].document_root:
         return f"/usr/sbin/apache2 -DFOREGROUND -f {apache_file(app, name)}"
     return app.processes[name].command
@@ -198,7 +202,10 @@ def _container_file(app: Application) -> str:
 
 
 def _container_lines(variables: Mapping[str, str]) -> Iterator[str]:
-    """Yield the lines for Podman's --env-file, which knows no quoting. Raises AppError."""
+    """Yield the lines for Podman's --env-file.
+
+    Raises AppError for a value with a line break, because the format has no quoting.
+    """
     yield _NOTICE
     for name, value in variables.items():
         if re.search(r"[\r\n]", value):
@@ -258,28 +265,28 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
 def launching_lines(app: Application, process: str, as_user: str = _AS_USER) -> Iterator[str]:
     """Yield the last lines of a launcher script, which run its arguments as the application.
 
-    Earlier lines must set `$user` and `$group` to the numeric IDs to use. `as_user` is the command
-    prefix that switches to these IDs. It is not used for a container, where Podman switches to
-    them.
+    Earlier lines must set `$user` and `$group` to the application's numeric IDs. `as_user` is the
+    command prefix that switches to these IDs. A container gets Podman's --user option instead.
     """
     if not (image := app.image(process)):
         yield f"cd {app.home}"
-        # Read the environment only after dropping privileges: with a variable such as
-        # LD_LIBRARY_PATH, setpriv could run the user's code as root.
+        # Load the environment file only after dropping privileges. Otherwise a variable such as
+        # LD_LIBRARY_PATH could make setpriv load the application's code as root.
         script = 'set -a; eval "$(/bin/cat <&3)"; exec "$@" 3<&-'
         if app.has_scheduler_lock:
             script = f"{scheduler_lock.holding_script(scheduler_lock.lock_file(app))}; {script}"
         script = shlex.quote(script)
         yield f'exec {as_user} /bin/sh -ec {script} sh "$@" 3<{app.directory}/environment'
         return
-    # Leave the caller's directory: Podman's monitor creates files as root where it is started.
+    # Change to /, because Podman's monitor (conmon) creates root-owned files in its working
+    # directory.
     yield "cd /"
     volumes = [f"{app.directory}:{app.directory}:ro", f"{app.home}:{app.home}"]
     if app.modules:
         volumes.append(f"{app.modules}:{app.modules}:ro")
-    # Podman resolves a volume's source as root, so a link there could expose any directory. Mount
-    # the shared directories one by one only if the whole application runs in containers, where it
-    # cannot replace them with links. Otherwise, mount their parent.
+    # Podman follows links in a volume's source as root. By replacing a shared directory with a
+    # link, the application could have any directory mounted. If it runs entirely in containers, it
+    # cannot replace them, so mount each shared directory. Otherwise mount only their parent.
     if app.image():
         for source in (f"{app.files}/{name}" for name in app.profile.directory):
             error = f"{source} is a symbolic link; replace it with a directory"
@@ -300,8 +307,8 @@ def launching_lines(app: Application, process: str, as_user: str = _AS_USER) -> 
         "--security-opt=no-new-privileges",
         # A killed container keeps its name reserved in Podman, so the next start needs --replace.
         '${HAMGR_CONTAINER:+--replace --name "$HAMGR_CONTAINER"} --user "$user:$group"',
-        # Give the variables only to the container. Podman runs as root, so it must not get one such
-        # as LD_PRELOAD itself.
+        # Pass the variables in a file, so that only the container gets them. Podman runs as root,
+        # and must not be affected by a variable such as LD_PRELOAD.
         f"--env-file {_container_file(app)}",
         *(f"--volume {each}" for each in volumes),
     ]
@@ -326,8 +333,8 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
     is_clone = is_server and not app.profile.single_server
     yield f"TimeoutStopSec={_SERVER_STOP_S if is_clone else STOP_WITHIN // SECOND // 2}"
     if process.unit:
-        # Pass the environment only if all commands are unprivileged: with a variable such as HOME
-        # or PYTHONPATH, root would run the application's code.
+        # Pass the environment only if all of the unit's commands run as the application's user. A
+        # variable such as HOME or PYTHONPATH could make a root command load the application's code.
         omitted = f"# The environment is omitted, because not all commands run as {app.user}."
         yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
         return
@@ -386,12 +393,13 @@ def _apache_settings(app: Application, name: str) -> str:
 def _shared_directory_rules(app: Application) -> Iterator[str]:
     """Yield Apache's settings for the directories to which users can upload."""
     code = {each.path for each in app.profile.directory.values() if each.code}
-    # Apache compares the path before it resolves links, so each link needs its own rule.
+    # Apache matches its rules against a file's path without resolving links, so each link needs its
+    # own rule.
     for path in (app.files, *links(app)) if app.profile.directory else links(app):
         if path not in code:
             yield _UPLOAD_RULES.format(path=path)
-    # Deny access to the directories that hamgr has renamed. They can contain passwords, and the
-    # application's own rules no longer match their names.
+    # Deny access to the original directories that hamgr has renamed to make room for its links.
+    # They can contain passwords, and the application's access rules do not match the changed names.
     for path in links(app):
         for suffix in (ADOPTED_SUFFIX, SHIPPED_SUFFIX):
             yield _CLOSED_DIRECTORY.format(path=path + suffix)

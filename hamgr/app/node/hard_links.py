@@ -1,9 +1,9 @@
 """Separates unrelated files that restic has wrongly restored as hard links to each other.
 
 restic restores two files as hard links if they had the same inode number and a link count above
-one. In a node's local GlusterFS copy, every file has such a link count. If a file is saved and then
-deleted during a backup, a new file can reuse its inode number. The snapshot has the contents of
-both files, but a restore gives both the content of the first.
+one. In a node's local GlusterFS copy, every file has such a link count. Suppose that during a
+backup, file A is saved and deleted, and a new file B reuses its inode number. The snapshot has both
+contents, but a restore gives B the content of A.
 """
 
 import os

@@ -1,9 +1,10 @@
-"""The job that tests whether root on a node could destroy the history of the backups.
+"""The job that tests whether root on a node could permanently delete earlier backups.
 
 Usage: python -m hamgr.app.node.history_protection NAME [accept]
 
-The test deletes only an object of its own, and changes no setting of the bucket. The job fails,
-and so raises an alert, if a repository has lost its protection.
+A repository is *protected* if the node's S3 keys cannot do so. The test deletes only a test object,
+and changes no setting of the bucket. The job fails, and so raises an alert, if a repository has
+lost its protection.
 """
 
 import sys
@@ -59,10 +60,11 @@ def examine(store: ObjectStore) -> ProtectionVerdict:
 def has_lost_protection(store: ObjectStore, state: HistoryProtection, *, accepts: bool) -> bool:
     """Return whether the store was protected once but fails the test now. Raises OSError.
 
-    A protected `state` is remembered in two markers. One is in the bucket, where another node finds
-    it after a failover. The other is on this node, because whoever removes the protection can
-    delete the bucket's marker. With `accepts`, the operator accepts a loss, and both markers are
-    removed.
+    `state` is the result of the current test. If it is PROTECTED, two marker files record that. One
+    is in the bucket, where other nodes find it after a failover. The other is on this node, in case
+    an attacker deletes the first.
+
+    `accepts` means that the operator accepts a loss of protection. Both markers are then removed.
     """
     if not (store.is_bucket and store.access_key):
         return False
@@ -93,9 +95,9 @@ def _version_weakness(store: ObjectStore) -> str:
     if not (written.version and marker.version):
         return "the bucket has no versioning"
     # Try to remove both the delete marker and the object's version. S3 Object Lock never covers a
-    # delete marker, so that attempt tests whether the keys lack the permission to delete versions.
-    # Object Lock alone is not enough: it ends at a fixed time after an upload, but even new backups
-    # depend on objects that are as old as the repository.
+    # delete marker, so a refusal there proves that the keys may not delete versions. Object Lock
+    # alone is not enough: each lock expires, while new backups keep using the repository's oldest
+    # objects.
     for version, headers in ((marker.version, {}), (written.version, _BYPASS)):
         removal = s3.request(store, "DELETE", key, query={"versionId": version}, headers=headers)
         if not removal.is_denied:

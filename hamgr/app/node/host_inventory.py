@@ -1,4 +1,4 @@
-"""Lists the ports, certificates, web server rules and cron jobs of a server before its adoption.
+"""Lists a machine's ports, certificates, web server rules and cron jobs before its adoption.
 
 The list tells the operator which of them hamgr takes over. Web server rules are only shown, and not
 converted to hamgr's settings, because a wrong conversion could expose a restricted path unnoticed.
@@ -62,7 +62,7 @@ def listeners() -> list[Listener]:
 
 
 def port_items(app: Application, found: Sequence[Listener]) -> Iterator[InventoryItem]:
-    """Yield the old installation's ports, and those of services that it may depend on."""
+    """Yield an item for each listening port that the adopted application serves or may need."""
     for each in found:
         text = f"port {each.port} of {each.unit}"
         is_old = each.unit in app.adoption.units
@@ -112,7 +112,11 @@ def certificate_items(app: Application, new: str, old: Iterable[str]) -> Iterato
 
 
 def healthy_origin(app: Application, certificates: dict[Listener, str]) -> str:
-    """Return "SCHEME://ADDRESS:PORT" of an old port that passes the health check, or ""."""
+    """Return "SCHEME://ADDRESS:PORT" of a listener that passes the health check, or "".
+
+    `certificates` maps each listener of the installation being adopted to its certificate, or to ""
+    if it has no TLS.
+    """
     for each in sorted(certificates, key=lambda each: each.port != app.table.https_port):
         scheme = "https" if certificates[each] else "http"
         origin = f"{scheme}://{bracketed(each.local_address)}:{each.port}"
@@ -134,7 +138,7 @@ def apache_files() -> list[str]:
 
 
 def web_server_items(app: Application, own: Sequence[Listener]) -> Iterator[InventoryItem]:
-    """Yield the operator's configuration of the web servers and units that the adoption stops."""
+    """Yield items for the operator's web server, PHP and unit settings, which are not adopted."""
     readers = {"nginx.service": nginx_files, "apache2.service": apache_files}
     for unit in app.adoption.units:
         if unit in readers:
@@ -154,12 +158,12 @@ def web_server_items(app: Application, own: Sequence[Listener]) -> Iterator[Inve
 
 
 def rule_items(files: Iterable[str]) -> Iterator[InventoryItem]:
-    """Yield those of a web server's files that the operator has written or changed."""
+    """Yield an item for each of a web server's `files` that the operator has written or edited."""
     return _file_items(ItemTopic.WEB_SERVER, files, _RULES_REMEDY)
 
 
 def unshared_items(app: Application) -> Iterator[InventoryItem]:
-    """Yield the entries next to a shared directory that will be neither replicated nor backed up.
+    """Yield an item for each sibling of a shared directory that hamgr will not replicate or save.
 
     Only the profile's `code` directories are searched. An example is a plugin's data directory next
     to `uploads` in WordPress's `wp-content`.

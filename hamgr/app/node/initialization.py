@@ -1,8 +1,10 @@
 """Creates an application's database and role, and has the application fill the database.
 
-This runs as root on the primary's node, and only while users cannot connect. A marker role is
-created before the database, and dropped when the initialization is complete. An existing database
-is dropped and created again only if that role still exists.
+This runs as root on the node of the database's primary, and only while users cannot connect.
+
+An extra database role marks an unfinished initialization: it is created first and dropped last. If
+that role exists, a half-initialized database is dropped and created again. Otherwise an existing
+database is kept.
 """
 
 from pathlib import Path

@@ -31,9 +31,10 @@ _MISSING = "SELECT * FROM originals WHERE path NOT IN (SELECT path FROM copies) 
 
 
 def scan(root: Path, excluded: Collection[str] = ()) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the files, links and directories by relative path. Raises OSError.
+    """Yield (relative path, status) for each file, link and directory below `root`.
 
-    Each directory is directly followed by all that it contains. `excluded` has relative paths.
+    The order is depth-first, with each directory before its contents. The relative paths in
+    `excluded` are skipped. Raises OSError.
     """
     with directory_of(root / "*") as top:
         yield from _scan(".", top, "", excluded)

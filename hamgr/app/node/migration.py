@@ -45,8 +45,8 @@ _COLUMNS = """SELECT table_schema, table_name, column_name, data_type, is_nullab
 def rehearse(old: AppCopy, request: tasks.RehearseUpgrade) -> int:
     """Try the upgrade on a copy of the application, and then test that it can be rolled back.
 
-    `old` describes a copy with the current settings. The caller must not enter `old.created()`,
-    because this function creates and removes the copies itself.
+    `old` is a test instance with the settings from before the upgrade. The caller must not enter
+    `old.created()`, because this function creates and removes the test instances itself.
 
     Returns the seconds that the installation, migration and start took together. If the rehearsal
     fails, the agent later reverts this node's software to the current version.
@@ -113,9 +113,9 @@ def migrate(app: Application, secrets: dict[str, str]) -> None:
     """
     if agent.status(RUN_DIR).apps[app.name].is_outdated:
         raise AppError("this node does not have the new version")
-    # The restore point is rounded up to a whole second, so it can still be in the future on this
-    # node, whose clock dates the commits. Wait for it, or a restore to that point would contain the
-    # beginning of the migration.
+    # Wait until this node's clock, which dates the commits, has passed the restore point. The point
+    # was rounded up to a whole second, so it can still be in the future. Without the wait, a
+    # rollback to that point would keep the migration's first commits.
     time.sleep(max(0.0, app.stored_releases[app.releases[-1]].restore_point + 1 - time.time()))
     await_pooler(app, secrets[DATABASE_PASSWORD])
     empty_caches(app)
