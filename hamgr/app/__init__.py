@@ -1,4 +1,4 @@
-"""The life of an application, from its installation to the recovery of a lost site.
+"""Installs, adopts, restores, upgrades and recovers an application, such as a CRM.
 
 Each of `install`, `adopt`, `restore`, `upgrade` and `recover` has one procedure, and begins with
 the list of its steps. The leader's node runs them as operations; `steps` explains how.

@@ -1,17 +1,17 @@
-"""`hamgr app adopt`: takes over the installation of a single server, with its data.
+"""`hamgr app adopt`: takes over an application that runs on one machine without hamgr.
 
-The command has examined the old installation, and stored what it has found (`drafts.adoption`). The
-old installation keeps serving while hamgr copies its data and tries the new servers.
+This *old installation* keeps serving while hamgr copies its data and tests the *new installation*.
+`drafts.adoption` has examined it beforehand. The *cutover* switches users from old to new.
 
-The configuration has a *stage*, which decides what runs: the database (RESTARTING), its replicas
-and the shared files (COPYING), the servers on the other nodes (TESTING), and everything (RUNNING).
+The *stage* in the configuration decides what hamgr runs. RESTARTING starts the database, COPYING
+its replicas and the shared files, and TESTING the application servers. TESTED stops those servers
+if they need a fresh start. RUNNING starts everything.
 
-Storing the stage RUNNING is the irreversible step. Before it, any failure returns the users to the
-old installation. After it, users can have uploaded files to the new installation, so the old
-installation never starts again.
+Any failure before RUNNING returns users to the old installation. RUNNING is irreversible, because
+users can then upload files that the old installation lacks.
 
-A failure at the stage RESTARTING also returns the database server to Debian's unit (rule 35.14).
-From COPYING on, the server has worked under hamgr and can have replicas, so it stays under hamgr.
+A failure at RESTARTING also hands the database back to Debian's unit (RETURNING), and ends at
+REMOVED (rule 35.14). From COPYING on, the database can have replicas, so hamgr keeps it.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ from hamgr.model.errors import HamgrError
 
 
 class AdoptState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of an adoption.
+    """The state that an adoption saves between its steps.
 
     It has no fields, because an adoption keeps its state in the configuration (`StoredAdoption`).
     """
@@ -84,7 +84,7 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         yield Step("verifying the result", install.verify)
 
     def take_database(self) -> None:
-        """Restart the old database server under hamgr, unless hamgr runs it already."""
+        """Restart the existing database server under hamgr, unless an earlier attempt did so."""
         setup = self.cluster.setup
         setup.announce(in_use=(), is_brief=True)
         if setup.stage() not in (COPYING, *CUTOVER_STAGES):
@@ -100,23 +100,23 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         """
         setup = self.cluster.setup
         if setup.settled_stage() in (RESTARTING, RETURNING):
-            # Store the stage RETURNING. When hamgr-apps.service on the old installation's node
-            # reads this stage, it starts Debian's unit. Sending that node a task would not work:
-            # tasks run only where the database's primary runs, and the database may be down.
+            # Store the stage RETURNING. On the machine being adopted, hamgr-apps.service reads this
+            # stage and starts Debian's unit. `nodes.call` cannot do this work: it needs a running
+            # database primary, and the database may be down.
             setup.enter_stage(RETURNING)
             setup.await_returned_database()
             setup.enter_stage(REMOVED)
 
     def resume_old(self) -> None:
-        """Start the systemd units of the old installation again.
+        """Start the systemd units that ran the application before the adoption.
 
-        They were stopped either for the switch to the new installation, or along with their
-        database server when hamgr restarted it.
+        Either `stop_old` has stopped these units, or they stopped when hamgr restarted their
+        database server.
         """
         setup = self.cluster.setup
         if setup.settled_stage() in ADOPTING:
-            # Wait for the old installation's node without a time limit. If the operation ended
-            # while that node is switched off, nothing would start the old units after its return.
+            # Wait without a time limit for the machine being adopted. If we gave up while it is
+            # switched off, nothing would start the application's units after it boots.
             setup.await_old_server()
             setup.await_groups("db")
             self.cluster.nodes.call(tasks.ResumeOldInstallation())
@@ -135,17 +135,16 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         self.cluster.nodes.call(tasks.CopyOldFiles())
 
     def try_new_servers(self) -> None:
-        """Test the new installation while the old installation still serves the users."""
+        """Start hamgr's application servers and check their health. Users do not reach them yet."""
         setup = self.cluster.setup
         setup.enter_stage(TESTING)
         setup.await_groups("services", "app")
         setup.await_healthy_servers()
 
     def compare(self) -> None:
-        """Compare the new servers with the old installation, and fail if they differ.
+        """Fail if hamgr's application servers differ from the installation being adopted.
 
-        They differ if a new server lacks one of the application's modules (plugins), or gives a
-        different answer to a test request.
+        A difference is a missing module (plugin), or a different answer to a test request.
         """
         setup = self.cluster.setup
         found = setup.missing_modules()
@@ -154,11 +153,11 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
             raise HamgrError("; ".join(found), "correct that, or give --ignore-differences")
 
     def prepare_cutover(self) -> None:
-        """Verify that users can be switched to the new installation.
+        """Verify that users can be switched to hamgr's application servers.
 
-        Each node must have the same software version as the old installation and a replica of the
-        database, and must accept the final configuration. Finally, stop any new server that must
-        not keep running during the switch.
+        Each node needs a copy of the database, and the same application version as the machine
+        being adopted. Each must also accept the final configuration. Finally, stop the tested
+        application servers if they need a fresh start.
         """
         setup = self.cluster.setup
         setup.require_old_version()
@@ -167,14 +166,15 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
         setup.end_trial_of_single_server()
 
     def stop_old(self) -> None:
-        """Stop and disable the old installation, and copy its last changed files."""
+        """Stop and disable the installation being adopted, and finish copying its files."""
         self.cluster.nodes.call(tasks.StopOldInstallation())
 
     def give_up_cutover(self) -> None:
-        """Store the stage COPYING, which makes the old server start the old installation again.
+        """Cancel the switch of users to hamgr, by returning to the stage COPYING.
 
-        Relying on `resume_old` alone could wait forever. Its task starts only after the task of
-        `stop_old` has ended, and that task can survive SIGKILL if it hangs on the shared files.
+        The machine being adopted reads this stage and starts its original installation again.
+        `resume_old` alone could wait forever: its task is queued behind the task of `stop_old`,
+        which even SIGKILL cannot end if it hangs on the shared file system.
         """
         setup = self.cluster.setup
         if setup.settled_stage() in CUTOVER_STAGES:
@@ -183,20 +183,22 @@ class AdoptSteps(StepList["AdoptApp", AdoptState]):
                 setup.enter_stage(COPYING)
 
     def open_new(self) -> None:
-        """Store the stage RUNNING, at which hamgr's proxy takes over the old server's ports."""
+        """Store the stage RUNNING, so that hamgr's proxy takes over the ports that users use."""
         self.cluster.setup.enter_stage(RUNNING)
 
     def is_new_open(self) -> bool:
         """Return whether `open_new` has stored the stage RUNNING.
 
-        The answer is final: `settled_stage` makes sure that no delayed write can still succeed.
+        The answer is reliable even after `open_new` has timed out, because `settled_stage` prevents
+        a delayed write from succeeding later.
         """
         return self.cluster.setup.settled_stage() == RUNNING
 
     def await_new(self) -> None:
-        """Wait until the new installation serves users.
+        """Wait until the application serves users under hamgr.
 
-        If it fails, allow alerts: the old installation is stopped, so users have no service.
+        If the start fails, allow alerts. The original installation is stopped by now, so users have
+        no service.
         """
         try:
             self.cluster.setup.enter_stage(RUNNING)
@@ -249,6 +251,6 @@ class AdoptApp(InstallApp, frozen=True):
     step_list = AdoptSteps
     state_type = AdoptState
     only_tries: bool = False
-    """Whether to only test the new servers. They are then left running, but users stay with the old
-    installation."""
+    """Whether to end after testing hamgr's application servers. They keep running, but users stay
+    on the installation being adopted."""
     ignores_differences: bool = False

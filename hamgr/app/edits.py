@@ -1,4 +1,4 @@
-"""The edits of an application's tables in the text of a configuration. No I/O."""
+"""Functions that edit an application's tables in the configuration's TOML text. No I/O."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -45,7 +45,7 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
         if not isinstance(present, dict):
             target[outer] = tomlkit.inline_table()
             if present:
-                # Keep the value of `database = "NAME"`, which is short for `database.product`.
+                # Expand the shorthand `database = "NAME"` to `database.product = "NAME"`.
                 target[outer]["product"] = present
         target[outer][inner] = value
     return tomlkit.dumps(tree)
@@ -58,9 +58,9 @@ def with_stage(text: str, name: str, stage: str) -> str:
     if stage == RUNNING:
         state = replace(state, profile=config.app[name].profile)
     if stage == RUNNING and state.next_repository:
-        # This is a recovery after a break-in. Switch to the new backup repository in the same
-        # revision that lets users in, so that none of their new data is backed up with the
-        # passphrase that the intruder may know.
+        # `next_repository` is set only in a recovery after a break-in. Switch to that backup
+        # repository in the same revision that lets users in. Otherwise, their work could be backed
+        # up with a passphrase that the intruder knows.
         keys = {
             "backup.repository": state.next_repository,
             "backup.encryption_key_file": backup_file(name, "encryption_key_file"),
@@ -73,8 +73,8 @@ def with_stage(text: str, name: str, stage: str) -> str:
 def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> str:
     """Return the configuration with newly generated secrets for the application `name`.
 
-    `operation` is the ID of the calling operation. If it has already replaced the secrets, the text
-    is returned unchanged. `key` encrypts the secrets. Raises AppError.
+    `operation` is the ID of the calling operation. A second call with the same ID returns the text
+    unchanged. `key` encrypts the secrets. Raises AppError.
     """
     config = _parsed(text)
     app = config.application(name)
@@ -95,10 +95,10 @@ def with_alerts(text: str) -> str:
 
 
 def with_release(text: str, name: str, number: str, release: StoredRelease) -> str:
-    """Return the configuration with `release` added to the application, and its settings applied.
+    """Return the configuration with an upgrade (`release`) added to the application `name`.
 
-    The former values of the settings are kept for a downgrade. If the application already has a
-    release with this number, the text is returned unchanged.
+    The release's settings are applied, and the values that they replace are saved for a downgrade.
+    If release `number` exists already, the text is returned unchanged.
     """
     app = (config := _parsed(text)).application(name)
     if number in app.releases:
@@ -109,7 +109,7 @@ def with_release(text: str, name: str, number: str, release: StoredRelease) -> s
 
 
 def without_release(text: str, name: str, number: str) -> str:
-    """Return the configuration without release `number`, and with the settings from before it."""
+    """Undo `with_release`: remove release `number`, and restore the settings that it replaced."""
     releases = (config := _parsed(text)).application(name).stored_releases
     if (release := releases.pop(number, None)) is None:
         return text

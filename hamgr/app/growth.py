@@ -3,8 +3,8 @@
 Both procedures act on all applications. While they run, the cluster is *pinned* to one node: that
 node runs all servers and primaries, and its databases commit without the others.
 
-The operator's command adds the two other nodes before growing, and removes them after shrinking,
-because that needs ssh access. At those times they are *idle*: they have no vote and run no group.
+Adding and removing the other two nodes needs ssh, so the operator's command does it, before growing
+or after shrinking. The two nodes are then *idle*: they have no vote and run no group.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 class GrowState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of a growth. It is empty, because the configuration shows the progress."""
+    """The state saved between steps. It is empty, because the configuration shows the progress."""
 
 
 class GrowSteps(StepList["GrowCluster", GrowState]):
@@ -40,7 +40,7 @@ class GrowSteps(StepList["GrowCluster", GrowState]):
         yield Step("verifying the result", members.verify, is_optional=True)
 
     def test(self) -> None:
-        """Have each node test the final configuration."""
+        """Have each node test the three-node configuration, without applying it."""
         self.cluster.members.test_growth(self.request.witness, self.request.vip)
 
     def copy(self) -> None:
@@ -103,11 +103,11 @@ class GrowCluster(AppProcedure, frozen=True):
 
 
 class ReturnState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of a return to one node."""
+    """The state saved between the steps that shrink a cluster to one node."""
 
     was_pinned: bool = True
-    """Whether the cluster was already restricted to one node before this operation, as it is after
-    an unfinished growth. If so, undoing this operation must keep that restriction."""
+    """Whether the groups were already restricted to one node before this operation. A failed
+    attempt to add nodes leaves them so. An undo must then keep the restriction."""
 
 
 class ReturnSteps(StepList["ReturnToOne", ReturnState]):
@@ -131,12 +131,12 @@ class ReturnSteps(StepList["ReturnToOne", ReturnState]):
         yield Step(f"making {node} the only voter", members.take_votes)
 
     def gather(self) -> None:
-        """Make the remaining node the primary, so that it has every commit."""
+        """Move the groups and database primaries to the node that stays, so it has every commit."""
         self.state.was_pinned = self.cluster.members.is_pinned()
         self.cluster.members.gather(self.request.remaining)
 
     def pin(self) -> None:
-        """Restrict the groups to the remaining node, and wait until its databases commit alone."""
+        """Restrict the groups to the node that stays, and wait until commits need no other node."""
         self.cluster.members.pin(self.request.remaining)
         self.cluster.members.await_independence()
 

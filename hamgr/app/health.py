@@ -53,6 +53,6 @@ def check_health(app: Application, origin: str, *, is_peer: bool = False) -> str
 
 
 def check_server(app: Application, node: NodeName) -> str:
-    """Send the health request to a node's main server, not its proxy. Return the error, or ""."""
+    """Check the web server on `node` directly, bypassing the proxy. Return the error, or ""."""
     error = check_health(app, server_origin(app, node), is_peer=len(app.nodes) > 1)
     return f"{node} fails the health check: {error}" if error else ""

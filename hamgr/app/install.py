@@ -22,7 +22,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 class InstallState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of an installation."""
+    """The state that an installation saves between its steps."""
 
     has_new_database: bool = False
 
@@ -35,11 +35,15 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         yield Step("setting up the nodes and starting the database", self.start_database)
         yield Step("initializing the application", self.initialize)
         yield Step("preparing the backups, if any", self.create_repository)
+        # Users may connect during this step, so `commit=at_once` makes it irreversible from its
+        # start. From here on, a failed step is retried, and a cancellation is ignored.
         yield Step("starting the servers", self.start_servers, commit=at_once)
         yield Step("verifying the result", self.verify)
 
     def start_database(self) -> None:
         """Set up the application on the nodes, and start its database and shared file system."""
+        # Suppress alerts about the unfinished installation. `in_use` lists the groups whose outage
+        # must still raise an alert. It is empty, because the application has no users yet.
         self.cluster.setup.announce(in_use=())
         self.cluster.setup.enter_stage(INITIALIZING)
         self.cluster.setup.await_groups("db", "data")
@@ -50,7 +54,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         self.state.has_new_database = self.cluster.nodes.call(tasks.InitializeData())
 
     def create_repository(self) -> None:
-        """Create the repository for backups of the files; a scheduled backup never creates it."""
+        """Create the repository for file backups, because scheduled backups do not create it."""
         if self.cluster.setup.has_backups():
             self.cluster.nodes.call(tasks.CreateRepository())
 
@@ -60,7 +64,7 @@ class InstallSteps(StepList["InstallApp", InstallState]):
         self.cluster.setup.await_groups(*GROUP_SUFFIXES)
 
     def verify(self) -> None:
-        """Wait for the first start's temporary warnings to end, and only then enable alerts."""
+        """Wait for the warnings that are normal after a first start to end. Then enable alerts."""
         self.cluster.setup.await_no_problem()
         if self.request.enables_alerts:
             self.cluster.setup.enable_alerts()
@@ -90,7 +94,7 @@ class InstallApp(AppProcedure, frozen=True):
     step_list: ClassVar[type[StepList[Any, Any]]] = InstallSteps
     state_type: ClassVar[type[Struct]] = InstallState
     enables_alerts: bool = False
-    """Whether the last step enables alerts to the receivers that the option --alerts has given."""
+    """Whether the last step enables alerts. The option --alerts names their receivers."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse while another change of the configuration could still be rolled back."""

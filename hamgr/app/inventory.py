@@ -1,6 +1,6 @@
 """The entries of the plan that `hamgr app adopt` shows before it takes over an installation.
 
-Each entry names a part of the old installation, and says whether it is carried over.
+Each entry names a part of the existing installation, and says whether hamgr keeps that part.
 """
 
 import re
@@ -16,7 +16,7 @@ _BEFORE_SECRET = re.compile(
 
 
 class ItemOutcome(StrEnum):
-    """What an adoption does with something that it has found."""
+    """What an adoption does with one part of the existing installation, such as a cron job."""
 
     CARRIED = "carried over"
     REPLACED = "replaced"
@@ -24,7 +24,10 @@ class ItemOutcome(StrEnum):
 
 
 class ItemTopic(StrEnum):
-    """The categories of an adoption's plan. `--accept TOPIC` accepts the losses in one of them."""
+    """The categories of an adoption's plan.
+
+    With `--accept TOPIC`, the operator agrees to lose what is not carried over in that category.
+    """
 
     FILES = "files"
     UNITS = "units"
@@ -50,17 +53,17 @@ class InventoryItem:
     text: str
     remedy: str = ""
     lines: tuple[str, ...] = ()
-    """Lines of the old configuration that the operator must judge."""
+    """Details that the operator must review, such as lines of an existing configuration file."""
 
 
 def lacking_consent(items: Iterable[InventoryItem], accepted: Collection[str]) -> list[ItemTopic]:
-    """Return the topics in which something is not carried over, except the accepted ones."""
+    """Return the topics in which the adoption loses something without the operator's consent."""
     lost = {each.topic for each in items if each.outcome is ItemOutcome.NOT_CARRIED}
     return [] if ALL_TOPICS in accepted else sorted(lost.difference(accepted))
 
 
 def other_clients(found: tuple[str, ...]) -> InventoryItem:
-    """Return the plan's warning that other clients will lose their access to the database.
+    """Return a warning that programs other than the application lose access to the database.
 
     `found` has the evidence of such clients, such as further logins or open connections.
     """

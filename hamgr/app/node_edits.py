@@ -23,7 +23,7 @@ from hamgr.model.types import GroupName, NodeName
 def with_idle_nodes(text: str, nodes: Mapping[NodeName, Sequence[str]], revision: int) -> str:
     """Return the configuration with `nodes`, {name: addresses}, added without votes or groups.
 
-    The cluster is also pinned to its only existing node, which thus keeps running everything.
+    All groups are restricted ("pinned") to the one existing node, so it keeps running everything.
     """
     if not (config := valid_config(text)).stored.pinned_to:
         [first] = config.node
@@ -41,8 +41,8 @@ def with_idle_nodes(text: str, nodes: Mapping[NodeName, Sequence[str]], revision
 def with_members(text: str, witness: NodeName) -> str:
     """Return the configuration in which the new nodes receive the applications' data.
 
-    The result already lists the new nodes as voters, because the drivers derive from that list what
-    to run on the witness. The nodes do not really vote until `MemberActions.give_votes` has run.
+    The result also lists the new nodes as voters, because the drivers need that list to decide what
+    runs on the witness. Voting begins only with `MemberActions.give_votes`.
     """
     config, editor = _open(text)
     if len(voters(config)) > 1:
@@ -109,7 +109,7 @@ def without_idle_nodes(text: str) -> str:
 
 
 def others(config: Config) -> tuple[NodeName, ...]:
-    """Return the nodes that are being added to a single node, or removed to leave a single node."""
+    """Return the nodes that are joining or leaving: all except `stored.pinned_to`, if it is set."""
     pinned = config.stored.pinned_to
     return tuple(name for name in config.node if pinned and name != pinned)
 
@@ -123,7 +123,7 @@ def own_groups(config: Config) -> list[GroupName]:
 def groups_with_data(config: Config) -> Iterator[GroupName]:
     """Yield the groups that replicate data and belong to no application.
 
-    A growth does not add the new nodes to these groups; that is left to the operator.
+    When the cluster grows, the operator must add the new nodes to these groups by hand.
     """
     for name in own_groups(config):
         for service in config.group[name].service:

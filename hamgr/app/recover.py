@@ -1,12 +1,15 @@
-"""`hamgr init --from-backup`: installs the application of a lost site from its repository.
+"""`hamgr init --from-backup`: rebuilds a lost cluster's application from its backups.
 
-Before these steps run, the command has created the cluster, and added the `[app]` table and the
-secrets from the backup to its configuration (`drafts.lost_site`). The steps are those of an
-installation, except that the data is restored instead of initialized. Users cannot connect before
-the restore has finished.
+The command has already created a cluster with the backup's `[app]` table and secrets
+(`drafts.lost_site`). The steps are those of an installation, but restore the data instead of
+initializing it. Users cannot connect before the restore has finished.
 
-A failure before the database is replaced only removes the staged data; a later step that fails is
-tried again. In both cases the database keeps running, and the operator can repeat the command.
+There are two variants. A *rehearsal* ends after setting up the nodes; the command then restores the
+data into a temporary instance. A recovery after a *break-in* also locks the logins and ends the
+sessions that an intruder may have stolen.
+
+A failure before the database is replaced removes the restored copy. A step that fails later is
+retried. In both cases the database keeps running, and the operator can repeat the command.
 """
 
 from collections.abc import Iterator
@@ -65,7 +68,7 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
 
 
 class RecoverApp(InstallApp, frozen=True):
-    """Restores a lost site's application, whose `[app]` table the new cluster already has."""
+    """The operation that restores an application from backups onto a newly created cluster."""
 
     name = "app recover"
     step_list = RecoverSteps
@@ -75,8 +78,8 @@ class RecoverApp(InstallApp, frozen=True):
     target: float | None = None
     """The Unix time to restore, or None for the last archived commit."""
     follows_break_in: bool = False
-    """Whether an intruder may know the passwords and sessions in the restored data, so that they
-    must be revoked."""
+    """Whether this recovery follows a break-in. If so, the logins and sessions in the restored data
+    are revoked, because the intruder may know them."""
     is_rehearsal: bool = False
     """Whether this is only a test of the recovery. The operation then ends after setting up the
     nodes, and the command restores the data into a temporary instance without network access."""

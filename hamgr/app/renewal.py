@@ -25,8 +25,8 @@ from hamgr.model.errors import HamgrError
 from hamgr.model.jobs import Trigger
 
 FIRST_PAUSE = timedelta(minutes=15)
-"""The pause after a first failed order of a certificate; it doubles with each further failure. It
-keeps the job below Let's Encrypt's limit of five failed validations in an hour."""
+"""How long to wait after the first failed request for a certificate. The pause doubles with each
+further failure, to stay below Let's Encrypt's limit of five failed validations in an hour."""
 LONGEST_PAUSE = timedelta(hours=8)
 _APPLY_S = 120.0
 
@@ -50,7 +50,7 @@ def renewed(
 ) -> AppSecrets:
     """Return the secrets, with a new certificate if the present one needs renewal.
 
-    `order_file` records the last order from an ACME server. After a failed order, the next one is
+    `order_file` records the last request to the ACME server. After a failure, the next request is
     delayed, unless `at_once` is set. Raises HamgrError and OSError.
     """
     if not app.uses_acme:

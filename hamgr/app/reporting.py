@@ -1,4 +1,4 @@
-"""`hamgr app reporting`: opens or locks the read-only login on the database's primary."""
+"""`hamgr app reporting`: enables or locks the read-only database login for reporting tools."""
 
 from hamgr.admin.operations.execution import OperationAttempt
 from hamgr.admin.operations.procedure import Procedure

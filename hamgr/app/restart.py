@@ -9,7 +9,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 class StopApp(Procedure, frozen=True):
-    """Stops the servers and the schedulers. Starting the servers' group starts both again."""
+    """Stops the application servers and schedulers. Starting the group NAME-app starts both."""
 
     name = "app stop"
     app: str
@@ -44,7 +44,7 @@ class RestartApp(Procedure, frozen=True):
     def run(self, run: OperationAttempt) -> str:
         """Restart the application's groups.
 
-        The orders to stop them expire with the operation, so a failure leaves no group stopped.
+        The groups are stopped only while this operation runs, so they start again even if it fails.
         """
         results = [RestartGroup(f"{self.app}-app").run(run)]
         if groups := self._single_groups(run.inputs()):
@@ -53,12 +53,12 @@ class RestartApp(Procedure, frozen=True):
         return "; ".join(results)
 
     def undo(self, run: OperationAttempt) -> str:
-        """Say how far the rolling restart has come."""
+        """Undo nothing, and return a message that says how far the restart has come."""
         return CloneRestart(f"{self.app}-app").remainder(run)
 
     def _single_groups(self, inputs: StatusInputs) -> list[GroupName]:
         specs = (cluster_of(inputs).group(f"{self.app}-{each}") for each in ("services", "jobs"))
-        # Skip the groups that depend on the servers' group, because they have restarted with it.
-        # With `single_server`, the scheduler's group NAME-jobs depends on the servers' NAME-app.
+        # Skip the groups that depend on NAME-app, because restarting NAME-app restarts them too. An
+        # example is NAME-jobs, if the profile sets `single_server`.
         done = cluster_of(inputs).dependents.get(f"{self.app}-app", ())
         return [spec.name for spec in specs if spec and spec.services and spec.name not in done]

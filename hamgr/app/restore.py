@@ -1,12 +1,12 @@
-"""`hamgr app restore`: returns the database and the files to one time.
+"""`hamgr app restore`: restores the database and the files to the same point in time.
 
 Both are first restored into separate directories, while users keep working with the present data.
 The application then stays stopped until both have been replaced (rule 34.6). The files go first,
 because they can be put back if the database cannot be replaced. Replacing the database is the
 *commit*: the step after which the restore cannot be undone.
 
-A *member* is one of the database's servers. The *origin* is an identifier of the database's data
-that changes with each restore, so a new origin proves that the database has been replaced.
+The *origin* is an identifier of the database's data that changes with each restore. A changed
+origin therefore proves that the database has been replaced.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,8 +47,8 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
             undo={"putting the former files back": self.return_files},
         )
         yield Step("replacing the database", self.replace_database, commit=self.is_replaced)
-        # Normally the files are replaced by now. If the database had no primary, no node could run
-        # the task that replaces them. The restored database has a primary, so the task can run now.
+        # Files are replaced on the node of the database's primary. If there was no primary before
+        # the restore, `replace_files_early` did nothing, so replace the files now.
         yield Step("replacing the files, unless already done", self.replace_files)
         yield Step("starting the application", downtime.end)
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
@@ -60,9 +60,9 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """
         order = self.cluster.downtime.order()
         self.state.former_order = order
-        # `order.until` is empty after `hamgr app stop`. Otherwise it is the command, such as
-        # "app restore --to latest", that stopped the application and never finished. That command
-        # may have left the database and the files at different times.
+        # Return unless an unfinished command has stopped the application. Such a command may have
+        # restored only the files or only the database. `order.until` names the command, as in "app
+        # restore --to latest", and is empty after a plain `hamgr app stop`.
         if not (order and order.until):
             return
         if self.request.database_only and not order.until.endswith(_DATABASE_ONLY):
@@ -85,24 +85,24 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """
         self._on_primary(self._stage)
 
-    def _stage(self, member: RestoreDatabase) -> None:
+    def _stage(self, db_request: RestoreDatabase) -> None:
         request = self.request
         database = self.cluster.database
         # The files are restored by a task on the node of the database's primary. If there is no
         # primary, skip them here; `replace_files` restores them after the database. That interrupts
         # no user, because an application without a primary is down anyway.
         if database.has_primary():
-            meanwhile = partial(database.keep_staging, member)
+            meanwhile = partial(database.keep_staging, db_request)
             if not request.database_only:
                 self.cluster.nodes.call(tasks.StageFiles(self._files), meanwhile)
             elif not request.accepts_version:
                 self.cluster.nodes.call(tasks.CompareVersion(request.target), meanwhile)
-        database.restore_beside(member)
+        database.restore_beside(db_request)
 
     def discard(self) -> None:
-        """Remove what `stage` has restored."""
-        if self.state.member:
-            self.cluster.database.cancel(self.state.member)
+        """Cancel the restore, and delete the restored data that has not been put into use."""
+        if self.state.db_request:
+            self.cluster.database.cancel(self.state.db_request)
         if self.cluster.database.has_primary():
             # Ignore a failure to remove the staged files: the next restore removes them too.
             with suppress(OperationError):
@@ -121,7 +121,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.cluster.downtime.abandon(self.state.former_order)
 
     def replace_files_early(self) -> None:
-        """Replace the files now, while a failure of the database's restore can still be undone.
+        """Replace the files before the database, because only the files can be put back.
 
         The files are replaced by a task on the node of the database's primary. If the database has
         no primary, do nothing; a later step replaces them once the database is restored.
@@ -141,7 +141,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.state.file_notes = self.cluster.nodes.call(tasks.ReplaceFiles(self._files))
 
     def return_files(self) -> None:
-        """Put the replaced files back."""
+        """Put back the files that were in use before the restore."""
         if self.state.may_have_new_files:
             self.cluster.nodes.call(tasks.ReturnFiles(self._files))
             self.state.file_notes = None
@@ -151,22 +151,22 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self._on_primary(self._replace_database)
         self.state.has_new_database = True
 
-    def _replace_database(self, member: RestoreDatabase) -> None:
-        self.state.replica_warning = self.cluster.database.install(member)
+    def _replace_database(self, db_request: RestoreDatabase) -> None:
+        self.state.replica_warning = self.cluster.database.install(db_request)
         self.cluster.nodes.call(tasks.SetPassword())
-        # Verify that the primary has the restored data. Until the restored database commits its
-        # first transaction, a failover can promote a replica with the former data (rule R14).
-        # Setting the password was such a transaction, so the result of this check is final.
-        self.cluster.database.require_replaced(member)
+        # Verify that the primary has the restored data. Until the first commit after a restore, a
+        # failover can promote a replica that was not restored (rule R14). Setting the password has
+        # made that commit, so no later failover can undo the restore.
+        self.cluster.database.require_replaced(db_request)
 
     def is_replaced(self) -> bool:
         """Cancel the database's restore, and return whether it had already replaced the data."""
-        member = self.state.member
-        if member is None:
+        db_request = self.state.db_request
+        if db_request is None:
             return False
-        origin = self.cluster.database.cancel(member)
+        origin = self.cluster.database.cancel(db_request)
         if origin is None:
-            raise OperationError(f"{member.node} does not say whether it has replaced its data")
+            raise OperationError(f"{db_request.node} does not say whether it has replaced its data")
         return origin != self.state.former_origin
 
     def _on_primary(self, action: Callable[[RestoreDatabase], None]) -> None:
@@ -175,20 +175,20 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         If the action fails and another node has become the primary, repeat it for that node.
         """
         while True:
-            member = self._member()
+            db_request = self._db_request()
             try:
-                action(member)
+                action(db_request)
                 return
             except OperationCancelledError:
                 raise
             except OperationError:
-                self.state.has_member_failed = True
-                is_same = self.cluster.database.acting_node() == member.node
+                self.state.has_db_request_failed = True
+                is_same = self.cluster.database.acting_node() == db_request.node
                 if is_same or self.state.failovers >= FAILOVERS_MAX:
                     raise
                 self.state.failovers += 1
 
-    def _member(self) -> RestoreDatabase:
+    def _db_request(self) -> RestoreDatabase:
         """Return the request that tells one database server to restore the data.
 
         The request is stored and reused. After a failure, a new request is made for the server that
@@ -196,22 +196,22 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         """
         state = self.state
         database = self.cluster.database
-        member = state.member
-        if member and not state.has_member_failed:
-            return member
-        # Keep the request if it replaced the data before it failed. A new request would restore the
-        # database a second time.
-        if member is None or not database.has_taken_effect(member):
+        db_request = state.db_request
+        if db_request and not state.has_db_request_failed:
+            return db_request
+        # Build a request, unless the failed request has already replaced the data. In that case,
+        # another request would restore the database a second time.
+        if db_request is None or not database.has_taken_effect(db_request):
             request = self.request
-            member = database.choose(
+            db_request = database.choose(
                 request.target, request.backup, is_old_site_down=request.is_old_site_down
             )
-        if state.member is None:
-            state.former_origin = member.origin
-        state.member = member
-        state.has_member_failed = False
+        if state.db_request is None:
+            state.former_origin = db_request.origin
+        state.db_request = db_request
+        state.has_db_request_failed = False
         self.save()
-        return member
+        return db_request
 
     @property
     def _files(self) -> tasks.FileSelection:
@@ -249,21 +249,21 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
 START_REMEDY = "see `hamgr status`, and run `hamgr app start --force` if the application is stopped"
 _DATABASE_ONLY = " --database-only"
 FAILOVERS_MAX = 2
-"""How often a restore starts again on a new primary. Without a limit, a restore that crashes each
-primary would never end."""
+"""The maximum number of times that a restore starts over after a database failover. Without a
+limit, a restore that crashes each primary would never end."""
 
 
 class RestoreState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of a restore."""
+    """The state that a restore saves between its steps."""
 
     former_order: StopOrder | None = None
-    """The stop order that the application had before the restore, or None if it was running."""
+    """Who had stopped the application before the restore, and why. None if it was running."""
     follows_unfinished: bool = False
     """Whether a different restore or an upgrade was left unfinished before this restore. The
     present files may then not match the database."""
-    member: RestoreDatabase | None = None
+    db_request: RestoreDatabase | None = None
     """The request to restore the database. It names the node that executes it."""
-    has_member_failed: bool = False
+    has_db_request_failed: bool = False
     failovers: int = 0
     former_origin: Ballot | None = None
     """The identifier of the database's data before the restore. Each restore changes this
@@ -273,15 +273,15 @@ class RestoreState(Struct, forbid_unknown_fields=True):
     bring the former data back."""
     may_have_new_files: bool = False
     file_notes: str | None = None
-    """The result of `ReplaceFiles`, or None until that has finished."""
+    """The notes for the operator from the task `ReplaceFiles`, or None until it has finished."""
     replica_warning: str = ""
 
 
 class RestoreApp(AppProcedure, frozen=True):
     """Restores an application's database and files.
 
-    The operation waits for one replica of the database. The other replicas and the next backup are
-    completed in the background.
+    The operation waits until one replica has copied the restored database. It does not wait for the
+    other replicas, or for the backup that it starts.
     """
 
     name = "app restore"
@@ -296,8 +296,8 @@ class RestoreApp(AppProcedure, frozen=True):
     backup: str = ""
     """The label of the database backup from which the restore starts, or "" to let hamgr choose."""
     snapshot: str = ""
-    """The ID of a backup of the files to restore exactly, or "" to select the files by `target`.
-    The application must have been stopped ever since this backup was taken."""
+    """The ID of the file backup to restore, or "" to select the files by `target`. Give an ID only
+    if the application has not run since that backup."""
 
     @property
     def command(self) -> str:
@@ -306,6 +306,6 @@ class RestoreApp(AppProcedure, frozen=True):
         return f"{self.name} --to {target}{_DATABASE_ONLY if self.database_only else ''}"
 
     def check(self, inputs: StatusInputs) -> str:
-        """Refuse unless the application can be stopped, and its database started."""
+        """Refuse unless there are backups, the database may run, and the application can stop."""
         checks.require_restorable(inputs, self.app)
         return ""

@@ -1,4 +1,4 @@
-"""`hamgr app rotate-secrets`: replaces the database's passwords and the replaceable secrets.
+"""`hamgr app rotate-secrets`: replaces the database passwords and other generated secrets.
 
 The application is stopped on all nodes meanwhile. Changing one node at a time would not work: a
 database role has only one password, and servers with different keys reject each other's cookies.
@@ -17,7 +17,7 @@ from hamgr.status.inputs import StatusInputs
 
 
 class RotateState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of a rotation."""
+    """The state that a rotation of the secrets saves between its steps."""
 
     former_order: StopOrder | None = None
 
@@ -49,7 +49,7 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         self.state.former_order = order
 
     def stop(self) -> None:
-        """Stop the servers, services and schedulers."""
+        """Stop the application on all nodes. Its database keeps running."""
         self.cluster.downtime.begin(self.request.name)
 
     def resume(self) -> None:
@@ -63,7 +63,7 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
     def finish(self) -> None:
         """Start the application, unless the operator had stopped it before the rotation.
 
-        If an earlier, failed rotation has left the application stopped, it is started too.
+        An application that was left stopped by a failed rotation does start.
         """
         order = self.state.former_order
         self.cluster.downtime.abandon(None if order and order.until else order)

@@ -44,8 +44,8 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """Everything about an application that only root on the nodes may read."""
 
     seed: str = field(default_factory=lambda: os.urandom(32).hex())
-    """The random value from which `value` derives each generated password or key by its name. A
-    secret that is added to the profile later therefore needs no new stored value."""
+    """The random value from which the method `value` derives all generated passwords and keys. A
+    profile can therefore add a secret later, and nothing more has to be stored."""
     values: dict[str, str] = {}
     """The secret variables whose values come from the operator or an adopted installation."""
     certificate: str = ""
@@ -54,7 +54,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     """The URL of the ACME server that has issued `certificate`, or ""."""
     authority_key: str = ""
     authority: str = ""
-    """The key and the certificate of the CA, if hamgr has ever issued `certificate`."""
+    """The private key and certificate of hamgr's own CA, or "" if hamgr has never needed one."""
     copies: dict[str, str] = {}
     """The text of each file that hamgr copies to all nodes, such as backup credentials, by path."""
     rotated_by: str = ""
@@ -83,7 +83,7 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
 def lasting_secrets(app: Application) -> list[str]:
     """Return the names of the secrets that a rotation must keep.
 
-    They either may encrypt stored data, or can be changed only by the operator.
+    These secrets may encrypt stored data, or only the operator can change them.
     """
     profile = app.profile
     own = (f"secret.{name}" for name in profile.secrets if name not in profile.replaceable_secrets)

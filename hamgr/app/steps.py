@@ -1,4 +1,4 @@
-"""Runs a list of steps to its end, or undoes it, whichever node leads meanwhile (rule 35.13).
+"""Runs or undoes a list of steps, and continues after a change of the leader (rule 35.13).
 
 The operation's *checkpoint*, a record in ZooKeeper, holds the position in the list and the
 procedure's state. If the leader fails, the next leader reads the checkpoint and repeats the action
@@ -24,8 +24,8 @@ from hamgr.app.cluster.actions import AppCluster
 from hamgr.model.errors import HamgrError
 
 ATTEMPTS = 3
-"""How often a failing action is tried if it cannot be undone instead. This applies from the
-irreversible step on, and to the undoing actions themselves."""
+"""The maximum number of attempts for an action that must succeed. Such actions are the irreversible
+step, the steps after it, and the undo actions."""
 RETRY_S = 5.0
 
 Action = Callable[[], None]
@@ -38,16 +38,16 @@ class Step:
     """One step of a procedure. Its actions raise HamgrError."""
 
     text: str
-    """What the operator reads while the step runs. Nothing depends on its wording."""
+    """The progress message that the operator sees during the step. No code depends on it."""
     action: Action
     _: KW_ONLY
     undo: Mapping[str, Action] = field(default_factory=dict)
-    """The actions that undo the step, in order. They must work whether the step has done none, some
-    or all of its work. Each key is the text that the operator reads while the action runs. It must
-    be unique in the procedure, because the log omits repeated lines."""
+    """{progress message: action} for undoing the step, in order. The actions must work whether the
+    step has done none, some or all of its work. Each message must be unique in the procedure,
+    because the log omits repeated lines."""
     commit: Callable[[], bool] | None = None
-    """If set, the procedure cannot be undone once this step has taken effect. The function is
-    called after a failure of the step, and returns whether the step took effect nevertheless."""
+    """Marks the irreversible step of the procedure. If the step fails, this function is called, and
+    returns whether the step took effect anyway. If so, the step is retried instead of undone."""
     is_optional: bool = False
     """If True, the procedure continues when this step fails, and adds a warning to its result."""
 
@@ -64,10 +64,11 @@ class StepList(Generic[RequestT, StateT]):
     request: RequestT
     """The operator's arguments."""
     state: StateT
-    """What the steps have found out. It is stored after each action."""
+    """The values that steps record for later steps. They go to ZooKeeper after each action."""
     cluster: AppCluster
     save: Action
-    """Stores `state` now, for an action that must record a decision before it acts on it."""
+    """Stores `state` immediately. A step calls this before a change that the next leader must know
+    about, in case this leader fails during the change."""
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps in their order.
@@ -127,9 +128,9 @@ class _Commit(StrEnum):
 
 class _Position(Struct, forbid_unknown_fields=True):
     actions: list[str]
-    """The names of all actions of the procedure. A new leader refuses to continue if its own list
-    differs, as it can in another version of hamgr, because the counts below would refer to other
-    steps."""
+    """The function names of the procedure's actions, in order. A leader with another version of
+    hamgr may have a different list. It then refuses to continue, because the counters below would
+    refer to the wrong steps."""
     begun: int = 0
     finished: int = 0
     """How many steps have begun, and how many have finished."""
@@ -162,9 +163,9 @@ class _Runner:
     def finish(self) -> str:
         position = self._position
         if failure := self._run.checkpoint.failure:
-            # The agent marks an operation as failed when its worker process has crashed several
-            # times. If the irreversible step has not taken effect, `_require_commit` raises, and
-            # the steps are undone. Otherwise undoing is impossible, so clear the mark and continue.
+            # The agent has marked the operation as failed, as it does after repeated crashes of
+            # this process. Before the irreversible step, `_require_commit` raises, and the steps
+            # are undone. After that step, undoing is impossible, so clear the mark and continue.
             self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
             self._run.save(failure="")
         while position.finished < len(self._steps()):
@@ -199,8 +200,8 @@ class _Runner:
         return self._list.after_undo()
 
     def _steps(self) -> list[Step]:
-        # Do not cache the list, because steps can be built from the results of earlier steps. For
-        # example, the actions that undo an upgrade need the restore point that it has chosen.
+        # Do not cache the list, because a step can contain results of earlier steps. For example,
+        # an upgrade's undo actions contain the restore point, which an earlier step chooses.
         return list(self._list.steps())
 
     def _undoing(self) -> list[tuple[str, Action]]:
@@ -219,9 +220,8 @@ class _Runner:
     def _require_commit(self, step: Step, error: OperationError) -> None:
         """Decide whether to undo the procedure after a step has failed with `error`.
 
-        A procedure can be undone until its commit, which is its one irreversible step. Raise
-        `error` if the commit has not taken effect; the worker then calls `undo`.
-        Otherwise return, and the caller tries the failed step again.
+        Raise `error` if the irreversible step (the commit) has not taken effect; the procedure is
+        then undone. Otherwise return, and the caller retries the failed step.
         """
         position = self._position
         self._run.is_cancellable = False
@@ -232,8 +232,9 @@ class _Runner:
                 return  # It is unknown whether the step took effect, so try it again.
         if position.commit is _Commit.NOT_MADE:
             position.failures = 0
-            # Store the failure and NOT_MADE in one write. A new leader that found NOT_MADE without
-            # the failure would repeat the irreversible step without first storing IN_DOUBT.
+            # Store the failure and NOT_MADE in one write. A leader that took over between two
+            # writes would retry the irreversible step, while the checkpoint says that undoing is
+            # still safe.
             self._run.fail(error, data=self._data())
             raise error
 

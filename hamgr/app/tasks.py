@@ -1,9 +1,8 @@
 """The work that a procedure can ask of another node, as typed requests and results (rule 35.12).
 
-`app.cluster.calls` sends a request, and `app.node.task_runner` executes it. Unless its class says
-otherwise, a task runs on the node of the database's primary, and is repeated after an interruption.
-During an adoption, the primary stays on the old server, so tasks run there. Requests and results
-must contain no secret.
+`app.cluster.calls` sends a request, and `app.node.task_runner` executes it. By default, a task runs
+on the node of the database's primary, and is repeated after an interruption. During an adoption,
+that node is the machine being adopted. Requests and results must contain no secret.
 """
 
 from typing import ClassVar, Generic, TypeVar
@@ -32,7 +31,7 @@ class NodeTask(Struct, Generic[ResultT], frozen=True, tag=True, forbid_unknown_f
 
 
 class InitializeData(NodeTask[bool], frozen=True):
-    """Creates and fills the database. Returns False if it has kept an existing one instead."""
+    """Creates and fills the database. Returns False if an existing database was kept instead."""
 
 
 class CreateRepository(NodeTask[None], frozen=True):
@@ -40,7 +39,7 @@ class CreateRepository(NodeTask[None], frozen=True):
 
 
 class SetReportingLogin(NodeTask[None], frozen=True):
-    """Opens the read-only login with the stored password, or locks it and ends its sessions."""
+    """Enables the read-only database login if `is_open`, or else locks it and ends its sessions."""
 
     is_open: bool
 
@@ -49,23 +48,23 @@ class SetReportingLogin(NodeTask[None], frozen=True):
 
 
 class ResumeOldInstallation(NodeTask[None], frozen=True):
-    """Starts the old installation again.
+    """Starts the original installation again, after an adoption has stopped it.
 
-    The task fails if the new installation may have served users, because the old installation lacks
-    their uploads.
+    The task fails if users may already have worked under hamgr, because the original installation
+    lacks the files that they uploaded.
     """
 
 
 class AddLogin(NodeTask[None], frozen=True):
-    """Gives the new servers a database login, and waits until the pooler accepts it."""
+    """Creates the database login for hamgr's application servers, and waits until it works."""
 
 
 class CopyOldFiles(NodeTask[None], frozen=True):
-    """Copies the files of the old installation, which keeps serving."""
+    """Copies the files of the installation being adopted, while users keep working."""
 
 
 class CompareAnswers(NodeTask[list[str]], frozen=True):
-    """Sends the same requests to the old installation and to the new servers on `nodes`.
+    """Sends the same HTTP requests to the installation being adopted and to `nodes`.
 
     Returns a message for each difference between the answers.
     """
@@ -74,11 +73,11 @@ class CompareAnswers(NodeTask[list[str]], frozen=True):
 
 
 class StopOldInstallation(NodeTask[None], frozen=True):
-    """Stops the old installation so that no reboot starts it, and completes the copy of its files.
+    """Stops and disables the installation being adopted, and finishes copying its files.
 
-    Recently changed files are copied before the stop, to keep the downtime short. If the task is
-    repeated after an interruption, it first starts the old installation again, so that users can
-    work while it compares all files with their copies.
+    Recently changed files are copied before the stop, to keep the downtime short. After an
+    interruption, the task must compare all files with their copies. It first starts the
+    installation again, so that users can work during the comparison.
     """
 
 
@@ -86,20 +85,20 @@ class StopOldInstallation(NodeTask[None], frozen=True):
 
 
 class FileSelection(Struct, frozen=True, kw_only=True):
-    """Selects the backed-up state of the files that a restore brings back."""
+    """Specifies which backup of the files to restore."""
 
     label: str
-    """Identifies this restore in the name of its working directory on the shared file system."""
+    """The ID of this restore. It is part of the working directory's name."""
     target: float | None
     """The Unix time to restore, or None for the latest backup."""
     accepts_version: bool = False
     """Whether to restore data even if another version of the application has written it."""
     needs_later_backup: bool = False
-    """Whether the restore requires a backup of the files from after `target`. Normally the present
-    files can be used instead, but not after an unfinished command that may have replaced them."""
+    """Whether a file backup from after `target` must exist. Normally the files in use can stand in
+    for that backup. They cannot if an unfinished restore or upgrade may have replaced them."""
     snapshot: str = ""
-    """The ID of a backup to restore exactly, or "" to select the files by `target`. The application
-    must have been stopped ever since this backup was taken."""
+    """The ID of the file backup to restore, or "" to select the files by `target`. Give an ID only
+    if the application has not run since that backup."""
 
 
 class CompareVersion(NodeTask[None], frozen=True):
@@ -130,7 +129,7 @@ class ReplaceFiles(NodeTask[str], frozen=True):
 
 
 class ReturnFiles(NodeTask[None], frozen=True):
-    """Undoes as much of `ReplaceFiles` as has been done, which may be nothing."""
+    """Puts back the files that `ReplaceFiles` has replaced, even if that task did not finish."""
 
     files: FileSelection
 
@@ -143,11 +142,11 @@ class DiscardStagedFiles(NodeTask[None], frozen=True):
 
 
 class SetPassword(NodeTask[None], frozen=True):
-    """Sets the application's current password in a restored database, and waits until it works."""
+    """Gives the application's database login its stored password, and waits until it works."""
 
 
 class RevokeAccess(NodeTask[None], frozen=True):
-    """Locks the database's logins whose passwords hamgr does not set, and ends stored sessions."""
+    """Locks the database logins that hamgr does not manage, and ends the users' sessions."""
 
 
 # ---- Upgrade
@@ -156,9 +155,9 @@ class RevokeAccess(NodeTask[None], frozen=True):
 class RehearseUpgrade(NodeTask[int | None], frozen=True):
     """Tries an upgrade and its reversal on a temporary instance, restored from the backups.
 
-    Returns the total seconds that the installation, the migration and the start took. If the
-    application cannot run as such an instance, the task fails if `migrates` is set, and otherwise
-    returns None.
+    Returns the total seconds of the installation, migration and start. Some applications cannot run
+    as a temporary instance. For those, the task fails if `migrates` is set, and otherwise returns
+    None.
     """
 
     release: StoredRelease
@@ -166,7 +165,7 @@ class RehearseUpgrade(NodeTask[int | None], frozen=True):
 
 
 class BackUpFiles(NodeTask[str], frozen=True):
-    """Backs up the application's directories, and returns the snapshot's ID, or "" without one.
+    """Backs up the application's directories. Returns the backup's ID, or "" if none was made.
 
     Unlike a scheduled backup, it runs at normal priority, because users are waiting.
     """

@@ -1,10 +1,11 @@
 """`hamgr app upgrade` and `hamgr app downgrade`: change the application's version.
 
-With a migration, users get the maintenance page until the new version has passed its health check.
-hamgr notes a *restore point*, a time between the users' last write and the migration. A failed
-upgrade restores the data to that time, and so loses nothing (rule 34.6). Once users are let in
-again, the upgrade is never undone automatically. Without a migration, the nodes change their
-software one at a time, and the data stays as it is.
+If there are backups, a *rehearsal* first tries the upgrade and its reversal on a restored backup,
+and predicts the downtime. Without a data migration, the nodes then upgrade one at a time.
+
+With a migration, users get the maintenance page until the new version is healthy. A failure before
+then restores the data to the *restore point*, a time between the users' last write and the
+migration, and so loses nothing (rule 34.6). A later failure is not undone automatically.
 
 A *release* is an entry in the configuration with the commands that install and revert a version.
 Each node installs the version when the entry is added, and reverts it when the entry is removed.
@@ -43,8 +44,8 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
             self.rehearse,
             undo={"waiting for the former software": end_rehearsal},
         )
-        # Show the predicted downtime, and wait until the node that ran the rehearsal has returned
-        # from the new software to the present version.
+        # The rehearsal has installed the new version on one node. Wait until that node has reverted
+        # it, and show the predicted downtime as this step's message.
         yield Step(self._prediction, end_rehearsal)
         if self.request.only_rehearses:
             return
@@ -93,7 +94,7 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
     def note_version(self) -> None:
-        """Record the present version and the serving nodes, and number the new release."""
+        """Record the installed version, the nodes that serve users, and this upgrade's number."""
         releases = self.cluster.releases
         self.state.former_version = releases.version()
         self.state.back.serving = releases.serving_nodes()
@@ -105,9 +106,9 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         if not self.cluster.setup.has_backups():
             return
         if request.release.install:
-            # The rehearsal installs the new software on the primary's node, and stops the
-            # application there. First move the schedulers and services, which run on only one node,
-            # so that they get a planned move instead of a failover.
+            # Move the schedulers and services off the node of the database's primary. The rehearsal
+            # stops the application there to install the new version, which would otherwise cause an
+            # unplanned failover.
             self.cluster.releases.vacate_primary()
         task = tasks.RehearseUpgrade(request.release, request.migrates)
         seconds = self.cluster.nodes.call(task, self.cluster.releases.follow_rehearsal)
@@ -133,12 +134,12 @@ class UpgradeSteps(StepList["UpgradeApp", "UpgradeState"]):
         self.cluster.downtime.begin(UpgradeApp.name, planned_s, keeps_backups=True)
 
     def resume(self) -> None:
-        """Let the users in again, with the former version."""
+        """After a failed upgrade, start the previous version for users, and begin a backup."""
         self.cluster.downtime.end()
         self.cluster.nodes.begin_backup()
 
     def stop_again(self) -> None:
-        """Stop the application before an undo, this time including its backups.
+        """Stop the application and its backups, before a failed upgrade is undone.
 
         A backup that ran during the undo could save half-restored files.
         """
@@ -251,8 +252,8 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
             undo={"putting the former files back": restore.return_files},
         )
         yield Step("replacing the database", restore.replace_database, commit=restore.is_replaced)
-        # Normally the files are replaced by now. If the database had no primary, no node could run
-        # the task that replaces them. The restored database has a primary, so the task can run now.
+        # Files are replaced on the node of the database's primary. If there was no primary before
+        # the restore, `replace_files_early` did nothing, so replace the files now.
         yield Step("replacing the files, unless already done", restore.replace_files)
         yield Step("changing the software on all nodes", self.withdraw_release)
         yield Step("starting the application", self.cluster.downtime.end)
@@ -276,7 +277,8 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
     def roll_back(self) -> None:
         """Revert the software on one node at a time, in the reverse order of the upgrade.
 
-        A failed upgrade ends at the node that it has broken, so that node is repaired first.
+        If the upgrade failed, the last node that it changed is broken. The reverse order repairs
+        that node first.
         """
         self.cluster.releases.roll_back(self.request.number, self.state.serving[::-1])
         self.state.is_withdrawn = True
@@ -287,7 +289,7 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
         self.cluster.releases.require_no_stray()
 
     def withdraw_release(self) -> None:
-        """Remove the new version's entry from the configuration.
+        """Remove the entry of the upgrade that is being undone from the configuration.
 
         Each node then reverts its software before it serves users again.
         """
@@ -307,8 +309,8 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
     def if_unfinished(self) -> str:
         """Tell the operator how to finish the downgrade.
 
-        Once the release is removed, the command must not be repeated: it would undo the next older
-        upgrade too, and discard more data.
+        Once the upgrade's entry is gone from the configuration, warn against repeating the command.
+        A repetition would undo the upgrade before it too, and discard more data.
         """
         if self.state.is_withdrawn:
             return f"the upgrade is undone, so do not repeat the command; {START_REMEDY}"
@@ -317,23 +319,23 @@ class DowngradeSteps(StepList["DowngradeApp", "DowngradeState"]):
 
 
 OVERHEAD_S = 15
-"""The seconds that hamgr's own steps add to the downtime that the rehearsal has measured."""
+"""The seconds that hamgr's own steps take. They are added to the predicted downtime."""
 MARGIN_S = 120
 """An alert is sent if the downtime exceeds twice the predicted time plus these seconds."""
 
 
 class DowngradeState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of a downgrade."""
+    """The state that a downgrade saves between its steps."""
 
     serving: list[NodeName] = []
     """The nodes that served users when the operation began."""
     restore: RestoreState = field(default_factory=RestoreState)
     is_withdrawn: bool = False
-    """Whether the new version's entry has been removed from the configuration."""
+    """Whether the entry of the upgrade being undone has been removed from the configuration."""
 
 
 class UpgradeState(Struct, forbid_unknown_fields=True):
-    """The checkpoint of an upgrade."""
+    """The state that an upgrade saves between its steps."""
 
     former_version: str = ""
     number: str = ""
@@ -348,7 +350,7 @@ class UpgradeState(Struct, forbid_unknown_fields=True):
     migration_s: float = 0.0
     start_s: float = 0.0
     back: DowngradeState = field(default_factory=DowngradeState)
-    """A failed upgrade is undone with the actions of a downgrade, which keep their state here."""
+    """The state of the downgrade that undoes this upgrade if it fails."""
 
 
 class UpgradeApp(AppProcedure, frozen=True):
