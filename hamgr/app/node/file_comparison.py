@@ -136,7 +136,7 @@ class FileComparison:
         return (row[0] for row in self.lists.execute("SELECT path FROM doubtful"))
 
     def known_bytes(self, path: bytes) -> int:
-        """Return the total bytes of the files at and below `path` that are in the table `known`."""
+        """Return the size in bytes of the tree at `path`, according to the table `known`."""
         query = """SELECT total(size) FROM known
             WHERE (parent = ? AND name = ?) OR parent = ? OR (parent > ? AND parent < ?)"""
         values = (*os.path.split(path), path, *_below(path))

@@ -1,8 +1,8 @@
 """Copies a directory that is in use to an application's shared files.
 
-The copy is made in several passes. Unlike rsync, a later pass does not examine the target: it reads
-only the source's metadata and the changed files. The application is stopped during the last pass,
-and examining each file on a network file system would take minutes.
+The copy is made in several passes, and the application is stopped for the last one. Only the first
+pass examines the target. Later passes read just the source's metadata and the changed files. rsync
+would examine the target each time, which takes minutes on a network file system.
 """
 
 import os
@@ -30,10 +30,10 @@ the next pass. Timestamps are coarse, so it could change again and keep its modi
 
 
 class Mirror:
-    """Makes `target` equal to `source`, which it never changes. At first, `target` must be empty.
+    """Copies the directory `source` to an initially empty `target`, and keeps the copy up to date.
 
-    The application controls the contents of both. Root therefore writes as `owner`, and reads only
-    the files that it has reached without following another user's link.
+    `source` is never changed. The application could plant links in both directories. The mirror
+    therefore writes as `owner`, and follows only root's links when it reads.
     """
 
     def __init__(
@@ -115,7 +115,8 @@ class Mirror:
     def _read_target(self, is_large: bool) -> None:
         """Scan the target, and record its current entries in the manifest.
 
-        It can contain files from an earlier attempt, which the new servers may have changed since.
+        The target can contain files from an earlier attempt to adopt. The application may have
+        changed them while it was being tested under hamgr.
         """
         if is_large:
             current = current_files(self._target.parent, _CATCH_UP_S)
@@ -138,9 +139,9 @@ class Mirror:
         _, missing = self._manifest.missing()
         directories = [""]
         for entry in missing:
-            # A bulk copy needs each entry to come directly within the listing of its parent. The
-            # scan can break that order if a directory is renamed and then renamed back. Skip such
-            # entries, which would end up in the wrong directory; `_copy` copies them later.
+            # Skip an entry that is out of depth-first order, because the bulk copy would put it
+            # into the wrong directory. This happens if a directory is renamed and renamed back
+            # during the scan. `_copy` copies the skipped entries later.
             parent = os.path.dirname(entry.path)
             if parent not in directories:
                 continue

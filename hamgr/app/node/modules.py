@@ -40,9 +40,9 @@ def pack(app: Application, directories: Sequence[Path], user: str = "") -> str:
     Equal contents give the same ID. If two directories have a module with the same name, the first
     is used.
 
-    With `user`, the directories are read with that user's permissions. Pass it if that user could
-    have chosen the directories: the application can read the archive, and could otherwise obtain
-    files that only root may read.
+    With `user`, the directories are read with that user's permissions. Pass the application's user
+    if the application could have chosen the directories. It can read the archive, and could
+    otherwise obtain files that only root may read.
     """
     with _locked(app) as store:
         scratch = store / "new.tar"
@@ -69,8 +69,8 @@ def _entries(root: Path) -> Iterator[ManifestEntry]:
     for path, status in scan(root, _OMITTED):
         if not _OMITTED.isdisjoint(Path(path).parts):
             continue
-        # Pack a top-level link to a directory as that directory, because a module is often a link
-        # into a source checkout. As root, `scan` refuses a link that another user owns.
+        # Follow a top-level link to a directory, because a module is often a link into a source
+        # checkout. This is safe for root: `scan` refuses a link that another user owns.
         if "/" not in path and stat.S_ISLNK(status.st_mode) and (root / path).is_dir():
             yield ManifestEntry.of(path, (root / path).stat())
             for inner, each in scan(root / path, _OMITTED):
@@ -104,8 +104,8 @@ def _add(archive: tarfile.TarFile, root: Path, entry: ManifestEntry) -> None:
 def provide(app: Application, modules_id: str) -> None:
     """Ensure that the modules are unpacked on this node, and archived in the shared directory.
 
-    The archive `modules_id` is copied from whichever of the two places has it. Every node calls
-    this regularly, because restoring an earlier backup can remove the shared archive.
+    If this node or the shared directory lacks the archive `modules_id`, it is copied from the
+    other. Every node calls this regularly, because a restore can remove the shared archive.
     """
     if not modules_id:
         return

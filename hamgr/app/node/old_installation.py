@@ -1,6 +1,7 @@
 """Examines, stops and resumes the installation that `hamgr app adopt` takes over.
 
-It runs on this node. The functions raise HamgrError or OSError.
+This *old installation* is the application as it ran on this machine before hamgr. The *old units*
+are its systemd units. The functions raise HamgrError or OSError.
 """
 
 import glob
@@ -27,7 +28,7 @@ from hamgr.files import directory_of, make_directory, sync_directory, sync_tree,
 from hamgr.options.secrets import SecretFileError, read_secret
 
 STOP_S = 10
-"""The seconds that the old units get to finish their requests, before they are killed."""
+"""The seconds that the adopted installation's units get to stop before they are killed."""
 _REPLACED = "# hamgr has taken over this application.\n[Unit]\nConditionPathExists=!/\n"
 
 
@@ -50,15 +51,15 @@ def database_server(app: Application) -> LocalServer:
 
 
 def with_server(app: Application) -> StoredApp:
-    """Return the application's state, completed with the database server that is to be adopted.
+    """Return `app.state` with the details of the database server to adopt filled in.
 
-    That is the server from Debian's package which is running on this node.
+    hamgr adopts the database server that runs on this node from Debian's package.
     """
     return databases.product(app).with_packaged_server(app)
 
 
 def with_facts(app: Application, given: OldFacts) -> StoredApp:
-    """Return the application's state, completed with the facts about the old installation.
+    """Return `app.state` with the details of the installation to adopt filled in.
 
     These are its database, login, units and directories. They come from the command's options
     (`given`), or are looked up on this node with the help of the profile.
@@ -111,8 +112,8 @@ def _directories(app: Application, known: Mapping[str, str]) -> Iterable[tuple[s
         path = next(filter(os.path.isdir, map(app.render, paths)), "")
         if each.path and os.path.ismount(each.path):
             raise AppError(f"{each.path} must become a link", "mount it elsewhere, and link it")
-        # Resolve the path only through trusted links. With a link of its own, the application could
-        # have root copy /etc/hamgr into its files.
+        # `directory_of` refuses a path with an untrusted link. Otherwise the application could
+        # plant a link to /etc/hamgr, and root would copy hamgr's keys into the shared files.
         if path:
             with directory_of(Path(path, "*")):
                 path = os.path.realpath(path)
@@ -145,8 +146,9 @@ def settings_files(app: Application, given: OldFacts) -> list[str]:
 def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
     """Return the old installation's secrets, by variable name.
 
-    A file given with --secret takes precedence. The other secrets are searched for with the
-    profile's patterns, in the old settings files and then in the result of the profile's query.
+    A file given with --secret takes precedence. Other secrets are found with the profile's regular
+    expressions: first in the installation's settings files, then in the output of the SQL statement
+    `adopt.query`.
     """
     paths = settings_files(app, given)
     text = "\n".join(Path(path).read_text(errors="replace") for path in paths)
@@ -168,9 +170,10 @@ def old_secrets(app: Application, given: OldFacts) -> dict[str, str]:
 
 
 def verify_directories(app: Application, server: LocalServer, password: str) -> None:
-    """Raise AppError if a sample file that the database refers to is not in its old directory.
+    """Check that the directories to adopt are the ones that belong to the database.
 
-    `password` is passed on to `LocalServer.query`.
+    Each directory's `sample` query returns a file name. Raises AppError if the directory lacks that
+    file. `password` is passed on to `LocalServer.query`.
     """
     for name, each in app.declared_directories.items():
         file = each.sample and server.query(app.render(each.sample), password)
@@ -183,7 +186,10 @@ def verify_directories(app: Application, server: LocalServer, password: str) -> 
 
 
 def add_login(app: Application, server: LocalServer, password: str) -> None:
-    """Create a database login for the new servers, so that the old installation's can be locked."""
+    """Create the database login that the application uses under hamgr.
+
+    With a separate login, `stop` can lock out the old installation alone.
+    """
     if app.database_user != app.adoption.login:
         server.set_owner(password)
         server.inherit_login(app.adoption.login)
@@ -217,17 +223,18 @@ def stop_files(app: Application) -> list[Path]:
 def resume(app: Application, server: LocalServer) -> None:
     """Undo `stop`: unlock the old installation's database login, and start its units.
 
-    The units are started even without a prior `stop`, as a database restart may have ended them.
+    The units are started even if `stop` was never called, because they may have exited when the
+    database was restarted.
     """
     if files := stop_files(app):
-        # Retry, because right after a reboot the server may not accept writes yet.
+        # Retry, because the database may not accept writes yet right after a reboot.
         repeat_until_accepted(lambda: server.set_lock(app.adoption.login, is_locked=False))
         server.set_privileges(are_withdrawn=False)
         for file in files:
             file.unlink(missing_ok=True)
             sync_directory(file.parent)
-    # Reload even if no file was left: an interrupted call may have removed them without a reload,
-    # and systemd would then silently skip the start.
+    # Always reload. An interrupted call may have deleted the blocking drop-ins without a reload.
+    # systemd would then still apply them, and silently skip the start.
     systemctl.run("daemon-reload")
     # Ignore an error: `reset-failed` fails for a stopped unit that systemd has unloaded.
     systemctl.attempt("reset-failed", *app.adoption.units)
@@ -235,7 +242,10 @@ def resume(app: Application, server: LocalServer) -> None:
 
 
 def keep_serving(app: Application) -> None:
-    """Start the old units that should run. The node's setup calls this throughout an adoption."""
+    """Keep the installation that is being adopted running, unless it is stopped for the cutover.
+
+    `setup` calls this periodically during an adoption.
+    """
     if not stop_files(app):
         # Restart the units that have failed. After a reboot, an old unit can fail because it starts
         # before hamgr has started the database.
@@ -244,8 +254,8 @@ def keep_serving(app: Application) -> None:
                 systemctl.attempt("reset-failed", unit)
                 systemctl.attempt("start", "--no-block", "--job-mode=fail", unit)
     elif app.state.stage == COPYING:
-        # The old units were stopped for a cutover, which happens only at a later stage. The
-        # stage is back at COPYING, so that cutover has been abandoned: start the units again.
+        # The units were stopped to switch users over to hamgr, but the adoption has since gone back
+        # to the stage COPYING. The switch was abandoned, so start the units again.
         server = database_server(app)
         # Fail at once if the database is down. `resume` would wait for it, and delay the agent.
         server.has_database()
@@ -253,10 +263,10 @@ def keep_serving(app: Application) -> None:
 
 
 def return_database(app: Application) -> bool:
-    """Run the database with Debian's unit again, and start the old units.
+    """Undo an adoption: start the database with Debian's unit, then the application's own units.
 
-    Returns False, and changes nothing, while hamgr's own server still uses the data directory.
-    Call this only once the agent no longer manages the database, which it would restart.
+    Returns False, and changes nothing, while hamgr's database unit is still active. The agent must
+    have stopped managing the database, or it would restart that unit.
     """
     own = systemctl.show(unit_name((app.group("db"), DATABASE)), "ActiveState")
     if own["ActiveState"] not in ("inactive", "failed"):

@@ -77,8 +77,8 @@ def run_order(
 ) -> None:
     """Execute an order for the application `name`, and report what `execute` returns or raises.
 
-    Exits with status 1 on failure. If no running operation has an order with `order_id`, exits
-    without writing a report, which would overwrite the report of the current order.
+    Exits with status 1 on failure. If `order_id` belongs to no running operation, exits without a
+    report, so that the report of the current order is not overwritten.
     """
     operation_id, order = _await_order(name, order_id)
     reports = _ReportFile(name, order_id)
@@ -146,7 +146,7 @@ def _decode(order: TaskOrder, job: str) -> NodeTask[Any]:
 
 
 def _record_only_run(app: str, order_id: str) -> None:
-    """Record that an order which must not be repeated has begun; raise AppError if it had already.
+    """Record the start of an order that may run only once. Raise AppError on a second start.
 
     The record is a separate file on the disk, because the task's report does not survive a reboot.
     """
@@ -212,9 +212,9 @@ class _ReportFile:
         sys.exit(str(error))
 
     def update(self, report: TaskReport, *, is_first: bool = False) -> None:
-        # Except for the first report, write only if the file is still about this order. The task
-        # job and the backup job share the file, and an abandoned run of one must not overwrite the
-        # report of a later order that the other is executing.
+        # Do not write if a later order has taken over the file with its first report. The task job
+        # and the backup job share this file, so an abandoned run of one job could otherwise
+        # overwrite the other's report.
         with open(os.open(self._file.with_suffix(".lock"), os.O_CREAT, 0o600)) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if is_first or self.read():

@@ -1,8 +1,8 @@
 """The certificate with which the nodes of one application verify each other.
 
-The key of the certificate authority (CA) is derived from the key of the applications' secrets,
-which all nodes have and which outlasts a rotation of the cluster key. Neither ZooKeeper nor another
-application trusts this CA.
+The private key of the certificate authority (CA) is derived from the key that encrypts the
+applications' secrets. Every node has that encryption key, and rotating the cluster key does not
+change it. Neither ZooKeeper nor another application trusts this CA.
 
 The certificates do not expire (RFC 5280, section 4.1.2.5). An expiry would protect nothing, because
 whoever can read a node's private key can also derive that of the CA. It would also interrupt the

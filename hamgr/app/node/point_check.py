@@ -1,4 +1,4 @@
-"""The job that fails, and so raises an alert, while the latest weekly point cannot be restored.
+"""The job that raises an alert, by failing, if the latest weekly point cannot be restored.
 
 Usage: python -m hamgr.app.node.point_check NAME [accept]
 
@@ -26,15 +26,15 @@ from hamgr.options.restore_points import WEEK_S, next_point
 from hamgr.options.times import format_time
 
 _DELAY_S = 6 * 3600
-"""A weekly point is checked only this many seconds after its time, so that the backups which cover
-it can finish first."""
+"""The seconds between a weekly restore point and its check. The delay lets the backups that cover
+the point finish first."""
 
 
 def is_missed(point: int, parts: Sequence[Sequence[Period]]) -> bool:
     """Return whether the Unix time `point` is in a gap of the database's or the files' backups.
 
-    `parts` has a list of recoverable periods for each of the two. A time before a list's first
-    period does not count as a gap.
+    `parts` has two lists of recoverable periods: the database's and the files'. A time before a
+    list's first period does not count as a gap.
     """
     return any(
         any(each.start <= point for each in periods)

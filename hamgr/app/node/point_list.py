@@ -15,8 +15,8 @@ class ListedPoint(Struct, frozen=True, kw_only=True):
     time: int
     database_bytes: int
     """The stored size of the database backups that this point needs, without transaction logs.
-    MariaDB's backups share their compressed data, so for MariaDB this is the size of the database,
-    which is an upper limit."""
+    MariaDB's backups share data and have no separate sizes, so the database's size serves as an
+    upper bound."""
     file_bytes: int
     """The stored size of this point's files, including unchanged files shared with other points."""
     version: str

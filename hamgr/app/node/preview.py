@@ -1,9 +1,9 @@
-"""`hamgr app adopt --try`: lets the operator use the new servers before the users do.
+"""`hamgr app adopt --try`: lets the operator test the application under hamgr before users move.
 
-The new servers share the old installation's database, but have their own duplicate of its files. A
-file that they create must therefore be copied back to the old directory. Otherwise the adoption
-would delete it when it next mirrors the old directory, although the database refers to it. The
-functions raise HamgrError or OSError.
+During the test, hamgr's instance uses the old installation's database, but a copy of its files.
+Files created in the test are copied back to the old installation, because the database refers to
+them. Otherwise the adoption would delete them when it next updates the copy. The functions raise
+HamgrError or OSError.
 """
 
 import os
@@ -39,19 +39,21 @@ as "$3" "$4/.hamgr-trial" find . -type f -exec sh -ec '
 as "$3" "$4" rm -rf .hamgr-trial
 sync --file-system "$4"
 """
-"""A shell script that copies the files modified after the Unix time $5 from the directory $2 to $4,
-without replacing any. It reads as the user $1 and writes as the user $3, so that a link planted in
-either directory cannot make use of root's permissions. A file gets its name only when it is
-complete, because a repetition would keep a truncated file that an interrupted run has left."""
+"""A shell script that copies files from the directory $2 to $4, without replacing any.
+
+It copies only files modified after the Unix time $5. It reads as the user $1 and writes as the user
+$3, so that root never follows a planted link. Files go to a temporary directory first. Otherwise an
+interruption could leave a truncated file, which the next run would not replace.
+"""
 
 
 @contextmanager
 def opened(app: Application, node: NodeName) -> Iterator[int]:
-    """Run a proxy from a loopback port to the new servers on `node`, and yield the port's number.
+    """Run a proxy from a loopback port to hamgr's web servers on `node`, and yield the port.
 
-    Afterwards, the files that the new servers have created are copied to the old installation.
+    Afterwards, files created during the test are copied to the installation that is being adopted.
     """
-    # Borrow the port of the proxy for reporting clients, which does not run during an adoption.
+    # Borrow the port for reporting clients. It is unused during an adoption.
     port = app.port(REPORTING_OFFSET)
     if not _marker(app).exists():
         write_file(_marker(app), str(int(time.time()) - _CLOCK_DIFFERENCE_S).encode())
@@ -70,7 +72,7 @@ def opened(app: Application, node: NodeName) -> Iterator[int]:
 
 
 def keep_files(app: Application) -> None:
-    """Copy the files created during `adopt --try` to the old installation, if that was used."""
+    """Copy any files created during `adopt --try` to the installation that is being adopted."""
     if _marker(app).exists():
         _copy_new_files(app)
         _marker(app).unlink()

@@ -41,7 +41,7 @@ class TaskMeter:
             self._sink(progress)
 
     def finish(self) -> None:
-        """Withdraw the last measurement, so that it is not shown during the work that follows."""
+        """Clear the progress display, so that it does not linger during the next piece of work."""
         if self._sink and self._reported_at != self._began:
             self._sink(None)
 

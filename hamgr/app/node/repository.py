@@ -1,8 +1,9 @@
 """The restic repository of an application's directories and configuration. Only root uses it.
 
-A snapshot's host name is the application's identity. Its tag `part` says what it contains, such as
-the files or the configuration. The tag `serial` numbers the snapshots of each part, so that a wrong
-clock cannot change their order. The methods block, and raise HamgrError or OSError.
+A snapshot's host name field holds `AppSecrets.identity`, which identifies the installation. The tag
+`part` says what the snapshot contains, such as the files or the configuration. The tag `serial`
+numbers the snapshots of each part, so that a wrong clock cannot change their order. The methods
+block, and raise HamgrError or OSError.
 """
 
 import hmac
@@ -51,21 +52,25 @@ COUNTS = "counts"
 contains. A COUNTS snapshot records the number of files per directory, as a `ContentCount` in its
 tag `content`."""
 VERIFIED = "verified"
-"""The tag `part` of a marker snapshot. The marker confirms that the snapshot named in its tag
-`snapshot` was read from a local copy that was still up to date after the scan. Tagging that
-snapshot itself would need an exclusive lock on the repository, which any stale lock prevents."""
+"""The value of the tag `part` for a small marker snapshot that confirms a file snapshot.
+
+The marker says that the node's copy of the files was still up to date when the backup ended. Its
+tag `snapshot` has the file snapshot's ID. Tagging the file snapshot instead would need an exclusive
+lock on the repository, and would fail whenever a stale lock exists.
+"""
 CONFIGURATION_FILE = "configuration.json"
 RESTORE_PREFIX = ".hamgr-restore-"
 """The name prefix of the working directory that each restore creates next to the shared
 directories. Its subdirectory `old` keeps the files that the restore has replaced."""
 RETURNED = "returned"
-"""When a restore has been undone, `old` in its working directory is renamed to this name."""
+"""The name that the subdirectory `old` of a restore's working directory gets when the restore is
+undone."""
 OPERATION_PREFIX = "operation-"
 """The name prefix of an empty file in a restore's working directory. The rest of the name is the ID
 of the operation that has replaced the files."""
 _THINNED_MAX_S = 3 * 3600
-"""A series of removed snapshots that spans more than this many seconds must have expired. The
-removal of redundant snapshots leaves shorter gaps, because it keeps one snapshot in each hour."""
+"""An upper bound in seconds on the gap that removing redundant snapshots can leave, as one snapshot
+per hour is kept. If removed snapshots leave a longer gap, they must have expired."""
 _INCLUDES_MAX = 5000
 """The most --include patterns for one restore. restic compares each file with each pattern, so
 beyond this number it is faster to restore whole directories."""
@@ -94,7 +99,7 @@ class SavedConfiguration(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True)
 class RestorePoint:
-    """The backups that give the directories as they were at one time."""
+    """The snapshots needed to restore the shared directories to the Unix time `target`."""
 
     target: float
     base: ResticSnapshot | None = None
@@ -137,7 +142,7 @@ class SavedEntry(Struct):
 
     @property
     def unix_mode(self) -> int:
-        """The `st_mode` of a file, directory or link. `mode` is Go's `fs.FileMode`."""
+        """`mode`, which restic gives as Go's `fs.FileMode`, converted to a Unix `st_mode`."""
         kinds = {"file": stat.S_IFREG, "dir": stat.S_IFDIR, "symlink": stat.S_IFLNK}
         flags = {23: stat.S_ISUID, 22: stat.S_ISGID, 20: stat.S_ISVTX}
         special = sum(flag for bit, flag in flags.items() if self.mode >> bit & 1)
@@ -152,8 +157,8 @@ class _Size(Struct):
 def database_key(passphrase: str) -> str:
     """Derive the encryption key of the database's backups from the repository's passphrase.
 
-    The derivation is one-way, so the database's user, who gets the key, cannot learn the
-    passphrase.
+    The database's system user gets this key. The derivation is one-way, so that user cannot learn
+    the passphrase.
     """
     return hmac.digest(passphrase.encode(), b"database", "sha256").hex()
 
@@ -170,7 +175,10 @@ def require_mounted(path: str) -> None:
 
 
 def prepare_directory(app: Application) -> None:
-    """In a mounted repository, give the database's user a directory of its own."""
+    """If the repository is a mounted directory, create a subdirectory for the database's backups.
+
+    The subdirectory belongs to the database's system user.
+    """
     if app.backup is None or not (path := app.backup.repository).startswith("/"):
         return
     require_mounted(path)
@@ -182,8 +190,8 @@ def prepare_directory(app: Application) -> None:
         user = pwd.getpwnam(databases.product(app).system_user)
         directory = Path(str(app.database_backup["repository"]))
         make_directory(directory, 0o750)
-        # Correct the owner: if another site wrote these backups, the database's user may have had a
-        # different numeric ID there.
+        # Correct the owner. If another cluster wrote these backups, the database's system user may
+        # have had a different numeric ID there.
         change = ("chown", "-R", "-P", f"{user.pw_uid}:{user.pw_gid}", directory)
         if directory.stat().st_uid != user.pw_uid:
             result = programs.run(change, limit_s=Unlimited.GROWS_WITH_DATA)
@@ -251,11 +259,11 @@ class AppRepository:
 
     @property
     def saved_at(self) -> float:
-        """When the latest backup began, as a Unix time. The repository must have one."""
+        """The Unix time at which the latest backup began. At least one backup must exist."""
         return max(each.began for name in (FILES, CONFIGURATION) for each in self.part(name)[-1:])
 
     def counts(self) -> list[ContentCount]:
-        """Return the stored numbers of files, in order of writing."""
+        """Return the recorded numbers of files per directory, oldest record first."""
         return [decoded(each.value("content"), ContentCount) for each in self.part(COUNTS)]
 
     def count_files(self, snapshot: str, directories: Collection[str]) -> dict[str, int]:
@@ -276,9 +284,10 @@ class AppRepository:
         return max((int(each.value("site") or 0) for each in self.snapshots), default=0)
 
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
-        """Raise AppError if the repository belongs to another installation or to a newer site.
+        """Raise AppError if this cluster must not add or remove snapshots.
 
-        This cluster must then neither add snapshots to it nor remove any.
+        That is the case if the repository has another installation's backups, or if a cluster
+        recovered from these backups has taken it over.
         """
         where = self.restic.storage.repository
         if any(each.hostname != secrets.identity for each in self.snapshots if each.value("part")):
@@ -302,7 +311,10 @@ class AppRepository:
             self.restic.create()
 
     def configuration(self, at: float = math.inf) -> SavedConfiguration:
-        """Return the configuration of the site that owned the repository at a Unix time, or now."""
+        """Return the saved configuration as of the Unix time `at`, by default the latest.
+
+        If several clusters have saved one, the cluster that owned the repository at `at` wins.
+        """
         if not (saved := self.part(CONFIGURATION)):
             raise AppError(f"{self.restic.location} has no configuration", "check the address")
         if not (saved := [each for each in saved if each.began <= at]):
@@ -346,7 +358,7 @@ class AppRepository:
         return next(filter(None, reversed(versions)), "")
 
     def point(self, target: float | None) -> RestorePoint:
-        """Return the backups for a Unix time, or the latest ones for None."""
+        """Return the snapshots for a restore to the Unix time `target`. None selects the latest."""
         assert self.app is not None
         at = math.inf if target is None else target
         files = self.part(FILES)
@@ -385,7 +397,10 @@ class AppRepository:
         return size.total_file_count, size.total_size
 
     def stored_bytes(self, point: RestorePoint) -> int:
-        """Return the space that a point's files use in the repository, including shared data."""
+        """Return the bytes that `point.base` uses in the repository.
+
+        This includes the data that it shares with other snapshots.
+        """
         if point.base is None:
             return 0
         text = self.restic.run("stats", "--no-lock", "--json", "--mode=raw-data", point.base.id)
@@ -415,9 +430,10 @@ class AppRepository:
     ) -> None:
         """Create the directory `target`, and restore each saved directory into it as of `point`.
 
-        The result belongs to the application's user, who may also own the parent of `target`. It
-        includes the files that were deleted shortly before the point, or created shortly after it.
-        After a failure, the caller must remove `target`.
+        The result belongs to the application's user. It is safe for that user to own the parent of
+        `target`. Neighboring snapshots are merged in, so the result includes files deleted shortly
+        before the point or created shortly after it. After a failure, the caller must remove
+        `target`.
 
         `progress` is told how many of the expected `size` bytes have been written. `paths`, a
         result of `covering_paths`, limits the restore to those paths.
@@ -438,8 +454,9 @@ class AppRepository:
                         self._add(point, snapshot, own, patterns)
             for name in self.app.saved_directories:
                 (own / name).mkdir(exist_ok=True)
-            # Correct the owners, because the user's ID can differ at another site. Change the top
-            # directory last, so that the user cannot interfere while root works in it.
+            # Give all files to the application's user, whose numeric ID may differ from the one in
+            # the backup. Change the top directory last, so that the user cannot enter it while root
+            # works there.
             for parent, directories, files in os.walk(own, onerror=_raise):
                 for path in (Path(parent, name) for name in (*directories, *files)):
                     if path.lstat()[stat.ST_UID : stat.ST_GID + 1] != (owner.pw_uid, owner.pw_gid):
@@ -451,8 +468,9 @@ class AppRepository:
     ) -> None:
         """Merge the files of one snapshot into `target`.
 
-        A file is added if `target` lacks it, and replaces an existing file if its modification time
-        fits the restore point better. `patterns`, unless empty, selects the files to consider.
+        A file is added if `target` lacks it. If both have the file, the latest version modified by
+        the time `point.target` is preferred. `patterns`, unless empty, selects the files to
+        consider.
         """
 
         def is_better(new: float, present: float) -> bool:
@@ -490,8 +508,9 @@ class AppRepository:
 def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
     """Return whether snapshots have expired between `earlier` and `later`, which are now adjacent.
 
-    The tag `step` of `later` says how many seconds before it its original predecessor began. If
-    that time is far from `earlier`, the snapshots in between have expired.
+    Each snapshot's tag `step` has the seconds since the previous snapshot began. This tells when
+    the original predecessor of `later` began. If that was hours away from `earlier`, the snapshots
+    in between have expired.
     """
     if 0 <= later.began - earlier.began <= _THINNED_MAX_S:
         return False
@@ -502,9 +521,9 @@ def is_expired_between(earlier: ResticSnapshot, later: ResticSnapshot) -> bool:
 def _is_jump(earlier: Sequence[ResticSnapshot], later: ResticSnapshot) -> bool:
     """Return whether the last snapshot in `earlier` was dated by a clock that was far behind.
 
-    `earlier` is in order of writing, and `later` was written next. The wrong date makes the time
-    between these two snapshots look like a pause of the backups. A restore to that time must not
-    use them, because both were really taken after it.
+    `earlier` is in order of writing, and `later` was written next. For example, snapshots dated 10
+    May, 1 May and 11 May suggest a pause from 1 to 11 May. A restore to 5 May must not use the last
+    two, because both were really taken after the first.
     """
     start = earlier[-1].began + _THINNED_MAX_S
     return any(start < each.began < later.began for each in earlier)
@@ -531,8 +550,8 @@ def covering_paths(paths: Iterable[str]) -> list[str]:
 
 
 def _pattern(path: str) -> str:
-    # Replace unusual characters with the wildcard "?": a name can contain other wildcards, and
-    # bytes that JSON cannot represent.
+    # Replace each unusual character with the wildcard "?". restic could take such a character for
+    # pattern syntax, or may have garbled it in its JSON output.
     return "/" + re.sub(r"(?a)[^\w/.-]", "?", path)
 
 
@@ -548,11 +567,11 @@ def _written_by_child(thread: int) -> int:
 
 
 def _interval_s(following: list[ResticSnapshot]) -> float:
-    """Return the seconds from the beginning of a snapshot to the end of its successor, or 0.
+    """Return the seconds from the start of a snapshot A to the end of the next snapshot, B.
 
-    `following` has the successor and, if there is one, the snapshot after it. A snapshot's tag
-    `step` has the seconds since the previous snapshot began, and its tag `took` has the duration of
-    the previous snapshot.
+    `following` has the snapshots after A: [B, C], [B], or [], for which the result is 0. B's tag
+    `step` is the time between the starts of A and B. C's tag `took` is B's duration. Without C, A's
+    duration serves as an estimate.
     """
     if not following:
         return 0
@@ -564,11 +583,11 @@ def _serial(snapshot: ResticSnapshot) -> int:
 
 
 def _written_until(files: list[ResticSnapshot], at: float, interval_s: float) -> int:
-    """Return how many of the snapshots, which are in order of writing, began up to a Unix time.
+    """Return how many of the snapshots `files` had begun by the Unix time `at`.
 
-    If a clock was set back, several snapshots seem to be the last before that time. The choice then
-    falls on the longest unbroken series of backups (those with the same tag `since`) around the
-    time, because a clock is usually right for longer than it is wrong.
+    `files` is in order of writing. If a clock was set back, `at` fits into several places in that
+    list. The place in the longest unbroken series of snapshots (equal tags `since`) is chosen,
+    because a clock is usually right for longer than it is wrong.
     """
 
     def rank(index: int) -> tuple[float, float]:

@@ -6,8 +6,8 @@ moved into place. It is empty once all changes have been made.
 The file `plan` has a `PlanHeader` and then one change on each line. It is written only when `new`
 is complete.
 
-The subdirectory `old` receives the replaced entries, under their original paths. It is named
-`prepared` until the first change is made. After its renaming, the plan no longer changes.
+The subdirectory `old` receives the replaced entries, under their original paths. It is created as
+`prepared`, and renamed to `old` just before the first change. From then on, the plan is final.
 
 The application can modify this directory, so root follows no link in it, and reads the plan only if
 root owns that file. The methods raise HamgrError or OSError.
@@ -42,14 +42,16 @@ _PLAN = "plan"
 _PARTIAL_PLAN = "plan.partial"
 _PREPARED = "prepared"
 _UNFINISHED = ".hamgr-unfinished"
-"""A marker file that stays in `new` until all changes have been made. The backup job treats an
-empty `new` as a finished restore, but deletions and permission changes put no entry there."""
+"""A marker file that keeps the subdirectory `new` from being empty until the restore has finished.
+The backup job takes an empty `new` for a finished restore. Without the marker, a restore that only
+deletes files or changes permissions would look finished from the start."""
 
 
 class PendingScan(Struct, frozen=True, kw_only=True):
     """The inputs of the final scan, for a plan that was made while the application was running.
 
-    That scan runs after the application has stopped, and finds the files changed in between.
+    The final scan runs once the application has stopped. It finds the files that have changed since
+    the plan was made.
     """
 
     lists: str
@@ -142,9 +144,8 @@ class RestoreDirectory:
             exchange.apply(self._changes(progress))
             # Touch `old`: the backup job reads its change time to learn when the restore happened.
             os.utime(exchange.old)
-            # Empty `new`, which marks the restore as finished. Besides the marker file, it can
-            # contain entries that were staged for changes which the final scan dropped from the
-            # plan.
+            # Empty the subdirectory `new`, which marks the restore as finished. It still contains
+            # the file _UNFINISHED, and any restored files that turned out not to be needed.
             for name in os.listdir(exchange.new):
                 remove_entry(exchange.new, name)
             os.fsync(exchange.new)
@@ -155,9 +156,9 @@ class RestoreDirectory:
             return
         with self._exchange() as exchange:
             exchange.undo(self._changes(progress))
-        # Rename `old`, so that the backup job does not count this restore as finished. That job
-        # expects that a finished restore may reduce the number of files, so it would not report a
-        # real loss of files at its next run.
+        # Rename the subdirectory `old`, so that the backup job does not count this restore as
+        # finished. After a finished restore, the job accepts a drop in the number of files, and
+        # would overlook a real loss.
         with self.opened() as own:
             remove_entry(own, RETURNED)
             _rename(own, "old", RETURNED)

@@ -1,9 +1,10 @@
-"""Delays the start of an application's only server until the former node's schedulers have ended.
+"""Delays an application's start after a move, until its schedulers on the previous node exit.
 
-The server and the schedulers are separate groups, which stop at the same time when they move to
-another node. A scheduler that is slow to stop could change data that the new server has already
-cached. Each scheduler therefore holds a shared lock on a file among the shared files, and the
-server waits for its release. If locking fails, both start anyway.
+This concerns applications that run on one node at a time. The web server and the schedulers are
+separate groups, and move independently. A scheduler that is slow to stop could change data that the
+web server has already cached on its new node. Each scheduler therefore holds a shared lock on a
+file that all nodes see, and the web server waits for its release. If locking fails, both start
+anyway.
 """
 
 from hamgr.config.apps.application import SCHEDULER_VARIABLE, Application
@@ -11,9 +12,9 @@ from hamgr.model.jobs import job_unit_name
 
 _POLL_S = 0.2
 _POLLS = 30
-"""How often the server tries the lock before it starts anyway. The attempts take six seconds, and a
-stopping job is killed after five. The wait is limited because a dead node's lock can last much
-longer."""
+"""How many times to try the lock before the application starts anyway. The attempts take six
+seconds, which is enough because a stopping scheduler job is killed after five. Without a limit, a
+dead node's lock would delay the failover."""
 _BUSY = 75
 
 

@@ -93,9 +93,10 @@ class SecondRepository:
     def _copy(self, stage: ObjectStore) -> dict[str, int] | None:
         """Make one attempt at `update`. Return None if restic has removed an index meanwhile.
 
-        An object that refers to others is read before them, and written after them. Neither a
-        concurrent backup nor an interruption therefore leaves the second repository with a backup
-        that lacks its data. The temporary store `stage` holds the catalogs until they are written.
+        Objects are listed in the order catalogs, snapshots, indexes, data, and written in the
+        reverse order. The second repository thus never has a backup without its data, even after an
+        interruption or a concurrent backup. The temporary store `stage` holds the catalogs until
+        they are written.
         """
         first = self._first
         second = self._second
@@ -142,9 +143,9 @@ class SecondRepository:
                 f"{len(damaged)} objects differ in {self._second}, such as {min(damaged)}",
                 "find the damaged repository; an object that you delete here is copied again",
             )
-        # Delete the objects that the first repository no longer has, unless they vanished during
-        # this run. restic may have moved the data of those to new objects, which are not copied
-        # yet.
+        # Delete the objects that the first repository no longer has. Keep those that vanished
+        # during this run: restic may have repacked their data into objects that have not been
+        # copied yet.
         expired = self._second.sizes().keys() - existing - copied.keys()
         for kind in _Kind:
             self._second.delete([name for name in expired if _kind(name) is kind])

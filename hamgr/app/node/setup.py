@@ -56,8 +56,8 @@ _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
 _FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
-"""A timer drop-in that runs this setup every 30 seconds on the server that is being adopted. Each
-run restarts the failed units of the old installation, which still serves the users."""
+"""A timer drop-in that runs this module every 30 seconds on the machine that is being adopted. The
+original installation still serves the users there, and each run restarts its failed units."""
 
 
 class Manifest(Struct, kw_only=True):
@@ -70,7 +70,8 @@ class Manifest(Struct, kw_only=True):
     them."""
     links: dict[str, str] = {}
     disabled: list[str] = []
-    """The units that hamgr has disabled. It does so only once, so the operator can enable them."""
+    """The units that hamgr has disabled. A listed unit is not disabled a second time, so it stays
+    enabled if the operator enables it again."""
 
 
 class NodeFiles:
@@ -138,7 +139,8 @@ class NodeFiles:
     def keep_old(self, names: Iterable[str]) -> None:
         """Move an adopted installation's files out of the way of hamgr's files and links.
 
-        Each path in `names` gets ADOPTED_SUFFIX, unless hamgr itself has created it.
+        Each path in `names` is renamed by appending ADOPTED_SUFFIX. Paths that hamgr has created
+        are skipped.
         """
         for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
             _set_aside(self._root / name[1:], ADOPTED_SUFFIX)
@@ -168,7 +170,7 @@ class NodeFiles:
 
     @property
     def is_saved(self) -> bool:
-        """Whether nothing has changed since the last complete run."""
+        """Whether no file was written, and the manifest is the same as when it was loaded."""
         return not self.changed and json.encode(self.manifest) == self._saved
 
     def save(self) -> None:
@@ -255,8 +257,8 @@ def _delete(path: Path) -> None:
 
 
 def _set_access(path: Path, group: int, mode: int) -> None:
-    # Follow no link: the application may be able to replace the file with one, and root would then
-    # change the access to the link's target.
+    # Open the file without following links. The application could replace it with a link, and root
+    # would then change the group and mode of the link's target.
     with directory_of(path) as parent:
         descriptor = os.open(path.name, os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
     try:
@@ -299,10 +301,10 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
         if manifest.parent.name not in config.applications:
             _finish(NodeFiles(manifest.parent.name), (), may_delete)
     for copy in COPIES.glob("*"):
-        # Delete the directories that test instances (`AppCopy`) and restores have left behind at a
-        # reboot. Directories in use are safe: the deletion runs under the name of the instance's
-        # unit, which systemd refuses while that unit runs, and flock skips a directory that a
-        # restore has locked.
+        # Delete the directories of test instances (`AppCopy`) and restores that a reboot has
+        # interrupted. Directories in use are skipped. A running restore holds a lock, so flock
+        # gives up. A running test instance has the same unit name as this command, so systemd
+        # refuses to start the command.
         removal = ("flock", "--nonblock", "-E0", str(copy), "rm", "-rf", str(copy))
         _attempt(*systemctl.in_unit(removal, f"--unit={copy.name}.service"))
     return reports
@@ -346,9 +348,8 @@ def _set_up_member(
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
-    # A node without a record of its releases is new, and the operator has installed the current
-    # software on it. Record all releases as installed, so that hamgr does not run their install
-    # commands here.
+    # On a new node, record all of the application's releases as installed. The operator has already
+    # installed the current software, so hamgr must not run the install commands of past upgrades.
     if not software_file(app).exists():
         NodeSoftware(releases=app.stored_releases).save(app)
     _create_database_directories(config, app)
@@ -367,17 +368,17 @@ def _set_up_member(
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
     elif not (app.is_installed and prerequisites.is_set_up(app)):
-        # Rename the directories that are in the way of links, but only on a node that has never
-        # served users. On other nodes they could contain uploads, so they stay, and `link` reports
-        # them as a problem.
+        # This node has never served users, so rename any directory that is where a link belongs. On
+        # a node that has served users, such a directory could contain uploads, and `link` reports
+        # it as a problem instead.
         own.keep_shipped(links)
     tls_files = peer_files(app, node, secrets_key(config)) | tls_server.server_files(app, node)
     wanted = tls_files | wanted
     former = dict(own.manifest.hashes)
     cache_links = links.keys() & caches.outer_links(app)
     own.keep_shipped(cache_links - own.manifest.links.keys())
-    # An application can clear a cache by deleting the link to it. Creating the link again here
-    # would bring back the stale files, so leave that to the script that empties the caches.
+    # Do not recreate a cache link that the application may have deleted to clear its cache, because
+    # the stale files would reappear. The script that empties the caches recreates the link.
     cleared = {name for name in cache_links & own.manifest.links.keys() if _may_delete(user, name)}
     due = {name: target for name, target in links.items() if name not in cleared}
     problems += (*own.link(due), *own.write(wanted, user.pw_gid))
@@ -451,8 +452,9 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
     if app.old_server and database and database not in disabled:
         # Ignore the result: `disable` fails if an earlier run has masked the unit.
         systemctl.attempt("disable", database)
-        # Mask Debian's unit, or it could start a second server on the adopted data. Do not stop the
-        # unit: the old installation needs the database until the driver restarts it.
+        # Mask Debian's database unit, so that it cannot start a second database server on the same
+        # data. Leave it running: the application needs it until hamgr restarts the database under
+        # its own unit.
         systemctl.run("mask", database)
         disabled.append(database)
     for unit in prerequisites.unused_units(app):
@@ -461,8 +463,8 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
         if unit not in disabled and systemctl.attempt("cat", unit).ok:
             systemctl.run("disable", "--now", unit)
             disabled.append(unit)
-        # If hamgr runs this unit itself, remove the drop-in with which the adoption has blocked its
-        # start. The unit has hamgr's settings by now, so it is safe to start.
+        # The adoption has blocked this unit with a drop-in. Remove the drop-in if hamgr itself uses
+        # the unit. Starting it is safe now, because hamgr's settings have been written.
         if unit in app.units.values():
             generated.replaced_unit_file(unit).unlink(missing_ok=True)
 
@@ -498,7 +500,7 @@ def _create_user(app: Application) -> None:
 def _create_arbitrator_user() -> None:
     """Create the user `mysql`, as which Galera's arbitrator (garbd) runs.
 
-    MariaDB's server package normally creates that user, but a witness node need not have it.
+    MariaDB's server package normally creates that user, but a witness may lack the package.
     """
     if _user("mysql") is None:
         _run("systemd-sysusers", "--inline", 'u mysql - "MariaDB" /nonexistent')
@@ -513,7 +515,7 @@ def _create_directory(name: str, owner: pwd.struct_passwd) -> None:
 
 
 def image_files(app: Application) -> dict[str, GeneratedFile]:
-    """Return, by path, a file for each container image that contains the image's ID.
+    """Return the files that record the ID of each container image, by path.
 
     Unlike the tag, the ID changes whenever the image is replaced.
     """

@@ -1,4 +1,7 @@
-"""Handles *shipped* files: those that the software installs where a shared directory belongs.
+"""Copies the files that come with an application's software into its shared directories.
+
+The software can install files, such as a .htaccess file, in a directory that hamgr shares between
+the nodes. These are the *shipped* files.
 
 Each node renames the installed directory, and puts a link to the shared directory in its place.
 When the shared directory is new, one node copies the shipped files into it. A node that joins later
@@ -19,7 +22,7 @@ from hamgr.files import sync_directory, sync_tree
 
 
 def fingerprint(app: Application) -> str:
-    """Return a hash of the names and sizes of this node's shipped files. Raises OSError."""
+    """Return a hash of the names and sizes of the files in `app.shipped_paths`. Raises OSError."""
     found = sorted(
         (name, file, status.st_size)
         for name, source in _sources(app).items()
@@ -30,9 +33,9 @@ def fingerprint(app: Application) -> str:
 
 
 def fill(app: Application, parent: Path, name: str) -> None:
-    """Add the shipped files that the directory `name` in `parent` lacks. No file is replaced.
+    """Copy the files that the software ships for the shared directory `name` to `parent / name`.
 
-    Raises AppError or OSError. An interrupted call can be repeated.
+    Existing files are kept. An interrupted call can be repeated. Raises AppError or OSError.
     """
     source = _sources(app).get(name)
     if source is None:

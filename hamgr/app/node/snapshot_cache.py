@@ -51,7 +51,7 @@ class SnapshotCache:
     def store(self, snapshots: list[ResticSnapshot]) -> None:
         """Cache the list for the next backup, if the repository is a directory.
 
-        Ignore write errors.
+        Write errors are ignored.
         """
         if self._restic.location.startswith("/"):
             content = json.encode(_StoredList(self._listed_at, snapshots))

@@ -1,4 +1,4 @@
-"""Installs or reverts an application's releases here, to match the configuration (rule 35.11).
+"""Brings an application's software on this node to the configured release (rule 35.11).
 
 Usage: python -m hamgr.app.node.software NAME
 
@@ -139,7 +139,7 @@ class SoftwareSwitch:
         self.state = read_software(software_file(app)) or NodeSoftware(releases=app.stored_releases)
 
     def drain(self) -> None:
-        """Have the agent stop the application's processes here, and wait until it has."""
+        """Have the agent stop the application on this node, and wait until it has stopped."""
         app = self._app
         self.state.is_ready = False
         self.state.save(app)
@@ -183,8 +183,8 @@ class SoftwareSwitch:
         status = agent.status(RUN_DIR, peers=True)
         inputs = StatusInputs.from_agent(status)
         own = status.apps[name]
-        # After a failed change, the report's first problem describes that failure. Ignore it, or no
-        # further attempt could succeed.
+        # If an earlier install or revert has failed, the first problem only reports that failure.
+        # Ignore it, or no retry could succeed.
         problems = own.problems[1:] if own.has_failed else own.problems
         if problems:
             raise AppError(problems[0].cause, problems[0].remedy)

@@ -71,8 +71,8 @@ def choose_point(
     if not accepts_version:
         _require_version(app, repository.version(target))
     if target is not None and not point.is_enclosed:
-        # No backup follows the target. Take one now, or the restore would lack the files that were
-        # uploaded between the last backup and the target.
+        # The latest backup is older than the target time, so take another now. Otherwise the
+        # restore would lack the files uploaded between the two times.
         with suppress(AgentError):
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
@@ -118,8 +118,8 @@ def restore_files(
     repository.restore(point, directory, progress, size)
     app = repository.app
     assert app is not None
-    # A directory that is not backed up would be empty after the restore. Give it the files that the
-    # application's software ships for it, because it may need a .htaccess file, for example.
+    # Fill each directory that has no backup with the files that come with the software. It would
+    # otherwise be empty, and could lack a required file such as .htaccess.
     for name in app.profile.directory.keys() - app.saved_directories:
         shipped.fill(app, directory, name)
 
@@ -154,9 +154,9 @@ class StagedFiles:
         self._directory = RestoreDirectory(path, self._user)
 
     def stage(self) -> None:
-        """Write the backup's files that differ from the live files to the restore's directory.
+        """Restore the files that differ from the backup into the restore's working directory.
 
-        The live files stay unchanged. A repeated call reuses a staging that is complete.
+        The live files stay unchanged. If an earlier call has finished, its result is reused.
         """
         if self._app.profile.directory:
             self._plan(is_stopped=bool(self._files.snapshot))
@@ -225,10 +225,11 @@ class StagedFiles:
             return
         point = self._choose_point()
         discard(self._app)
-        # Staging only the differences needs a scan while the application is stopped, which is slow
-        # on a node that keeps no local copy of the files, as with NFS. Such a node stages whole
-        # directories instead, while users are still served. The exception is the rollback of an
-        # upgrade (`snapshot`), where the application is stopped already.
+        # Restore only the differing files if this node keeps a local copy of the shared files.
+        # Finding them needs a scan while the application is stopped. Without a local copy, as with
+        # NFS, that scan is slow, so restore whole directories while the application still runs. The
+        # rollback of an upgrade (`snapshot`) always scans, because the application is stopped
+        # already.
         if source.is_local or source.obstacle or self._files.snapshot:
             try:
                 self._plan_differences(point, source, is_stopped=is_stopped)
@@ -280,9 +281,9 @@ class StagedFiles:
             if not snapshot or any(comparison.changes()):
                 self._stage_unsaved(comparison)
             self._directory.prepare(comparison.changes())
-            # If the application is stopped, this comparison is final, so check that the local copy
-            # was up to date throughout. Otherwise a scan follows after the stop, and finds any
-            # changes that have reached the copy late.
+            # If the application is stopped, this comparison is final, so check that this node's
+            # copy of the files was up to date throughout. If it is running, no check is needed: the
+            # final scan after the stop finds any change that was replicated late.
             if is_stopped:
                 source.verify()
             whole = {EntryChange(name, is_staged=True) for name in comparison.directories}
@@ -356,7 +357,7 @@ class StagedFiles:
     def _stage_unsaved(self, comparison: FileComparison) -> None:
         """Replace the directories without backups, such as the sessions, with empty ones.
 
-        An old session could identify a different user in the restored database.
+        A session from before the restore could refer to a different user in the restored database.
         """
         for name in self._app.profile.directory.keys() - self._app.saved_directories:
             shipped.fill(self._app, self._directory.new, name)

@@ -1,4 +1,4 @@
-"""The files with which an ordinary server runs an exported application. No I/O."""
+"""Computes the files that run an exported application on a machine without hamgr. No I/O."""
 
 import shlex
 from collections.abc import Iterator
@@ -18,11 +18,11 @@ _INSTALL = "[Install]\nWantedBy=multi-user.target\n"
 
 
 class StandaloneApp(Application):
-    """An application with the paths and ports of a server that has no hamgr."""
+    """An application with the paths and ports that it uses on a machine without hamgr."""
 
     @classmethod
     def of(cls, app: Application) -> Self:
-        """Return the cluster's application `app` as it would run on a server without hamgr."""
+        """Return the cluster's application `app` as it would run on a machine without hamgr."""
         values = {each.name: getattr(app, each.name) for each in fields(app)}
         values["nodes"] = {}
         return cls(**values)
@@ -49,7 +49,7 @@ class StandaloneApp(Application):
 
     @property
     def wildcard(self) -> str:
-        """The address on which the servers listen: loopback, so that users must use the proxy."""
+        """The application's listening address: loopback, so that users cannot bypass the proxy."""
         return "127.0.0.1"
 
     @property
@@ -60,7 +60,7 @@ class StandaloneApp(Application):
 
     @property
     def local_ports(self) -> dict[str, int]:
-        """The local proxy ports of the profile's services: none, as they are reached directly."""
+        """Always empty: without hamgr, the profile's services are reached without a proxy."""
         return {}
 
     @property

@@ -3,7 +3,7 @@
 Usage: python -m hamgr.app.node.task_runner NAME --order ID
 
 Modules are imported only when a request needs them, so that the job starts quickly. An operation
-can run several tasks in a row while users have no service.
+can start this job several times while the application is down, and each start adds to the downtime.
 """
 
 import sys
@@ -69,7 +69,7 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
 
 
 def _update_logins(context: TaskContext) -> None:
-    """Set the current passwords and privileges in a restored database, which has older ones."""
+    """Replace a restored database's passwords and privileges with the current ones."""
     from hamgr.app.node.database_client import await_pooler
 
     app = context.app
@@ -80,7 +80,7 @@ def _update_logins(context: TaskContext) -> None:
     try:
         server.update_reporting(password, is_open=bool(app.table.database.reporting_from))
     except AppError as error:
-        # Only warn: a problem with the reporting login must not fail the restore, and so keep the
+        # Only warn about the reporting login. Raising would fail the restore and leave the
         # application down.
         show(f"warning: {error}; then run `hamgr app reporting`")
     await_pooler(app, context.password)

@@ -1,9 +1,9 @@
-"""Configures an HAProxy that terminates TLS from other nodes in front of this node's servers.
+"""Configures the HAProxy that accepts TLS from other nodes and forwards it to local services.
 
 Each port in `Application.tls_targets` gets a TLS port, which requires a client certificate from the
-application's CA. The proxy's unit runs on every node of the application, independently of the
-agent, so a failover need not start it. A node reaches its own servers directly, so a cluster of one
-node has no such unit.
+application's CA. The proxy runs on every node of the application, independently of the agent, so a
+failover need not start it. Connections within a node bypass the proxy, so a one-node cluster has
+none.
 """
 
 from collections.abc import Iterator
@@ -70,7 +70,7 @@ backend watchdog-timer
 
 
 def server_files(app: Application, node: NodeName) -> dict[str, GeneratedFile]:
-    """Return the configuration and the unit by path, or nothing if there is only one node."""
+    """Return the TLS proxy's configuration and unit files by path, or {} in a one-node cluster."""
     if len(app.nodes) == 1:
         return {}
     file = f"{app.directory}/peer-tls.conf"
@@ -103,8 +103,8 @@ def configuration(listen: str, address: str, ports: list[int], options: str) -> 
 
 def _port_lines(listen: str, address: str, port: int, options: str) -> Iterator[str]:
     yield f"bind {listen}:{tls_port(port)} {options} alpn {CHECK_PROTOCOL}"
-    # While the server is down, refuse connections before the TLS handshake. The calling node's
-    # proxy then sees its health check fail. It also knows that it has sent no request, so it can
+    # While the service on `port` is down, refuse connections before the TLS handshake. The calling
+    # node's proxy then sees its health check fail. That proxy has sent no request yet, so it can
     # safely retry even a POST on another node.
     yield f"tcp-request connection reject if {{ nbsrv(port-{port}) eq 0 }}"
     # Close other nodes' health checks, recognized by their ALPN protocol, without forwarding them.
