@@ -20,6 +20,7 @@ import shlex
 import stat
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
@@ -52,6 +53,13 @@ the checksum."""
 _LOADING_S = 600.0
 """The time limit for a test run of Apache or PHP. It is long because the inspection has the lowest
 CPU priority, and so is slow on a busy node."""
+DATA_PLACES = ("/srv", "/opt", "/home", "/mnt", "/data", "/var/lib", "/var/www", "/var/opt")
+"""The usual places of an application's data, which are searched for files that it has written."""
+_NOT_DATA = re.compile(r".*/(\.|hamgr)[^/]*|/var/lib/(apache2|nginx|php|dpkg|containers|docker)")
+"""Matches hidden names, and the directories of hamgr and of programs that can use the same user."""
+_LOCAL_FILE_SYSTEMS = ("ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay")
+_ENTRIES_PER_PLACE = 10_000
+_ENTRIES_PER_DIRECTORY = 500
 APACHE_MODULES = Path("/etc/apache2/mods-enabled")
 PHP_SETTINGS = Path("/etc/php")
 
@@ -98,6 +106,10 @@ class _Scan:
         self.hashes: dict[str, str] = {}
         """The checksum of each file's content, by its inode and the time of its last change."""
         self._visited = set[str]()
+        self._mount = None
+        if app.table.files.mount:
+            with suppress(OSError):
+                self._mount = os.stat(app.files)
         suffixes = ("", ADOPTED_SUFFIX, SHIPPED_SUFFIX)
         own = (*generated.links(app), *app.templates, app.files, app.directory)
         patterns = [*_GENERATED, *(path + suffix for path in own for suffix in suffixes)]
@@ -129,6 +141,32 @@ class _Scan:
                 # an application's bundled libraries with links to the packaged ones.
                 if (target := os.path.realpath(path)).startswith("/usr/share/"):
                     yield from self.files(target)
+
+    def sample(self, top: str, skipped: set[str]) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the regular files nearest to `top`, except those of `files` and below `skipped`.
+
+        The number of entries is limited, because other trees can have millions of files.
+        """
+        pending = deque([top])
+        remaining = _ENTRIES_PER_PLACE
+        while pending:
+            path = pending.popleft()
+            is_known = path in skipped or path in self._visited
+            if is_known or self._ignored.match(path) or _NOT_DATA.fullmatch(path):
+                continue
+            with suppress(OSError):
+                status = os.lstat(path)
+                if stat.S_ISREG(status.st_mode):
+                    yield path, status
+                elif stat.S_ISDIR(status.st_mode) and remaining > 0 and not self._is_shared(status):
+                    with os.scandir(path) as entries:
+                        found = [each.path for each in islice(entries, _ENTRIES_PER_DIRECTORY)]
+                    pending += found
+                    remaining -= len(found)
+
+    def _is_shared(self, status: os.stat_result) -> bool:
+        """Return whether a directory is the source of the operator's mount of the shared files."""
+        return self._mount is not None and os.path.samestat(status, self._mount)
 
     def checksum(self, path: str, status: os.stat_result) -> str:
         key = f"{status.st_dev}:{status.st_ino}:{status.st_ctime_ns}:{status.st_size}"
@@ -201,6 +239,12 @@ def _single_files(app: Application) -> Iterator[str]:
     yield from (each for each in paths if each.startswith("/") and not each.startswith(_NOT_CODE))
 
 
+def _foreign_mounts() -> set[str]:
+    """Return the mount points that are not this node's disks. Reading them could hang."""
+    mounts = map(str.split, Path("/proc/mounts").read_text(errors="replace").splitlines())
+    return {each[1].replace(r"\040", " ") for each in mounts if each[2] not in _LOCAL_FILE_SYSTEMS}
+
+
 def inspect(app: Application, version: str) -> CodeInspection:
     """Compute the checksum of this node's code, and find data outside the shared directories.
 
@@ -217,6 +261,9 @@ def inspect(app: Application, version: str) -> CodeInspection:
     named = [each for each in _single_files(app) if scan.covers(Path(each))]
     lines = [*_loaded_code(app)]
     strays = set[str]()
+    skipped = {*_foreign_mounts(), *app.adoption.directories.values()}
+    if app.backup:
+        skipped.add(app.backup.drill_directory.rstrip("/"))
     with as_user(owner):
         for root in (*_code_roots(app), *filter(os.path.isfile, named)):
             for path, status in scan.files(root):
@@ -226,6 +273,10 @@ def inspect(app: Application, version: str) -> CodeInspection:
         settled_at = time.time() - _SETTLED_S
         kept = (path for path, status in scan.files(app.home) if status.st_mtime < settled_at)
         strays.update(_place(app.home, path) for path in islice(kept, _STRAYS_MAX))
+        for top in DATA_PLACES:
+            for path, status in scan.sample(top, skipped):
+                if status.st_uid == owner.pw_uid != 0 and since < status.st_mtime < settled_at:
+                    strays.add(_place(top, path))
     listing = os.fsencode("".join(sorted(lines)))
     _update(Path(f"{app.home}.code"), listing)
     _update(cache, json.encode(scan.hashes))

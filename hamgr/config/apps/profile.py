@@ -306,7 +306,7 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     """Paths, with `*`, that must be equal on all nodes, besides `document_root` and the modules.
     The default is the files of `packages`, and those that a `command` names."""
     local_paths: tuple[str, ...] = ()
-    """Paths, with `*`, among the code or in `{{home}}`, whose files each node generates itself."""
+    """Paths, with `*`, outside the shared directories, whose files each node generates itself."""
     modules: ProfileModules | None = None
     """See [Modules](#modules)."""
     options: ProfileOptions = ProfileOptions()

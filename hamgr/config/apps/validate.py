@@ -322,23 +322,37 @@ def _check_parts(app: Application, issues: Issues) -> None:
                 issues.error((kind, name), "has neither a command nor routes; add one of them")
 
 
-def _check_combinations(profile: AppProfile, issues: Issues) -> None:
-    for name in sorted({*profile.replaceable_secrets} - {*profile.secrets}):
-        issues.error(("replaceable_secrets",), f"{name} is not in `secrets`; correct the name")
-    for name in profile.service if profile.single_server else ():
+def _check_single_server(profile: AppProfile, issues: Issues) -> None:
+    for name in profile.service:
         issues.error(
             ("service", name),
             f"could run on another node than the single server; write [server.{name}]",
         )
+    # The inspection of the code loads Apache and PHP itself, and an image is compared by its ID.
+    lacks_test = not (profile.commands.version or profile.image)
+    for name, server in profile.server.items() if lacks_test else ():
+        if (server.command or server.unit) and not server.image:
+            issues.error(
+                ("server", name),
+                "does not run on idle nodes, so a missing library there would go unnoticed; set "
+                "commands.version to a command that loads the application",
+            )
     # A new server waits for a lock that the schedulers hold among the shared files. A scheduler
     # that cannot take the lock could change the data on its old node, unseen by the new caches.
-    for name, scheduler in profile.scheduler.items() if profile.single_server else ():
+    for name, scheduler in profile.scheduler.items():
         if scheduler.unit or scheduler.image or profile.image or not profile.directory:
             issues.error(
                 ("scheduler", name),
                 "could still run when the single server has moved; give the profile a [directory] "
                 f"and the scheduler a command without an image, or write [server.{name}]",
             )
+
+
+def _check_combinations(profile: AppProfile, issues: Issues) -> None:
+    for name in sorted({*profile.replaceable_secrets} - {*profile.secrets}):
+        issues.error(("replaceable_secrets",), f"{name} is not in `secrets`; correct the name")
+    if profile.single_server:
+        _check_single_server(profile, issues)
     for name, pattern in profile.adopt.secrets.items():
         with suppress(re.error):
             if name in profile.secrets and re.compile(pattern).groups == 1:

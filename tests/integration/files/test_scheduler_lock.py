@@ -14,6 +14,7 @@ from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
 pytestmark = pytest.mark.nightly
 
 PROFILE = f"""single_server = true
+commands.version = "/bin/serve --version"
 user = "{USER}"
 directory.data.path = "/opt/crm/data"
 scheduler.cron = {{ command = "/bin/cron", schedule = "* * * * *" }}

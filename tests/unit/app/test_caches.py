@@ -11,12 +11,12 @@ from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.diff import immutable_key_changes
 from hamgr.config.load import parse
-from tests.unit.config.applications import MINIMAL, TABLE, stored_text, valid
+from tests.unit.config.applications import MINIMAL, SINGLE_SERVER, TABLE, stored_text, valid
 
 pytestmark = pytest.mark.quick
 
 DATA = 'directory.data.path = "/opt/crm/data"\n'
-SINGLE = f"single_server = true\n{DATA}"
+SINGLE = f"{SINGLE_SERVER}{DATA}"
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ SINGLE = f"single_server = true\n{DATA}"
         f'{SINGLE}cache.a.path = "data/a"\ncache.b.path = "data/a/b"',
         f'{SINGLE}service.a.command = "/bin/queue"',
         f'{SINGLE}scheduler.a.unit = "loop.service"',
-        'single_server = true\nscheduler.a.command = "/bin/loop"',
+        f'{SINGLE_SERVER}scheduler.a.command = "/bin/loop"',
     ],
 )
 def test_declaration_that_could_lose_files_or_serve_old_ones_is_refused(keys: str) -> None:

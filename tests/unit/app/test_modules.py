@@ -16,6 +16,7 @@ from hamgr.app.node import code_inspection, generated, modules
 from hamgr.app.node.code_inspection import inspect
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
+from hamgr.config.load import parse
 from hamgr.ports import AppReport
 from hamgr.status.app_setup import _common_problems
 from tests.support.limitations import expect, known_limitation
@@ -31,6 +32,7 @@ def top(monkeypatch):
         os.chmod(name, 0o755)
         for key in ("home", "files", "module_store"):
             monkeypatch.setattr(Application, key, f"{name}/{key}")
+        monkeypatch.setattr(code_inspection, "DATA_PLACES", (name,))
         monkeypatch.setattr(Application, "user", USER)
         for key in ("home", "files", "code", "code/own"):
             os.mkdir(f"{name}/{key}")
@@ -102,6 +104,31 @@ def test_damaged_code_of_an_idle_node_is_reported(top, damage):
     subprocess.run(["sh", "-c", damage], cwd=top / "code/own", check=True)
     assert _is_reported(intact, inspect(app, "1"))
     assert not _is_reported(inspect(app, "1"), inspect(app, "1"))
+
+
+def test_single_server_that_idle_nodes_cannot_load_is_refused():
+    [error] = parse(stored_text(profile=f"single_server = true\n{MINIMAL}")).errors
+    assert "commands.version" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("place", "age_s", "is_stray"),
+    [
+        ("invoices", 100, True),
+        ("invoices", 900, False),
+        ("accepted", 100, False),
+        ("files", 100, False),
+    ],
+)
+def test_data_elsewhere_on_the_node_is_reported(top, place, age_s, is_stray):
+    first = code_inspection.CodeInspection(version="1", since=time.time() - 500)
+    (top / "home.inspection").write_bytes(json.encode(first))
+    file = top / place / "2027/a.pdf"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    shutil.chown(file, USER)
+    os.utime(file, (0, time.time() - age_s))
+    assert (str(file.parent) in inspect(_app(top), "1").strays) == is_stray
 
 
 @known_limitation("L395")

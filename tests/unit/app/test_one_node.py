@@ -11,7 +11,15 @@ from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.table import RUNNING, TESTING
 from hamgr.config.load import parse
 from hamgr.databases.mariadb.schema_lock import schema_lock, with_schema_lock
-from tests.unit.config.applications import CLUSTER, COMPLETE, MINIMAL, TABLE, stored_text, valid
+from tests.unit.config.applications import (
+    CLUSTER,
+    COMPLETE,
+    MINIMAL,
+    SINGLE_SERVER,
+    TABLE,
+    stored_text,
+    valid,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -30,9 +38,7 @@ def test_one_node_is_valid_without_warnings(product):
 def test_trial_replaces_neither_the_old_settings_nor_the_old_cache(tmp_path):
     old = tmp_path / "site.conf"
     old.write_text("old")
-    keys = (
-        f'single_server = true\ntemplates."{old}" = "new\\n"\ncache.pages.path = "/srv/a/pages"\n'
-    )
+    keys = f'{SINGLE_SERVER}templates."{old}" = "new\\n"\ncache.pages.path = "/srv/a/pages"\n'
     parsed = parse(on_one_node(keys + MINIMAL, TESTING))
     assert parsed.config, parsed.errors
     app = parsed.config.application("crm")

@@ -14,13 +14,13 @@ from hamgr.model.types import SECOND
 from tests.unit.admin.operations import conftest
 from tests.unit.admin.operations.outcomes import done
 from tests.unit.app.operated_site import GROUPS, TABLES, OperatedSite
-from tests.unit.config.applications import MINIMAL, stored_text, valid
+from tests.unit.config.applications import MINIMAL, SINGLE_SERVER, stored_text, valid
 from tests.unit.engine.script_runner import _spec
 
 pytestmark = pytest.mark.ci
 
 RELEASE = StoredRelease(install="new", revert="old")
-KEYS = 'single_server = true\nscheduler.loop.command = "/bin/loop"\ndirectory.data = {}\n'
+KEYS = f'{SINGLE_SERVER}scheduler.loop.command = "/bin/loop"\ndirectory.data = {{}}\n'
 TEXT = stored_text(TABLES, KEYS + MINIMAL)
 
 

@@ -25,6 +25,7 @@ addresses = ["10.0.0.13"]
 PATH = "/etc/notes/notes.toml"
 TABLE = f'[app.crm]\nprofile = "{PATH}"\naddress = "10.0.0.100/24"\n'
 MINIMAL = 'health = "/health"\n[server.web]\ncommand = "/bin/serve {{listen}}"\n'
+SINGLE_SERVER = 'single_server = true\ncommands.version = "/bin/serve --version"\n'
 COMPLETE = """\
 health = { path = "/health", body = "ok" }
 secrets = ["cookie"]
