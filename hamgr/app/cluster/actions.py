@@ -16,11 +16,11 @@ from hamgr.app.cluster.setup import SetupActions
 class AppCluster:
     """The actions that an operation can perform on one application. All are safe to repeat.
 
-    The steps use nothing else, so a test can run them against a model of the cluster.
+    The steps reach the cluster only through this class, so a test can substitute a simulation.
     """
 
     label: str
-    """The time of the operation's request, in a form that can be part of a file name."""
+    """The time at which the operation was requested, as YYYYMMDDTHHMMSSZ, for use in file names."""
     setup: SetupActions
     members: MemberActions
     downtime: Downtime

@@ -1,4 +1,4 @@
-"""Has another node execute a request of `app.tasks`, and returns its result (rule 35.12).
+"""Sends a task from `app.tasks` to a node, and returns the task's result (rule 35.12).
 
 The leader stores the request in the operation's checkpoint, and reads the result from the executing
 node's status. The task runs as a job of a group, normally the database's. A node ends its jobs
@@ -32,7 +32,7 @@ from hamgr.status.jobs import job_rows
 REPORT_S = 10.0
 """How long a task's report may take to arrive after its job has ended."""
 STARTS_MAX = 5
-"""How often a task is started at most, if its process or its node keeps dying."""
+"""The maximum number of starts of a task whose process or node keeps dying."""
 
 
 @dataclass(frozen=True)
@@ -58,9 +58,9 @@ class NodeCalls:
         self._end_job(f"{self.app}-db", TASK_JOB)
 
     def back_up_after(self, point: int) -> str:
-        """Back up the files after the Unix time `point`. Return the snapshot's ID, or ""."""
-        # End a scheduled backup instead of waiting for it: its low priority would prolong the
-        # downtime.
+        """Back up the files once the Unix time `point` has passed. Return the backup ID, or ""."""
+        # Cancel a running scheduled backup. It has a low priority, so waiting for it would prolong
+        # the downtime.
         self._end_job(self._backups, FILES_JOB)
         time.sleep(min(2.0, max(0.0, point + 1 - time.time())))
         return self.call(BackUpFiles())
@@ -68,9 +68,9 @@ class NodeCalls:
     def begin_backup(self) -> None:
         """Start a backup of the files and the application's version number, without waiting.
 
-        Until a new backup exists, a restore to a time after this operation would use the previous
-        backup, and bring back outdated files. A failure to start is ignored, because the next
-        scheduled backup serves the same purpose.
+        Call this after a restore or an upgrade. Until there is a new backup, a later restore would
+        bring back the files from before that operation. A failure to start is ignored, because the
+        next scheduled backup serves the same purpose.
         """
         with suppress(AgentError):
             jobs.start(self.run.run_dir, self._backups, FILES_JOB, (ALLOW_EMPTY,))
@@ -135,10 +135,10 @@ class _Call:
                 f"the job {self._group}/{self._task.job} was interrupted", "see `hamgr job list`"
             )
         except OperationError:
-            # Remove the task from the checkpoint before cancelling its job. If the cancellation is
-            # lost, a job that is still queued then finds nothing to do. A task that must run only
-            # once is replaced with an empty order instead, which tells the next leader that the
-            # task has been tried and must not be started again.
+            # Remove the task from the checkpoint before cancelling its job. Even if the
+            # cancellation is lost, a queued job then finds nothing to do. For a task that must run
+            # only once, store an empty `TaskOrder`, which tells the next leader not to start the
+            # task again.
             spent = TaskOrder(id="", caller=self._caller, request={})
             self._run.save(task=None if self._task.is_repeatable else spent)
             if not (self._job_run and self._job_run.is_finished):
@@ -151,7 +151,7 @@ class _Call:
         return self._run.key(type(self._task).__name__)
 
     def _resume(self) -> bool:
-        """Follow the job that an interrupted attempt of the operation has started for this task.
+        """Take over this task's job, if it was started before the operation was interrupted.
 
         Return False if there is no such job, so that the caller must start the task.
         """
@@ -208,7 +208,7 @@ class _Call:
         return "" if current.is_finished else current.text or f"working on {current.node}"
 
     def _require_progress(self) -> None:
-        """Fail if the task has made no progress for the time that its report allows (`stall_s`).
+        """Fail if the task has made no progress for `stall_s` seconds, a limit that the task sets.
 
         The leader enforces this limit, because a task that hangs cannot do so itself.
         """

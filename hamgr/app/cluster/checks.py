@@ -44,7 +44,7 @@ def running_on(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
-    """Return the nodes to which a group could fail over, and then the nodes that run it."""
+    """Return the nodes that can run a group: first the failover targets, then the active nodes."""
     running = running_on(inputs, group)
     spec = cluster_of(inputs).group(group)
     if spec is None or spec.clone or not running:
@@ -55,10 +55,10 @@ def usable_nodes(inputs: StatusInputs, group: GroupName) -> list[NodeName]:
 
 
 def require_active_node(inputs: StatusInputs, app: str, node: NodeName) -> bool:
-    """Refuse a command on `node` if the application's only server runs on another node.
+    """Refuse a command on `node` if the only application server runs on another node.
 
-    That server's caches would miss the command's changes. Return True if the only server runs on
-    `node`, and False if the application is stopped or has servers on several nodes.
+    The command would change data that the application server has cached. Return True if that server
+    runs on `node`, and False if the application is stopped or runs on several nodes.
     """
     holder = inputs.group_plan(f"{app}-app").holder
     if holder and holder.node != node:
@@ -108,9 +108,11 @@ def require_one_version(inputs: StatusInputs, app: str) -> None:
 def require_no_stray(inputs: StatusInputs, app: str) -> None:
     """Refuse if there is a stray: an unreachable node that may still run the application.
 
-    Without a VIP, users connect to each node's own proxy. When a stray's network returns, it can
-    reach the database before it reads the order to stop, and so use data of another version. An
-    application with a single server is safe, because that server stops when its lease expires.
+    When a stray's network returns, it can reach the database before it learns that it must stop.
+    Its users would then run the wrong software version on the data.
+
+    Two setups are safe. With a VIP, users do not connect to the stray. With `single_server`, the
+    stray stops the application when its lease expires.
     """
     servers = cluster_of(inputs).group(f"{app}-app")
     if not servers or not servers.clone or cluster_of(inputs).group(f"{app}-address"):

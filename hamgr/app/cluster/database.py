@@ -18,7 +18,8 @@ from hamgr.status.build import build_status
 from hamgr.status.inputs import StatusInputs
 
 ARCHIVE_S = 180.0
-"""The time that a new primary may need to archive the commits of its predecessor."""
+"""The seconds to wait for the database's log to be archived. After a failover, the new primary must
+first archive the commits of the failed primary."""
 
 
 @dataclass(frozen=True)
@@ -66,11 +67,10 @@ class DatabaseActions:
         self, target: float | None, backup: str, *, is_old_site_down: bool
     ) -> RestoreDatabase:
         """Build a request to restore the database to `target`, without sending it."""
-        # Clear the checkpoint's record of the last task, so that `SetPassword` runs again. The
-        # record may be from an earlier attempt of the restore on another node, and a new leader
-        # would take it as proof that the task is done. `SetPassword` must not be skipped: it makes
-        # the first commit in the restored database, without which a failover can bring the former
-        # data back (rule R14).
+        # Forget the last task, so that `SetPassword` runs again after this restore. A new leader
+        # could otherwise reuse that task's result from a failed restore on another node.
+        # `SetPassword` makes the first commit in the restored database. Without that commit, a
+        # failover can undo the restore (rule R14).
         self.run.save(task=None)
         order = self._order(self.acting_node(), target)
         return structs.replace(

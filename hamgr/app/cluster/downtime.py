@@ -1,7 +1,7 @@
 """Stops and starts an application for the procedures that change its data.
 
-Users get the maintenance page meanwhile, and the status calls the outage planned (rules 34.6 and
-35.10).
+Users get the maintenance page meanwhile, and `hamgr status` shows the outage as planned (rules 34.6
+and 35.10).
 """
 
 import time
@@ -31,7 +31,7 @@ class Downtime:
     app: str
 
     def order(self) -> StopOrder | None:
-        """Return the record of who stopped the servers and why, or None if they should run."""
+        """Return who has stopped the application and why, or None if it is meant to run."""
         return self.run.inputs().group_plan(self._servers).stop
 
     def begin(
@@ -67,15 +67,15 @@ class Downtime:
     def abandon(self, former: StopOrder | None) -> None:
         """Undo `begin` for an operation that has left the data unchanged.
 
-        `former` is the stop order that the servers had before `begin`. If it is None, the
-        application starts again. Otherwise it stays stopped, for the former reason.
+        `former` is the result of `order` from before `begin`. If it is None, the application was
+        running, and starts again. Otherwise it stays stopped, with its original reason.
         """
         if former is None:
             self.end()
             return
         stop_groups(self.run, self._groups("app"), self._servers, until=former.until)
-        # The application had been stopped by `hamgr app stop`, which leaves the services and the
-        # backups running. Only `begin` has stopped those two groups, so start them again.
+        # An empty `until` means that the operator had run `hamgr app stop`. That command leaves the
+        # services and backups running, but `begin` has stopped them, so start them again.
         if not former.until:
             self._start("starting the services", self._groups("services", "backup"))
 
@@ -98,7 +98,7 @@ class Downtime:
     def _groups(self, *suffixes: str) -> list[GroupName]:
         """Return the application's existing groups with these suffixes.
 
-        The list is empty while an unfinished installation has no group of servers.
+        The list is empty until the installation has created the group NAME-app.
         """
         cluster = cluster_of(self.run.inputs())
         candidates = (f"{self.app}-{each}" for each in suffixes)

@@ -1,4 +1,4 @@
-"""Changes the members and voters of a cluster between one node and three, for `app.growth`.
+"""The actions with which `app.growth` grows a cluster to three nodes, or shrinks it to one.
 
 While the number of nodes changes, the cluster is *pinned* to one node, which alone runs all servers
 and database primaries. An *idle* node is in the configuration, but has no vote and runs no group. A
@@ -96,10 +96,9 @@ class MemberActions:
                     return f"{group} does not work on {node} alone yet"
             return ""
 
-        # Skip the wait if the other nodes are still only receiving data (`copy_only`). They were
-        # added after an earlier call had succeeded, and no commit has depended on them since.
-        # Waiting could also block their removal: a restarted Galera server may not become the
-        # primary until they answer or are removed.
+        # Skip the wait while the other nodes only receive data (`copy_only`), because no commit
+        # depends on them. Waiting could also prevent their removal: if they are down, a restarted
+        # Galera server may be unable to become the primary until they are removed.
         if not self._config().stored.copy_only:
             self.run.require(obstacle)
 
@@ -108,7 +107,7 @@ class MemberActions:
         self._apply(partial(node_edits.with_members, witness=witness))
 
     def await_copies(self) -> None:
-        """Wait until the new nodes have the first node's software and nearly all of its data."""
+        """Wait until the added nodes have the original node's software and nearly all its data."""
         if self._config().stored.copy_only:
             self._await_progress(lambda inputs: self._absent_node(inputs) or self._copying(inputs))
 
@@ -140,7 +139,7 @@ class MemberActions:
         self.run.request("changing the voters", RequestKind.VOTERS, RETRY_S, voters=nodes)
 
     def share_files(self) -> None:
-        """Restart each application that does not use the replicated files or new settings yet."""
+        """Restart each application that has yet to switch to replicated files or new settings."""
         for app in self._config().applications.values():
             with self.run.scope(app.name):
                 if self.run.remember("due", partial(self._await_switch, app)):
@@ -164,9 +163,9 @@ class MemberActions:
         first = next(iter(config.node))
         for app in config.applications.values():
             if _summary(self.run.inputs(), first, app.group("db"), DATABASE).arbitrator:
-                # Restart the database on the first node, once the cluster has settled. A Galera
-                # cluster with an arbitrator (a voter without data) uses longer timeouts, and the
-                # server reads them only when it starts.
+                # Restart the database on the original node, once the status shows no problems. With
+                # an arbitrator (a voter without data), Galera needs longer timeouts, which MariaDB
+                # reads only when it starts.
                 self.run.poll(_problems, SETTLE_S)
                 with self.run.scope(app.name):
                     self.run.require(partial(_missing_vote, first, app.group("db")))
@@ -179,7 +178,8 @@ class MemberActions:
     def is_pinned(self) -> bool:
         """Return whether the configuration restricts all servers and primaries to one node.
 
-        The answer is final: `_settled` makes sure that no delayed write can still succeed.
+        The answer is reliable even after `pin` has timed out, because `_settled` prevents a delayed
+        write from succeeding later.
         """
         return bool(self._settled().stored.pinned_to)
 
@@ -207,9 +207,9 @@ class MemberActions:
             apps = () if config.stored.copy_only else config.applications.values()
             names = [app.name for app in apps if app.has_replicated_files]
             if names:
-                # Give running HTTP requests time to finish before the applications stop. The
-                # previous step has reloaded the proxy, and the stop does not wait for requests that
-                # the proxy's former process still handles, so they would fail.
+                # Give running HTTP requests time to finish. The previous step has reloaded the
+                # proxy, and the process from before the reload may still be handling requests.
+                # Stopping the applications does not wait for those requests, so they would fail.
                 self.run.poll(lambda _: "waiting for running requests", RELOAD_S)
             return " ".join(names)
 
@@ -231,7 +231,8 @@ class MemberActions:
     def are_dropped(self) -> bool:
         """Return whether `drop_members` has stored a configuration with only one voter.
 
-        The answer is final: `_settled` makes sure that no delayed write can still succeed.
+        The answer is reliable even after a timeout, because `_settled` prevents a delayed write
+        from succeeding later.
         """
         return len(voters(self._settled())) == 1
 
@@ -280,10 +281,10 @@ class MemberActions:
         return self._unshared(app, inputs) or ("it has new settings" if is_outdated else "")
 
     def _await_progress(self, obstacle: Callable[[StatusInputs], str]) -> None:
-        """Wait until `obstacle`, which returns the reason to keep waiting, returns "".
+        """Call `obstacle` until it returns "". Any other result is a reason to keep waiting.
 
-        A new reason counts as progress. Raise OperationError if there is no progress for the
-        operation's timeout.
+        A reason not seen before counts as progress. Raise OperationError after `run.timeout_s`
+        seconds without progress.
         """
         seen: set[str] = set()
         deadline = math.inf
@@ -349,7 +350,7 @@ class MemberActions:
     def _apply(self, change: Callable[[str], str]) -> None:
         """Edit the configuration's text with `change`, store it, and wait for the nodes.
 
-        Fail if a voter rejects the new revision. Other nodes run nothing, so they are ignored.
+        Fail if a voter rejects the revision. Nodes without a vote run nothing, so they are ignored.
         """
         await_revision(self.run, store_revision(self.run, change))
         for node, status in self.run.inputs().agents.items():

@@ -44,13 +44,13 @@ class ReleaseChange:
 
     @cached_property
     def app(self) -> Application:
-        """The application's configuration. It is read once, so its releases may be out of date."""
+        """The application's configuration. It is cached, so it misses later changes of releases."""
         return applied_application(self.run, self.name)
 
     def serving_nodes(self) -> list[NodeName]:
         """Return the nodes that run the application's servers.
 
-        If only one server runs at a time, the list begins with the nodes to which it can fail over.
+        With `single_server`, the nodes to which the application can fail over are listed first.
         """
         return checks.usable_nodes(self.run.inputs(), self._servers)
 
@@ -70,8 +70,8 @@ class ReleaseChange:
         """Add `release` to the configuration, which makes the nodes install its software."""
         change = partial(edits.with_release, name=self.name, number=number, release=release)
         digest = store_revision(self.run, change)
-        # Wait until the local agent has read the new revision back. Later actions ask this agent
-        # for the current revision, and would otherwise get the previous one.
+        # Wait until the local agent has read the stored revision from ZooKeeper. Later actions ask
+        # this agent for the configuration, and would otherwise get it without the release.
         self.run.require(lambda _: "" if self._digest() == digest else "reading the revision")
 
     def await_one_version(self) -> None:
@@ -116,11 +116,11 @@ class ReleaseChange:
                 self._vacate(node)
 
     def follow_rehearsal(self) -> None:
-        """In a one-node cluster, keep the application stopped while a rehearsal uses new software.
+        """In a one-node cluster, stop the application while a test upgrade replaces its software.
 
-        A rehearsal tries an upgrade on a restored backup, and temporarily installs the new version
-        for that. Call this method repeatedly during the rehearsal. Users can then keep working
-        while the backup is restored, which takes most of the time.
+        A rehearsal restores a backup, installs the new version, tests it, and reverts it. Call this
+        method repeatedly meanwhile. It stops the application only for the last three parts, so
+        users keep working during the slow restore.
         """
         if not self._has_one_node:
             return
@@ -131,7 +131,7 @@ class ReleaseChange:
                 self._resume()
 
     def end_rehearsal(self) -> None:
-        """Wait until the node that has rehearsed an upgrade is back on the present version.
+        """Wait until the node that has tested an upgrade has reverted its software.
 
         If `follow_rehearsal` has stopped the application, start it again.
         """
@@ -184,9 +184,9 @@ class ReleaseChange:
         return applied_record(self.run.run_dir).digest
 
     def _remove(self, number: str) -> None:
-        # Make sure that no earlier write can still succeed. A delayed write of `add` could
-        # otherwise arrive after we have found no release to remove, and the new version would run
-        # on data that was never migrated.
+        # First prevent a delayed write of `add` from succeeding. Otherwise, we could find no
+        # release to remove, and the release could appear afterwards. The nodes would then run the
+        # upgraded software on data that was never migrated.
         settled_record(self.run)
         change = partial(edits.without_release, name=self.name, number=number)
         await_revision(self.run, store_revision(self.run, change))
@@ -222,10 +222,10 @@ class ReleaseChange:
             self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=self._servers, node=node)
 
     def _restart_outdated(self) -> None:
-        """Restart the processes if their generated files have changed since their start.
+        """Restart the application if its configuration files have changed since it started.
 
-        This happens when an upgrade is undone: even a node that never installed the new software
-        had files with the new settings for a while, and a process may have started with them.
+        This happens when an upgrade is undone. All nodes had the upgrade's settings for a while,
+        even those that never installed its software. A process may have started with them.
         """
         if any(each.needs_restart for each in reports(self.run.inputs(), self.name).values()):
             self.run.remember("restart begun", lambda: None)
@@ -247,7 +247,7 @@ class ReleaseChange:
                 self.run.request(text, RequestKind.SWITCHOVER, RETRY_S, group=group)
 
     def _clear_failures(self) -> None:
-        """Clear the groups' recorded failures, which would delay the start of the next version."""
+        """Clear the groups' recorded failures, which would delay their next start."""
         for group in self.app.process_groups:
             self.run.request(f"clearing the failures of {group}", RequestKind.CLEAR, group=group)
 
@@ -267,10 +267,10 @@ class ReleaseChange:
         self.run.require(obstacle)
 
     def await_servers(self, nodes: Sequence[NodeName]) -> None:
-        """Wait until the servers on `nodes` run and pass the health check.
+        """Wait until the application servers on `nodes` run and pass the health check.
 
-        Nodes that are down or in standby are skipped. If the application runs only one server at a
-        time, it is enough that this server passes on one of the nodes.
+        Nodes that are down or in standby are skipped. With `single_server`, only the node that runs
+        the application is checked.
         """
         run = self.run
         began = time.monotonic()

@@ -1,4 +1,7 @@
-"""Advances an installation from stage to stage, and waits for the groups that each stage starts."""
+"""Advances an installation from stage to stage, and waits for the groups that each stage starts.
+
+The *stage* is a value in the configuration that decides which of an application's groups exist.
+"""
 
 import math
 import time
@@ -123,7 +126,7 @@ class SetupActions:
         self.run.require(partial(missing_group, app, groups, needs_all=True))
 
     def await_old_server(self) -> None:
-        """Wait, without a time limit, until the node of the old installation answers."""
+        """Wait, without a time limit, until the agent on the machine being adopted answers."""
         node = self._application().old_server
         absent = f"the old installation is on {node}, which does not answer; start that node"
         self.run.poll(lambda inputs: "" if node in inputs.agents else absent, math.inf)
@@ -146,10 +149,10 @@ class SetupActions:
             )
 
     def await_returned_database(self) -> None:
-        """After a failed adoption, wait until the old installation runs without hamgr again."""
+        """After a failed adoption, wait until the original installation runs without hamgr."""
         node = self._application().old_server
-        # Stop marking the adoption as planned work. The mark would suppress the alert if the old
-        # server fails to start its database.
+        # Stop marking the adoption as planned work. The mark would suppress the alert if Debian's
+        # unit fails to start the database.
         self.run.save(setup_until=0)
         self.await_old_server()
 
@@ -162,7 +165,7 @@ class SetupActions:
         self.run.require(obstacle)
 
     def await_healthy_servers(self) -> None:
-        """Wait until each server passes the profile's health check."""
+        """Wait until each application server passes the profile's health check."""
         app = self._application()
 
         def obstacle(inputs: StatusInputs) -> str:
@@ -174,14 +177,14 @@ class SetupActions:
             raise OperationError(cause, "see `hamgr app logs`, and correct the profile")
 
     def tried_nodes(self) -> tuple[str, ...]:
-        """Return the nodes that run the application's new servers. Fail if there are none."""
+        """Return the nodes on which an adoption is testing the application. Fail if none is."""
         nodes = running_on(self.run.inputs(), f"{self.name}-app")
         if not nodes:
             raise OperationError("no new server runs", "see `hamgr app logs`")
         return tuple(nodes)
 
     def missing_modules(self) -> list[str]:
-        """Return a message for each node that lacks modules of the old installation."""
+        """Return a message for each node that lacks modules which the adopted application uses."""
         return [
             f"{node} lacks the modules {', '.join(report.missing_modules)}"
             for node, report in sorted(reports(self.run.inputs(), self.name).items())
@@ -189,7 +192,7 @@ class SetupActions:
         ]
 
     def require_old_version(self) -> None:
-        """Refuse if a node has another version of the software than the old server."""
+        """Refuse if a node's application version differs from that on the machine being adopted."""
         old_server = self._application().old_server
         found = reports(self.run.inputs(), self.name)
         old = found[old_server].version if old_server in found else ""
@@ -201,12 +204,11 @@ class SetupActions:
                 )
 
     def end_trial_of_single_server(self) -> None:
-        """Stop the new server after an adoption has tested it, if it must start afresh for users.
+        """Stop the application server that an adoption has tested, if it needs a fresh start.
 
-        This is necessary in two cases. If the profile allows only one server at a time, that server
-        caches data, and would miss the changes that the old installation still makes. And a server
-        that was tested on the old installation's own node may use paths that are replaced when the
-        users switch over.
+        There are two such cases. With `single_server`, the process caches data, and would miss the
+        changes that users still make through the original installation. In a one-node cluster, the
+        process may use paths that are replaced when users switch over.
         """
         group = f"{self.name}-app"
 
@@ -225,7 +227,7 @@ class SetupActions:
     def await_replicas(self) -> None:
         """Wait until the database runs without a problem on each of its nodes.
 
-        Fail if the transfer of the data to the replicas makes no progress for a whole timeout.
+        Fail if copying the data to the replicas makes no progress for `run.timeout_s` seconds.
         """
         group = f"{self.name}-db"
 
@@ -254,8 +256,8 @@ class SetupActions:
     def require_same_shipped_files(self) -> None:
         """Refuse if the nodes disagree about the initial content of the shared directories.
 
-        A new shared directory is filled with the files that come with the software on the primary's
-        node. A file that only another node has would be missing from it.
+        A new shared directory is filled from the software installed on the database primary's node.
+        A file that exists only on another node would be left out.
         """
         app = self._application()
         nodes: dict[str, list[str]] = {}
@@ -296,8 +298,8 @@ class OperationClient(ConfigClient):
 
     def inputs(self) -> StatusInputs:
         """Return the current status of all agents that answer."""
-        # Store the unchanged checkpoint as a sign of life. The nodes' test of a revision can take
-        # minutes, and the agent kills a worker that stays silent for so long.
+        # Save the unchanged checkpoint to show the agent that this process is alive. Testing a
+        # configuration on all nodes can take minutes, and the agent kills a silent operation.
         self._run.save()
         return self._run.inputs()
 
@@ -317,7 +319,7 @@ def failed_groups(inputs: StatusInputs, groups: Collection[GroupName]) -> list[G
 
 
 def problems_of(app: Application, inputs: StatusInputs) -> list[str]:
-    """Return the status's messages about an application."""
+    """Return the problems of the application, as `hamgr status` words them."""
     own = (app.name, *map(app.group, GROUP_SUFFIXES))
     return [each.message for each in build_status(inputs).problems if each.about.group in own]
 

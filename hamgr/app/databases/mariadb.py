@@ -26,7 +26,7 @@ _WITHOUT_DEFINERS = (
     r"""mariadb-dump "$@" | sed -E '/^(\/\*!|CREATE )/s/DEFINER=`[^`]*`@`[^`]*`//'"""
 )
 """A shell command that runs mariadb-dump and removes the DEFINER clauses from its output. In an
-adopted database, they name an account that the server which loads the dump will not have."""
+adopted database, these clauses name an account that will not exist where the dump is loaded."""
 _LOGINS = (
     "SELECT DISTINCT user FROM mysql.user LEFT JOIN mysql.db USING (user) WHERE user NOT IN "
     "('', 'root', 'mysql', '{new}') "
@@ -45,10 +45,10 @@ FROM (
 WHERE SUBSTRING_INDEX(grantee, '@', 1) = QUOTE('{old}') AND privilege <> 'USAGE ON'
 AND ('mysql' NOT LIKE db OR name LIKE 'time_zone%');
 """
-"""A query that returns the start of a GRANT statement for each privilege of the account `old` on a
-database or table. Privileges on the database `mysql`, except its time zones, are left out, because
-they would allow changing accounts. The rows are hexadecimal, because the client would otherwise
-escape the backslashes in database name patterns."""
+"""A query that returns "GRANT privilege ON object" for each database or table privilege of the
+account `{old}`. It omits privileges on the database `mysql`, which would allow changing accounts,
+but keeps those on the time zone tables. The rows are hexadecimal, because the client would
+otherwise escape the backslashes in database name patterns."""
 _LOCK_OTHERS = """
 SELECT HEX(CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host),
     IF(host = 'localhost' AND user IN ('root', '{system}'),
@@ -63,7 +63,7 @@ _OPEN_ACCOUNTS = (
 
 
 class LocalMariadb(LocalServer):
-    """Runs `mariadb` as the server's system user, who is a superuser without a password."""
+    """Runs `mariadb` as the database's Unix user, who logs in as a superuser with no password."""
 
     system_user = "mysql"
     default_port = 3306
@@ -86,8 +86,8 @@ class LocalMariadb(LocalServer):
 
     @staticmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        # Connect through the local proxy instead of to `host`, because a primary on another node is
-        # reachable only that way. The proxy gives each client its own session, as a dump needs.
+        # Ignore `host` and connect through the local proxy, which is the only way to reach a
+        # primary on another node. A dump needs a session of its own, and the proxy provides one.
         port = app.variables()["database.port"]
         login = ("--host=127.0.0.1", f"--port={port}", f"--user={app.database_user}")
         contents = ("--single-transaction", "--routines", "--events", "--no-tablespaces")
@@ -163,7 +163,7 @@ class LocalMariadb(LocalServer):
         """Do nothing: MariaDB has no statement that writes a checkpoint."""
 
     def undo_adoption(self) -> None:
-        """Do nothing: the driver passes all of its options on the server's command line."""
+        """Do nothing: hamgr configures MariaDB on its command line, so no file needs restoring."""
 
     def packaged_unit(self) -> str:
         return prerequisites.MARIADB_UNIT
@@ -205,8 +205,9 @@ class LocalMariadb(LocalServer):
     def inherit_login(self, old: str) -> None:
         adoption = self._app.adoption
         account = f"'{self._app.database_user}'@'%'"
-        # Copy the old account's grants on other databases too. A plugin such as CiviCRM can have a
-        # second database, and reads the server's time zone tables.
+        # `old` is the account that the application used before the adoption. Copy its grants on all
+        # databases, not only the application's. A plugin such as CiviCRM can have a second
+        # database, and reads MariaDB's time zone tables.
         rows = self.sql(_GRANTS.format(old=old)).split()
         script = [f"{bytes.fromhex(row).decode()} TO {account};" for row in rows]
         # Never grant READ_ONLY ADMIN, which would let the application write to a replica.
@@ -223,9 +224,10 @@ class LocalMariadb(LocalServer):
         return mariadb_inventory.inventory(self.sql, self.settings, adoption)
 
     def set_privileges(self, *, are_withdrawn: bool) -> None:
-        """Do nothing: in MariaDB, the new account does not use the old account's privileges.
+        """Do nothing: in MariaDB, `inherit_login` has already limited the privileges.
 
-        It has its own grants, which `inherit_login` has already limited.
+        The account that hamgr creates for the application has its own grants. It does not depend on
+        the account that was used before the adoption.
         """
 
     def open_reporting(self, password: str) -> None:

@@ -63,9 +63,9 @@ def inventory(
 
 
 def _parameters(settings: MariadbSettings) -> tuple[dict[str, Scalar], list[InventoryItem]]:
-    # Ask the server program which options it knows without plugins. Only those are copied to the
-    # cluster's configuration, because an unknown option would keep a new node's server from
-    # starting.
+    # Ask MariaDB which options it accepts when no plugins are loaded. Copy only those to the
+    # cluster's configuration, because an unknown option would keep MariaDB from starting on the
+    # other nodes.
     shown = (settings.program, "--no-defaults", "--datadir=/nonexistent", "--verbose", "--help")
     known = parse_help(_output(settings, *shown))
     parameters: dict[str, Scalar] = {}

@@ -19,8 +19,8 @@ from hamgr.databases.postgresql.settings import PostgresqlSettings
 
 _CHECKPOINT_S = 3600.0
 _SESSION = "SET log_statement = none; SET log_min_error_statement = panic; SET search_path = '';"
-"""Precedes each script of the superuser. It turns off the logging of statements, which can contain
-passwords. It also empties the search path, so that the superuser cannot accidentally call a
+"""The SQL that precedes each superuser script. It turns off the logging of statements, which can
+contain passwords. It also empties the search path, so that the superuser cannot accidentally call a
 function that another role has created."""
 _AS_ROLE = """
 BEGIN READ WRITE;
@@ -36,10 +36,10 @@ RESET search_path;
 SELECT * FROM pg_temp.query();
 ROLLBACK;
 """
-"""A script that runs a query with only the privileges of the application's role, because the query
-can execute the application's code, for example through a view. It uses a SECURITY DEFINER function
-instead of SET ROLE, after which that code could become the superuser again with RESET ROLE. The
-rollback discards anything that the code has left to run later, such as a trigger."""
+"""A script that runs a query with only the privileges of the application's role. The query can
+execute untrusted code, for example through a view. SET ROLE would let that code regain superuser
+rights with RESET ROLE, so the script uses a SECURITY DEFINER function. The rollback discards
+anything that the code has left to run later, such as a trigger."""
 _DATABASES = "SELECT datname FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres';"
 _CREATION = r"""
 SELECT pg_catalog.format(
@@ -68,10 +68,9 @@ DO $$ DECLARE setting record; BEGIN
     END LOOP;
 END $$;
 """
-"""Copies the settings of the role `old` to the role `new`. Each setting briefly applies to the
-superuser's session, so a malicious search_path or client_encoding could make the superuser run
-foreign code. To prevent that, the functions in the loop are named with their schema, and no value
-passes through the client."""
+"""A script that copies the settings of the role `{old}` to the role `{new}`. Each setting briefly
+applies to the superuser's session, where a malicious search_path or client_encoding could run an
+attacker's code. The loop therefore uses schema-qualified functions, and sends no value to psql."""
 _GRANT_IN_SCHEMAS = """
 DO $$ DECLARE found name; BEGIN
     FOR found IN SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)' LOOP
@@ -101,7 +100,7 @@ ALTER DEFAULT PRIVILEGES FOR ROLE "{owner}" GRANT USAGE ON SCHEMAS TO "{role}";
 
 
 class LocalPostgresql(LocalServer):
-    """Runs psql as the server's system user, who is the superuser without a password."""
+    """Runs psql as the database's Unix user, who logs in as the superuser with no password."""
 
     system_user = "postgres"
     default_port = 5432
@@ -117,8 +116,8 @@ class LocalPostgresql(LocalServer):
 
     @staticmethod
     def dump_command(app: Application, host: str) -> list[str]:
-        # Leave out what could fail to load on another server: that server lacks this one's roles
-        # and tablespaces, and a comment on an extension can only be set by the extension's owner.
+        # Leave out what could fail to load elsewhere. The target PostgreSQL server lacks our roles
+        # and tablespaces, and only an extension's owner may set a comment on the extension.
         portable = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
         server = f"host={host} port={app.database_port} channel_binding=require"
         return ["pg_dump", "-w", f"--dbname={server}", *portable]
@@ -221,8 +220,8 @@ class LocalPostgresql(LocalServer):
         for extension in needs.extensions:
             create = f'CREATE EXTENSION IF NOT EXISTS "{extension}" CASCADE;'
             self._sql_in(name, f"RESET search_path; {create}")
-        # Hand the database over only after creating the extensions: its owner could otherwise
-        # prepare objects that an extension's script runs as the superuser.
+        # Make the application's role the owner only after creating the extensions. An owner could
+        # plant functions that an extension's script would run as the superuser.
         self.sql(f'ALTER DATABASE "{name}" OWNER TO "{self._app.database_user}";')
 
     def database_names(self) -> list[str]:
@@ -233,13 +232,14 @@ class LocalPostgresql(LocalServer):
 
     def inherit_login(self, old: str) -> None:
         new = self._app.database_user
-        # Make each session of the new role switch to the old role. It can then use the existing
-        # tables, and the tables that it creates belong to the old role too.
+        # `old` is the role that the application used before the adoption, and `new` is the role
+        # that hamgr has created for it. Make each session of `new` switch to `old`. The session can
+        # then use the existing tables, and any tables that it creates also belong to `old`.
         grant = f'GRANT "{old}" TO "{new}"; ALTER ROLE "{new}" SET role = "{old}";'
         self.sql(grant + _COPY_SETTINGS.format(old=old, new=new, database=self._name))
         if "SUPERUSER" in self._app.adoption.privileges:
-            # Grant the old role access to the whole database, because it may lose SUPERUSER later.
-            # So far it has needed no grants, even for tables that belong to other roles.
+            # Grant `old` access to the whole database, because the adoption may revoke SUPERUSER.
+            # As a superuser, `old` needed no grants, even for the tables of other roles.
             script = _GRANT_IN_SCHEMAS.format(role=old, on_schemas="ALL", on_tables="ALL")
             self._sql_in(self._name, f'GRANT ALL ON DATABASE "{self._name}" TO "{old}"; {script}')
 
@@ -247,8 +247,9 @@ class LocalPostgresql(LocalServer):
         return postgresql_inventory.inventory(lambda sql: self._sql_in(self._name, sql), adoption)
 
     def set_privileges(self, *, are_withdrawn: bool) -> None:
-        # Change the privileges of the old role, because each session of the new role switches to
-        # the old role (see `inherit_login`).
+        # Change `adoption.login`, the role that the application used before the adoption. Under
+        # hamgr, the application logs in with another role, but each session switches to
+        # `adoption.login` and so has its privileges (see `inherit_login`).
         adoption = self._app.adoption
         login = f'"{adoption.login}"'
         prefix = "NO" if are_withdrawn else ""

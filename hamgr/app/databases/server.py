@@ -20,21 +20,22 @@ REPORTING_CONNECTIONS = 10
 """The connection limit of the read-only login for reporting tools. It is half of the connections
 that `config.sizing` reserves for hamgr, backups and administrators."""
 REPORTING_IDLE_S = 600
-"""A reporting tool's idle transaction ends after this time, because its locks block migrations."""
+"""The seconds after which a reporting tool's idle transaction is ended. Its locks would otherwise
+block migrations."""
 
 
 class LocalServer(ABC):
     """Administers the database server on this node as its superuser. The methods raise AppError."""
 
     system_user: ClassVar[str]
-    """The user that Debian's package creates for the server."""
+    """The Unix user that Debian's package creates for the database server."""
     default_port: ClassVar[int]
     script_client: ClassVar[str]
     """The command line that runs an SQL script and stops at the first error. It appears in the
     instructions that `hamgr app export` writes."""
     conflicting_unit: ClassVar[str] = ""
-    """The systemd unit of Debian's package that must not run beside hamgr, because it would start a
-    second server on the same data. It is "" if there is no such unit."""
+    """Debian's systemd unit for the database, if it must stay stopped under hamgr; otherwise "".
+    The unit would start a second database process on the same data."""
 
     def __init__(self, app: Application, settings: Any) -> None:
         """Keep the application and its database driver's `settings`, such as port and user."""
@@ -42,14 +43,14 @@ class LocalServer(ABC):
         self.settings = settings
         self._name = app.database_name
         self.marker = f"hamgr_initializing_{self._name}"
-        """The name of a role that exists only while the database is being initialized. If a later
-        installation finds this role, the database is incomplete, and may be dropped and created
-        again. The name includes the database's name, so the role marks only this database."""
+        """The name of a role that exists only while this database is being initialized. If a later
+        installation finds the role, the database is incomplete, and can safely be dropped and
+        created again."""
 
     @staticmethod
     @abstractmethod
     def newest_version() -> int:
-        """Return the newest of the major versions that are installed side by side, or 0."""
+        """Return the newest installed major version, or 0 if there is none to choose."""
 
     @staticmethod
     @abstractmethod
@@ -71,10 +72,10 @@ class LocalServer(ABC):
     @staticmethod
     @abstractmethod
     def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:
-        """Return SQL that creates the application's login and empty database on another server.
+        """Return SQL that creates the application's login and an empty database for a dump.
 
-        That server's superuser runs it before the dump is loaded. `query` is a function that runs a
-        statement in the present database and returns the rows.
+        A superuser runs this SQL on the target machine before loading the dump. The function
+        `query` runs a statement in the source database and returns the rows.
         """
 
     @staticmethod
@@ -96,23 +97,23 @@ class LocalServer(ABC):
     @classmethod
     @abstractmethod
     def packaged(cls, app: Application) -> Self:
-        """Return an instance for the server to adopt, which `with_packaged_server` has found."""
+        """Return a `LocalServer` for the database server that `with_packaged_server` has found."""
 
     @abstractmethod
     def of_copy(self, directory: Path, port: int) -> Self:
-        """Return an instance for a temporary server that runs on a restored backup.
+        """Return a `LocalServer` for a temporary database server that runs on a restored backup.
 
         That server uses `port`, and has its socket in `directory`.
         """
 
     @abstractmethod
     def required_directories(self) -> list[str]:
-        """Return the directories that root must create for the server's user before a start."""
+        """Return the directories that root must create for the database's Unix user."""
 
     def changing_schema(self) -> AbstractContextManager[None]:
         """Return a context manager in which to change the schema. Raises OSError.
 
-        It keeps backups from running meanwhile, if their locks could make the change fail.
+        If a backup's locks could make the change fail, the context manager holds backups off.
         """
         return nullcontext()
 
@@ -120,16 +121,16 @@ class LocalServer(ABC):
     def sql(self, script: str) -> str:
         """Run SQL statements as the superuser, and return their rows.
 
-        The statements appear in no command line or log, so they may contain passwords. Use `query`
-        for the application's tables: a view or trigger could run its code as the superuser here.
+        The statements appear in no command line or log, so they can safely contain passwords. Read
+        the application's tables with `query` instead: here, a view or trigger could run the
+        application's code as the superuser.
         """
 
     @abstractmethod
     def query(self, statement: str, password: str) -> str:
-        """Return the rows of a SELECT in an adopted database, with the application's privileges.
+        """Run a SELECT with only the adopted application's privileges, and return the rows.
 
-        `password` belongs to the application's database user. It is "" until hamgr has created that
-        user.
+        `password` is for the login that hamgr creates for the application, or "" before it exists.
         """
 
     @abstractmethod
@@ -140,9 +141,9 @@ class LocalServer(ABC):
     def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:
         """Examine the server that is to be adopted, without changing it.
 
-        Return a pair: `adoption` with the server's parameters and the old login's privileges filled
-        in, and the entries about settings, logins and clients for the plan that the operator
-        reviews.
+        Return (adoption, items). `adoption` gains the database's settings and the privileges of the
+        application's existing login. `items` are the entries about settings, logins and clients in
+        the plan that the operator reviews.
         """
 
     @abstractmethod
@@ -197,21 +198,25 @@ class LocalServer(ABC):
 
     @abstractmethod
     def database_names(self) -> list[str]:
-        """Return the databases that the server's users have created."""
+        """Return the names of all databases except the system's own."""
 
     @abstractmethod
     def logins(self, database: str, given: str, new: str) -> list[str]:
-        """Return the logins with which the old installation may be using `database`.
+        """Return the logins that the installation being adopted may be using for `database`.
 
-        If the login is known, it is passed as `given`, and is returned only if it exists. Built-in
-        superusers are never returned, because the adoption locks the old login, and hamgr needs the
-        superusers itself. `new` is the login that an earlier attempt may have added for the new
-        servers, which must not be mistaken for the old login.
+        `given` is that login if it is known, or "". It is returned only if it exists. `new` is the
+        login that hamgr creates for the application; an earlier attempt may have left it behind.
+
+        Built-in superusers are never returned. The adoption locks the returned login, and hamgr
+        needs the superusers itself.
         """
 
     @abstractmethod
     def inherit_login(self, old: str) -> None:
-        """Let the application's login use the objects of an old installation's login."""
+        """Give the login that hamgr has created for the application access to the data of `old`.
+
+        `old` is the login that the application used before the adoption.
+        """
 
     @abstractmethod
     def set_lock(self, login: str, *, is_locked: bool) -> None:

@@ -26,8 +26,9 @@ from hamgr.config.apps.table import (
 from hamgr.config.schema import Config
 
 Corrections = Callable[[Application], tuple[Mapping[str, object], Mapping[str, str]]]
-"""A function that applies the operator's overrides to an adoption. It receives the application with
-the options of the old installation, and returns the `[app]` keys and the secrets to set."""
+"""A function that applies the operator's overrides to an adoption. Its argument is the application
+with the options that were found on this machine. It returns (`[app]` keys to set, secrets to
+set)."""
 
 
 @dataclass(frozen=True)
@@ -55,10 +56,10 @@ class AppAdoption(AppChanges):
         *,
         corrections: Corrections,
     ) -> AdoptionPlan:
-        """Examine the old installation, and return the plan and the configuration to adopt it.
+        """Examine the existing installation, and return the plan and configuration to adopt it.
 
-        The old installation and the cluster are not changed. Unless `is_dry_run` is set, the
-        installation's own modules (plugins) are packed into an archive on this node.
+        Neither that installation nor the cluster is changed. Unless `is_dry_run` is set, the
+        installation's custom modules (plugins) are packed into an archive on this node.
         """
         examined = self.examine(name, keys, alerts, adoption, given)
         app = examined.app
@@ -119,7 +120,7 @@ class AppAdoption(AppChanges):
         adoption: StoredAdoption,
         given: old.OldFacts,
     ) -> AppDraft:
-        """Return the draft with the old installation's facts and secrets. Nothing is changed."""
+        """Return a draft with the settings and secrets found on this machine. Change nothing."""
         _, config, _ = self.applied()
         state = config.stored.app.get(name) or StoredApp(adoption=adoption)
         app = self.draft(name, keys, alerts, state=state).app
@@ -157,8 +158,8 @@ class AppAdoption(AppChanges):
 def _pack_old_modules(app: Application, directories: list[Path]) -> str:
     """Pack the modules in `directories` into an archive, and return the archive's ID.
 
-    The files are read as the old installation's user, not as root. That user can often edit the
-    option that lists the directories, and could otherwise obtain files that only root may read.
+    Read the files as the application's Unix user, not as root. That user can often edit the list of
+    module directories, and could otherwise obtain files that only root may read.
     """
     units = sorted(app.adoption.units, key=lambda each: each not in app.profile.replaces)
     users = (systemctl.show(unit, "User").get("User", "") for unit in units)
@@ -177,8 +178,8 @@ def _pack_old_modules(app: Application, directories: list[Path]) -> str:
 def _require_own_processes(app: Application) -> None:
     """Refuse a profile in which a process has a fixed systemd unit or port.
 
-    With one node, the new processes are tested while the old installation still runs there, so the
-    two cannot share a unit or a port.
+    In a one-node cluster, hamgr tests its processes while the installation being adopted still runs
+    on the same machine. The two cannot share a unit or a port.
     """
     shared = [name for name, each in app.processes.items() if each.unit]
     shared += (name for name, each in app.profile.server.items() if each.port)
@@ -210,9 +211,9 @@ def starting_point(config: Config, name: str) -> tuple[StoredAdoption, dict[str,
     node = host.local_node(config, None)
     if (state := config.stored.app.get(name)) is None:
         return StoredAdoption(node=node), {"all_addresses": True}
-    # The stage REMOVED normally means that a removed application has left its data. But an adoption
-    # that was interrupted right after storing its `[app]` table has this stage too. It has no data
-    # yet, so it may continue.
+    # Refuse the stage REMOVED if a removed application has left its data under this name. An
+    # adoption that was interrupted right after storing its `[app]` table also has this stage. Let
+    # that adoption continue, because it has no data yet.
     is_only_stored = name in config.app and not state.profile
     is_removed = state.stage == REMOVED and not is_only_stored
     if not state.adoption.node or state.stage == INITIALIZING or is_removed:

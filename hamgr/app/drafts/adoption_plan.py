@@ -1,4 +1,4 @@
-"""Takes the inventory of the installation that is adopted. The functions change nothing."""
+"""Lists what an adoption keeps, replaces or loses. The functions change nothing."""
 
 import glob
 import os
@@ -15,24 +15,21 @@ from hamgr.config.apps.table import POSTGRESQL
 
 @dataclass(frozen=True)
 class OldModules:
-    """The locations of the modules (plugins) that the installation to adopt uses."""
+    """Where the installation being adopted keeps its modules (plugins)."""
 
     directories: list[Path]
     """The directories of modules that hamgr copies to all nodes."""
     others: tuple[str, ...]
-    """The names of the needed modules that are not in `directories`, so hamgr does not copy
-    them."""
+    """The names of the required modules outside `directories`. hamgr does not copy them."""
     missing: tuple[str, ...]
-    """The names in `others` that are not in any directory that the new server on this node
-    searches."""
+    """The modules in `others` that the application would not find under hamgr on this node."""
     items: list[InventoryItem]
 
 
 def find_modules(app: Application, listed: str, needed: Sequence[str]) -> OldModules:
     """Locate the modules named in `needed`, and decide which directories hamgr copies to all nodes.
 
-    `listed` has the module directories from the old installation's configuration, separated by
-    commas.
+    `listed` is the comma-separated list of module directories from the installation being adopted.
     """
     patterns = map(app.render, app.profile.adopt.module_directories)
     standard = [os.path.realpath(path) for each in patterns for path in glob.glob(each)]

@@ -25,12 +25,12 @@ _CLOCK_ERROR = timedelta(minutes=5)
 def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> AppSecrets:
     """Return the secrets with a certificate for the application's host name. Raises AppError.
 
-    The certificate is read from the file that the `[app]` table names; if it names none, hamgr
-    issues a certificate. Without `renew`, a valid stored certificate is replaced only if such a
-    file exists on this node.
+    If the `[app]` table names a certificate file, that file is read. Otherwise hamgr issues a
+    certificate. A valid stored certificate is kept, unless `renew` is set or the named file exists
+    on this node.
 
-    With ACME, this function orders nothing. hamgr issues a provisional certificate if necessary,
-    which the job in `app.renewal` replaces later.
+    This function never contacts an ACME server. With ACME, hamgr issues a provisional certificate
+    if necessary, and the job in `app.renewal` replaces it later.
     """
     host = app.hostname.strip("[]")
     table = app.table
@@ -66,8 +66,8 @@ def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> Ap
     """
     host = app.hostname.strip("[]")
     issuer = certificates.KeyPair(secrets.authority_key, secrets.authority)
-    # Do not renew if the stored CA may not sign for this host name. That would create a new CA,
-    # which browsers reject until the operator has installed it in them.
+    # Do not renew if the stored CA's name constraints exclude this host name. A renewal would need
+    # a new CA, which browsers reject until the operator installs it.
     if not certificates.is_constrained_to(secrets.authority, host):
         return secrets
     if not certificates.is_issued_for(secrets.certificate, issuer, ()):
@@ -82,8 +82,8 @@ def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> Ap
 def _margin(lifetime: timedelta) -> timedelta:
     """Return how long before its expiry a certificate with this lifetime is renewed.
 
-    Short-lived certificates are renewed with half of their lifetime left, not the customary third.
-    A third of 45 days is 15, and the status already warns 14 days before the expiry.
+    The margin is half of the lifetime, up to 30 days. The customary third is too short: a 45-day
+    certificate would be renewed with 15 days left, and `hamgr status` warns at 14.
     """
     return min(lifetime / 2, _RENEWAL_MARGIN)
 
@@ -93,19 +93,19 @@ def _with_issued(
 ) -> AppSecrets:
     """Return the secrets with a new certificate from the application's own CA.
 
-    The CA may sign only for the host name and the VIP, so its key cannot forge other sites.
+    The CA can sign only for the host name and the VIP, so a thief of its key cannot impersonate
+    other web sites.
     """
     key = secrets.authority_key
     authority = secrets.authority
     names = [*dict.fromkeys(filter(None, (host, app.vip)))]
     if not certificates.is_constrained_to(authority, host):
         key, authority = certificates.authority(certificates.new_key(), only_for=names)
-    # If the VIP has changed since the CA was created, the CA may not sign for it, so leave it out.
-    # Including it would need a new CA, which all users would have to trust again.
+    # Leave out a VIP that was set after the CA was created, because the CA's name constraints
+    # exclude it. Including it would need a new CA, which all users would have to install.
     names = [name for name in names if certificates.is_constrained_to(authority, name)]
-    # Use the application's name as the common name, because the host may be an IP address. OpenSSL
-    # would compare such a common name with the host names for which the CA may sign, and reject the
-    # certificate.
+    # Use the application's name as the common name. `host` may be an IP address, which OpenSSL
+    # would treat as a DNS name there, and reject under the CA's name constraints.
     issued = certificates.issue(certificates.KeyPair(key, authority), app.name, names, lifetime)
     return replace(
         secrets, certificate=issued.combined, authority_key=key, authority=authority, acme_server=""

@@ -74,9 +74,9 @@ POLL_S = 1.0
 BACKUP_FILE_KEYS = (*SECRET_KEYS, "ca_file")
 _COPIED_KEYS = (*BACKUP_FILE_KEYS, "second_s3_key_file", "second_s3_secret_file", "second_ca_file")
 PASSPHRASE_CHARS_MIN = 20
-"""The minimum length of the backups' passphrase. The database's system user can read a hash of the
-passphrase, which is the key of the database's backups, and could find a short one by brute
-force."""
+"""The minimum length of the backup passphrase. The key of the database's backups is a hash of the
+passphrase. The database's Unix user can read that key, and could guess a short passphrase from
+it."""
 
 
 @dataclass(frozen=True)
@@ -90,10 +90,11 @@ class AppDraft:
     revision: int
     """The number of the configuration's revision from which this draft was made."""
     adds_backup: bool = False
-    """Whether the draft adds backups to a running database, which must restart to archive its
-    log."""
+    """Whether the draft enables backups for a running database. The database must then restart to
+    begin archiving its log."""
     has_new_repository: bool = False
-    """Whether the backup repository or its credentials are new, so it may have to be created."""
+    """Whether the draft changes backup settings or credentials. If so, the repository may not exist
+    yet."""
 
     @property
     def app(self) -> Application:
@@ -163,9 +164,11 @@ class AppChanges:
         """Return a draft with `keys` set in the application's table, and with its secrets.
 
         A key can be dotted, such as "backup.repository". `alerts` is the text of the file that
-        lists the receivers of alerts. `renew` replaces the certificate, and rereads neither the
-        profile nor other files. An adoption passes what it has found in the old installation: the
-        facts in `state`, and the secrets in `values`.
+        lists the receivers of alerts. With `renew`, the certificate is replaced, and the profile
+        and credential files are not read again.
+
+        `state` replaces the application's stored state, and `values` adds secrets. An adoption uses
+        both to pass on what it has found on this machine.
         """
         text, old, revision = self.applied()
         if name not in old.applications:
@@ -205,8 +208,8 @@ class AppChanges:
         adds_backup = bool(app.database_backup and former and not former.backup)
         is_same = former and former.is_installed and former.backup == app.backup
         is_new = bool(app.backup) and not (is_same and secrets.copies == before.copies)
-        # Refuse a repository of another installation. Without restic this cannot be tested, and
-        # `check` reports the missing program later.
+        # Refuse a backup repository that belongs to another installation. Skip this test if restic
+        # is not installed; the method `check` reports that later.
         if is_new and app.backup and shutil.which(restic.PROGRAM):
             with suppress(restic.MissingRepository):
                 AppRepository(app.backup, secrets.copies).require_owner(app, secrets)
@@ -239,7 +242,7 @@ class AppChanges:
         machines = {node: each.machine for node, each in agents.items() if each.machine}
         if unknown := ", ".join(node for node in app.nodes if node not in machines):
             if app.is_installed:
-                # Keep the present size: the absent node may be the smallest.
+                # Keep the present sizing, because a node that has not reported may be the smallest.
                 return draft
             raise AppError(f"the size of {unknown} is not known", "repeat this command")
         size = sizing.fitted(draft.config, app.name, machines)
@@ -247,8 +250,8 @@ class AppChanges:
         states = stored.app | {app.name: structs.replace(app.state, size=size)}
         text = with_stored(draft.text, structs.replace(stored, app=states))
         draft = replace(draft, text=text, config=validated(text))
-        # The description needs the groups of the database and the pooler, which a new application
-        # does not have yet. Use its configuration at the stage COPYING, which has both.
+        # `sizing.description` reads the settings of the database and the pooler. Until the
+        # application is installed, they may be missing, so use the stage COPYING, which has both.
         started = draft.config if app.is_installed else validated(draft.at_stage(COPYING))
         values = sizing.description(started, app.name)
         self.progress(f"for {size.cores} cores and {size.memory_mib / 1024:.1f} GiB: {values}")
@@ -257,8 +260,8 @@ class AppChanges:
     def share_files(self, draft: AppDraft) -> AppDraft:
         """Copy the operator's new files, such as backup credentials, to the application's nodes.
 
-        This takes a separate revision before the draft is applied, because a node refuses a
-        configuration that names a file which it does not have yet.
+        The files travel in a configuration revision of their own, before the draft is applied. A
+        node would refuse the draft if it named a file that the node lacks.
         """
         text, old, revision = self.applied()
         if (former := old.applications.get(draft.name)) is None or revision != draft.revision:
@@ -305,9 +308,9 @@ class AppChanges:
     ) -> list[str]:
         """Apply a draft of an installed application, and return the problems that remain.
 
-        `names_backup` is True if the operator gave --backup. Any pending restart of the database is
-        then performed, because an earlier, interrupted command may have enabled backups without the
-        restart that they need. With `restarts`, running servers restart to read their options.
+        `names_backup` means that the operator gave --backup. If the database has a pending restart,
+        it is then restarted: an interrupted command may have enabled backups without that restart.
+        With `restarts`, running application servers restart to read their options.
         """
         app = draft.app
         # Announce the change as planned work, so that it raises no alerts. Allow one timeout for
@@ -315,14 +318,14 @@ class AppChanges:
         within_s = self.timeout_s * (1 + len(app.nodes))
         with announced(app.name, within_s, (app.group("backup"),)):
             if app.backup and draft.has_new_repository:
-                # Create the repository only after `share_files` has stored its passphrase in the
-                # cluster. If the command were interrupted before that, its repetition would
-                # generate another passphrase, and could not open the repository.
+                # Create the repository only now that `share_files` has stored its passphrase in the
+                # cluster. In the opposite order, an interruption could lose the passphrase, and
+                # nobody could open the repository.
                 AppRepository(app.backup, draft.secrets.copies, app).create()
             self.progress("updating the nodes")
             applied = self._apply(draft, draft.text, rollback=True)
-            # Restart the servers before waiting for the health check. The operator may be
-            # correcting an option with which the servers fail that check.
+            # Restart the application servers before waiting for the health check. The operator may
+            # be fixing a bad option, and the check fails until the servers have read the fix.
             if restarts and running_on(self._client().inputs(), app.group("app")):
                 self._restart_servers(app)
             self._await_groups(app)
@@ -383,7 +386,7 @@ class AppChanges:
         return True
 
     def remove(self, name: str) -> None:
-        """Remove an application from the configuration, with the overrides of its groups.
+        """Remove an application from the configuration, with the tables that customize its groups.
 
         Its data and secrets are kept, so that it can be installed again.
         """
@@ -454,8 +457,8 @@ class AppChanges:
         groups = [*map(app.group, GROUP_SUFFIXES)]
         client = self._client()
         for group in failed_groups(client.inputs(), groups):
-            # Clear the failure of an earlier attempt, so that the group starts again: the operator
-            # repeats the command after removing the cause.
+            # The operator may be repeating the command after fixing a failure. Clear that failure,
+            # so that the group starts again.
             request = Request(
                 id=new_request_id(), kind=RequestKind.CLEAR, group=group, by=current_operator()
             )
@@ -468,9 +471,10 @@ class AppChanges:
             )
 
     def _poll(self, obstacle: Callable[[StatusInputs], str], within_s: float) -> str:
-        """Wait up to `within_s` until `obstacle`, which returns a reason to wait, returns "".
+        """Call `obstacle` until it returns "", for at most `within_s` seconds.
 
-        Each new reason is shown to the operator. Return "", or the last reason after a timeout.
+        Any other result is a reason to wait, and is shown to the operator once. Return "", or the
+        last reason after a timeout.
         """
         shown = {""}
 
@@ -498,7 +502,9 @@ def _require_secret_options(app: Application, secrets: AppSecrets) -> None:
 
 
 def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str]:
-    """Return {path: contents} for the files of backup and ACME credentials and alert receivers.
+    """Return {path: contents} for the secret files that hamgr copies to all nodes.
+
+    These files hold the backup credentials, the ACME credentials and the receivers of alerts.
 
     A file that the `backup` table names is read from this node if possible. Otherwise, the contents
     that `secrets` has from an earlier command are used.
@@ -508,7 +514,8 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
     for path in (str(app.table.backup[k]) for k in _COPIED_KEYS if k in app.table.backup):
         with suppress(OSError, UnicodeError):
             known[path] = Path(path).read_text()
-    # After a site recovery, keep all stored files: those of the lost site exist nowhere else.
+    # If the application was recovered from a lost cluster's backup, keep all stored files. The
+    # files that came from that cluster exist nowhere else.
     copies = secrets.copies if app.state.site else {}
     copies = copies | {ALERTS_FILE: alerts or known.get(ALERTS_FILE, "")}
     if app.uses_acme:
@@ -519,8 +526,8 @@ def _copies(app: Application, secrets: AppSecrets, alerts: str) -> dict[str, str
 def backup_copies(app: Application, texts: Mapping[str, str]) -> dict[str, str]:
     """Return the text of each file that the backups need on all nodes, by path.
 
-    The files that the `backup` table names are taken from `texts`. One further file has the key of
-    the database's backups, which is derived from the passphrase.
+    `texts` supplies the files that the `backup` table names. The result also has a file with the
+    encryption key of the database's backups, which is derived from the passphrase.
     """
     copies = {}
     for path in (str(app.table.backup[k]) for k in _COPIED_KEYS if k in app.table.backup):

@@ -1,4 +1,7 @@
-"""Drafts the configuration of `hamgr init --from-backup` from what a lost site has saved."""
+"""Drafts the configuration for `hamgr init --from-backup`.
+
+The *lost site* is the cluster that wrote the backups. The *new site* is the cluster replacing it.
+"""
 
 import ssl
 import time
@@ -48,8 +51,8 @@ from hamgr.files import write_file
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
 _CONNECT_S = 3
 _PORTABLE_TABLES = ("alerts", "log", "upgrades")
-"""The configuration tables that are copied from the lost site. Other tables can name addresses,
-devices or programs that only the old machines had."""
+"""The configuration tables that are copied from the lost cluster. Other tables can name addresses,
+devices or programs that only its machines had."""
 _SITE_TABLES = ("cluster", "node", "zookeeper", "heartbeat", "address")
 """The tables that describe the machines. `hamgr init` writes them anew for the new site."""
 
@@ -59,18 +62,18 @@ class LostSite:
     """The configuration and the secrets of a lost cluster, as read from its backup repository."""
 
     access: Mapping[str, Any]
-    """The keys of the `backup` table by which the new nodes reach the repository."""
+    """The settings for reaching the backup repository, as keys and values of a `backup` table."""
     texts: Mapping[str, str]
     """The text of each file that the `backup` table names, by path."""
     saved: SavedConfiguration
     config: Config
     saved_at: float
     site: int
-    """The number of the new site, which is higher than the lost site's. Only the site with the
-    highest number may write backups, so the lost site cannot write any if it comes back."""
+    """A number for the replacement cluster, higher than the lost cluster's. Only the cluster with
+    the highest number may write backups, so the lost cluster cannot write any if it returns."""
     next_repository: str = ""
-    """The repository for new backups in a recovery after a break-in, or "" in an ordinary recovery.
-    If it is set, the secrets are replaced too, because the intruder may know them."""
+    """After a break-in, the repository for future backups; otherwise "". If it is set, the secrets
+    are replaced too, because the intruder may know them."""
     is_rehearsal: bool = False
 
     @classmethod
@@ -96,7 +99,7 @@ class LostSite:
 
     @property
     def access_files(self) -> dict[str, str]:
-        """The path on the new nodes of each credentials file, by its key in the `backup` table."""
+        """{key in the `backup` table: path on the new nodes} for each file of credentials."""
         name = self.saved.app
         paths = {key: backup_file(name, key) for key in BACKUP_FILE_KEYS if key in self.access}
         if self.next_repository:
@@ -105,7 +108,7 @@ class LostSite:
 
     @property
     def carried_files(self) -> dict[str, str]:
-        """{path: contents} for the lost site's files that are written to the new nodes as root."""
+        """{path: contents} for the files from the backup that root writes on the new nodes."""
         app = self.config.application(self.saved.app)
         # Leave out the lost site's backup credentials, because the operator has given new ones.
         unused = (*app.table.backup.values(), app.database_key_file)
@@ -141,8 +144,8 @@ class LostSite:
         """Raise AppError if the lost site still serves users at its name or one of its addresses.
 
         Watching the repository for new backups is not enough, because a site can run while its
-        backups fail. A server counts only if it presents the lost site's certificate, so an
-        unrelated server that has taken over an address does not prevent the recovery.
+        backups fail. Only a web server with the lost site's certificate counts, because an
+        unrelated machine may have taken over an address.
         """
         app = self.config.application(self.saved.app)
         saved = "".join(self.saved.secrets.certificate.split())
@@ -181,9 +184,10 @@ class LostSite:
         if app.adoption.port and isinstance(own.get("database"), dict):
             own["database"] = {k: v for k, v in own["database"].items() if k != "port"}
         if self.is_rehearsal:
-            # In a rehearsal, the original site still runs and must not be disturbed. Return only
-            # the `[app]` table, without that site's address, shared mount and certificate. The
-            # other tables could send alerts, or add jobs and services that reach live systems.
+            # This is only a test of the recovery, so do not disturb the original cluster, which
+            # still runs. Return only the `[app]` table, without that cluster's address, shared
+            # mount and certificate. Other tables could send alerts, or start jobs that reach live
+            # systems.
             shared = ("address", "files", "certificate", "certificate_key", "acme")
             own = {key: value for key, value in own.items() if key not in shared}
             hostname = "rehearsal.invalid" if ":" in app.hostname else app.hostname
@@ -220,14 +224,14 @@ class LostSite:
         return [".".join(path) for path in paths if path not in taken]
 
     def keep_configuration(self) -> None:
-        """Write the old site's tables to OLD_CONFIGURATION, for the operator. Raises OSError."""
+        """Save the lost cluster's configuration for the operator to read. Raises OSError."""
         write_file(OLD_CONFIGURATION, without_stored(self.saved.document).encode())
 
     def state(self) -> StoredApp:
         """Return the application's initial state at the new site.
 
-        An adopted application keeps its names and the settings of its database. The other facts
-        about the server from which it was adopted are dropped, because that server is gone.
+        If the application was once adopted, keep its directories and its database's name, logins
+        and settings. Drop the other facts about the adopted machine, which is gone.
         """
         app = self.config.application(self.saved.app)
         old = app.adoption
@@ -275,8 +279,8 @@ class AppRecovery(AppChanges):
                 raise AppError(
                     "another kind of recovery has begun here", "repeat that, or use fresh nodes"
                 )
-            # When a recovery after a break-in is repeated, keep the first attempt's secrets. That
-            # attempt may already have created the new repository with its passphrase.
+            # When a recovery after a break-in is repeated, keep the first attempt's secrets. The
+            # new backup repository may already be encrypted with the passphrase among them.
             secrets = known if lost.next_repository else secrets
         tree: Any = tomlkit.parse(without_stored(text))
         for path, table in lost.tables(hosts_of(old)).items():
@@ -296,8 +300,8 @@ class AppRecovery(AppChanges):
         app = validated(with_stored(text, stored)).application(name)
         given = {path: lost.texts[lost.access[k]] for k, path in lost.access_files.items()}
         copies = lost.carried_files
-        # Prefer the files at this site to the saved copies: the operator may have put new
-        # credentials at the old paths.
+        # If a file from the backup also exists on this machine, use the local file. The operator
+        # may have put new credentials in it.
         for file in copies.keys() & lost.saved.files.keys() - {ALERTS_FILE}:
             with suppress(OSError, UnicodeError):
                 copies[file] = Path(file).read_text()

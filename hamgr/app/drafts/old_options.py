@@ -1,4 +1,4 @@
-"""Reads the options of the installation that is adopted. Its files are parsed, and never run."""
+"""Reads the options of the installation being adopted. Its files are parsed, never executed."""
 
 import configparser
 import re
@@ -16,8 +16,8 @@ from hamgr.model.types import SECOND
 from hamgr.options.values import Scalar
 
 _UNLIMITED_S = 24 * 3600
-"""The proxy's response timeout if the old installation has the time limit 0, which means unlimited.
-The proxy needs a finite value."""
+"""The proxy's response timeout for an adopted application that had no time limit. The proxy needs a
+finite value."""
 _PHP_TOKEN = re.compile(
     r"""(?P<ignored> /\*.*?\*/ | (?://|\#)[^\n]* | <\?php | \?> )
     | '(?:\\.|[^'\\])*' | "(?:\\.|[^"\\])*" | \w+ | .""",
@@ -34,7 +34,7 @@ _PHP_UNCERTAIN = {"endif", "endswitch", "endforeach", "endfor", "endwhile", "got
 
 @dataclass
 class OldOptions:
-    """The old installation's options, and what the new configuration gets from them."""
+    """The options of the installation being adopted, and their translation for hamgr."""
 
     found: dict[str, Scalar] = field(default_factory=dict)
     keys: dict[str, object] = field(default_factory=dict)
@@ -45,14 +45,14 @@ class OldOptions:
     """The entries of the adoption's plan for the options that are replaced or not carried over."""
 
     def lose(self, text: str, remedy: str, lines: tuple[str, ...] = ()) -> None:
-        """Record in the plan that something is not carried over, which the operator must accept."""
+        """Add a "not carried over" entry to the adoption's plan. The operator must accept it."""
         self.items.append(
             InventoryItem(ItemTopic.OPTIONS, ItemOutcome.NOT_CARRIED, text, remedy, lines)
         )
 
 
 def read_options(app: Application, files: Sequence[str]) -> OldOptions:
-    """Return the options in the old configuration files. Raises OSError."""
+    """Read the configuration `files` of the installation being adopted. Raises OSError."""
     result = OldOptions()
     is_code = app.profile.options.format in (PHP, PYTHON)
     remedy = f"repeat what you need with {'--options-file' if is_code else '--set options.NAME='}"

@@ -49,7 +49,7 @@ def access_to(repository: str, access: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def silence_s(app: Application) -> float:
-    """Return the most seconds between two writes of a running site to its backup repository.
+    """Return the longest time, in seconds, that a running cluster goes without a backup write.
 
     The limit holds even while no user is working.
     """
@@ -80,8 +80,8 @@ class WorkingCopy:
 
     source: ObjectStore
     parent: ObjectStore
-    """The repository for the new site's backups. The old backups are copied into its subdirectory
-    `name`, which the new backups do not use."""
+    """The repository for the new cluster's backups. `source` is copied into the subdirectory `name`
+    of this repository. The new backups do not use that subdirectory."""
     name: str
 
     @property
