@@ -527,7 +527,8 @@ class NodeConfig:
     web_token_file: str = ""
     """The file with the token that permits actions through `hamgr web`; empty if there is none."""
     web_allows_operations: bool = False
-    has_applications: bool = False
+    independent_node: NodeName = ""
+    """See `Config.independent_node`."""
 
 
 class RefusalCode(StrEnum):

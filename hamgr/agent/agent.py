@@ -127,7 +127,7 @@ class Agent:
             ports.runtime,
             status_line=self._status_line,
             max_stop_time=self._max_service_time,
-            has_one_node=self._serves_application_alone,
+            serves_alone=self._serves_application_alone,
         )
         self._loop.idle = self._housekeeping.idle
         self._loop.stalled = self._stalled
@@ -353,8 +353,7 @@ class Agent:
             self._housekeeping.extend_systemd_timeout()
 
     def _serves_application_alone(self) -> bool:
-        current = self._config.current
-        return current.merged_spec.has_one_node and current.has_applications
+        return self._config.current.independent_node == self._info.node
 
     def _max_service_time(self) -> Duration:
         spec = self._config.current.merged_spec

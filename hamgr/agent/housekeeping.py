@@ -68,7 +68,7 @@ class Housekeeping:
         *,
         status_line: Callable[[Instant], str],
         max_stop_time: Callable[[], Duration],
-        has_one_node: Callable[[], bool],
+        serves_alone: Callable[[], bool],
     ) -> None:
         """Create the scheduler.
 
@@ -80,7 +80,7 @@ class Housekeeping:
         self._runtime = runtime
         self._status_line = status_line
         self._max_stop_time = max_stop_time
-        self._has_one_node = has_one_node
+        self._serves_alone = serves_alone
         self._has_extended_watchdog = False
         self._feed_interval = runtime.systemd_watchdog // 4
         self._fed_at = self._collected_at = self._flushed_at = -NEVER
@@ -156,10 +156,10 @@ class Housekeeping:
         """Tell systemd that the agent does not hang."""
         if not self._feed_interval:
             return
-        self._has_extended_watchdog |= self._has_one_node()
+        self._has_extended_watchdog |= self._serves_alone()
         if self._has_extended_watchdog:
             # Repeat the limit, because the message that restores the unit's own can be lost.
-            limit = ONE_NODE_WATCHDOG if self._has_one_node() else self._runtime.systemd_watchdog
+            limit = ONE_NODE_WATCHDOG if self._serves_alone() else self._runtime.systemd_watchdog
             self._runtime.notify(f"WATCHDOG_USEC={limit // MICROSECOND}")
         self._runtime.notify("WATCHDOG=1")
 

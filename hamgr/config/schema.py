@@ -642,6 +642,17 @@ class Config(Struct, frozen=True, kw_only=True):
         """Whether the cluster is a single machine, so that nothing can fail over."""
         return len(self.node) == 1
 
+    @property
+    def independent_node(self) -> str:
+        """The node that serves the applications without needing any other's vote, or "".
+
+        That is the only node, also while new nodes join and copy its data (rule 23.9).
+        """
+        voters = {name for name, node in self.node.items() if node.voter}
+        voters -= {*self.stored.copy_only}
+        serves_alone = self.app and (self.has_one_node or self.stored.pinned_to)
+        return voters.pop() if serves_alone and len(voters) == 1 else ""
+
     def application(self, name: str) -> Application:
         """Return the application of an `[app]` table. One that is not installed may lack texts."""
         table = self.app[name]

@@ -62,7 +62,7 @@ def complete_group_spec(name: GroupName, config: Config) -> GroupSpec:
     """Return the engine's specification of a group, including what depends on other tables."""
     group = config.group[name]
     spec = group_spec(name, group)
-    if config.has_one_node and config.app:
+    if config.app and (config.has_one_node or config.stored.pinned_to):
         spec = replace(spec, services=tuple(map(_patient_service_spec, group.service)))
     return replace(
         spec,

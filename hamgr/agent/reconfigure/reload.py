@@ -63,7 +63,7 @@ def loaded_config(
         fence_test_interval=int(config.fencing.test_interval),
         web_token_file=config.web.token_file,
         web_allows_operations=config.web.allow_operations,
-        has_applications=bool(config.app),
+        independent_node=config.independent_node,
         probes=probe_plan(config),
         jobs=job_configs(config),
         config=config,

@@ -38,7 +38,7 @@ class Harness:
         self.collected: list[Instant] = []
         self.notifications: list[str] = []
         self.line = "online"
-        self.has_one_node = False
+        self.serves_alone = False
         self.housekeeping = self.create(Recorder(Path()), DiskWorker())
         self.housekeeping.flush = lambda now: None  # type: ignore[method-assign]
 
@@ -49,7 +49,7 @@ class Harness:
             cast(Any, self),
             status_line=lambda now: self.line,
             max_stop_time=lambda: 300 * SECOND,
-            has_one_node=lambda: self.has_one_node,
+            serves_alone=lambda: self.serves_alone,
         )
 
     def notify(self, message: str) -> None:
@@ -88,9 +88,9 @@ def test_systemd_tolerates_a_stall_only_while_no_other_node_could_take_over() ->
         sent = dict(each.split("=", 1) for each in harness.notifications)
         return int(sent["WATCHDOG_USEC"]) / 1e6
 
-    harness.has_one_node = True
+    harness.serves_alone = True
     assert limit_s() > 60
-    harness.has_one_node = False
+    harness.serves_alone = False
     assert limit_s() == 5
 
 

@@ -17,6 +17,7 @@ from hamgr.config.apps.stored import (
 from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
+from hamgr.config.specs import complete_group_spec
 
 pytestmark = pytest.mark.quick
 
@@ -54,6 +55,10 @@ def test_running_cluster_can_follow_each_revision_there_and_back(profile, witnes
         assert not unsupported_changes(old, new)
     servers = [len(each.group["crm-app"].nodes) for each in configs]
     assert servers == [1, 1, 1, 1, 2 if witness else 3, 1, 1, 1]
+    assert [each.independent_node for each in configs] == ["n1", "n1", "n1", "", "", "", kept, kept]
+    limits = [complete_group_spec("crm-db", each).services[0].monitor_timeout for each in configs]
+    clustered = limits.pop(4)
+    assert clustered < min(limits)
     assert [*configs[-1].node] == [kept]
     assert len(configs[-1].cluster.servers) == 1
 
