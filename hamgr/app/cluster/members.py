@@ -46,6 +46,10 @@ from hamgr.status.inputs import StatusInputs
 STOPPED_S = 60.0
 """The time limit, in seconds, for stopping the applications when their files are switched between
 local and replicated storage. It is short, because users have no service meanwhile."""
+ABSENT_MEMBER_S = 15.0
+BUSY_MEMBER_S = 120.0
+"""How many seconds a restarted database on the first node may wait during the copy, for a new
+member that is down and for one that is still restarting. Users have no service meanwhile."""
 RELOAD_S = 10.0
 REPORT_S = 20.0
 """How many seconds to wait for the nodes to report the state of a replicated directory after it has
@@ -107,9 +111,29 @@ class MemberActions:
         self._apply(partial(node_edits.with_members, witness=witness))
 
     def await_copies(self) -> None:
-        """Wait until the added nodes have the original node's software and nearly all its data."""
-        if self._config().stored.copy_only:
-            self._await_progress(lambda inputs: self._absent_node(inputs) or self._copying(inputs))
+        """Wait until the added nodes have the original node's software and nearly all its data.
+
+        Fail early if the first node's database waits for the new nodes, so that `abandon_copies`
+        lets it serve again.
+        """
+        stored = self._config().stored
+        waiting_since: dict[tuple[GroupName, float], float] = {}
+
+        def obstacle(inputs: StatusInputs) -> str:
+            nonlocal waiting_since
+            now = time.monotonic()
+            waits = _waits_for_members(inputs, stored.pinned_to)
+            waiting_since = {each: waiting_since.get(each, now) for each in waits}
+            for (group, limit_s), since in waiting_since.items():
+                if now - since > limit_s:
+                    raise OperationError(
+                        f"{group} has restarted on {stored.pinned_to}, and could not serve users "
+                        "while it waited for the new nodes"
+                    )
+            return self._absent_node(inputs) or self._copying(inputs)
+
+        if stored.copy_only:
+            self._await_progress(obstacle)
 
     def abandon_copies(self) -> None:
         """Undo `add_members`, so that the new nodes stop receiving data.
@@ -369,6 +393,21 @@ def _summary(inputs: StatusInputs, node: NodeName, group: GroupName, service: st
     with suppress(KeyError):
         return inputs.agents[node].databases[group][service]
     return Summary()
+
+
+def _waits_for_members(inputs: StatusInputs, first: NodeName) -> Iterator[tuple[GroupName, float]]:
+    """Yield each database group that waits for its members on `first`, with a limit in seconds.
+
+    A restarted Galera server needs the other members and a majority of the voters to bootstrap
+    (rules M2 and M10), although it commits without them while it runs.
+    """
+    for group, service in inputs.expected.databases:
+        summary = _summary(inputs, first, group, service)
+        states = {each.node: each.state for each in summary.members}
+        if summary.self_electing and states.get(first) is State.WAITING:
+            yield group, BUSY_MEMBER_S
+            if summary.obstacle:
+                yield group, ABSENT_MEMBER_S
 
 
 def _missing_replicas(inputs: StatusInputs, app: Application, first: NodeName) -> Iterator[str]:
