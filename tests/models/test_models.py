@@ -59,6 +59,7 @@ BUGS = {
     "notice_not_saved": "survivor",
     "cluster_id_kept": "survivor",
     "backups_not_claimed": "survivor",
+    "late_backup_is_latest": "survivor",
     "online_before_drop": "grants BUMPS=1",
     "late_renewal_counted": "grants BUMPS=1",
     "zk_lease_ignored": "grants BUMPS=1",

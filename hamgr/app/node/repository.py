@@ -231,7 +231,7 @@ class AppRepository:
         return self.restic.snapshots()
 
     def part(self, name: str) -> list[ResticSnapshot]:
-        """Return the snapshots whose tag `part` is `name`, in the order in which they were written.
+        """Return the snapshots whose tag `part` is `name`, by site and then in order of writing.
 
         A snapshot of a node's local copy is omitted unless a VERIFIED marker confirms that the copy
         was up to date.
@@ -240,7 +240,9 @@ class AppRepository:
         if name == FILES:
             verified = {each.value("snapshot") for each in self.part(VERIFIED)}
             found = [each for each in found if not each.value("source") or each.id[:8] in verified]
-        return sorted(found, key=_serial)
+        # A former node can finish a backup after a survivor has taken the repository over. That
+        # snapshot must not become the latest, or a restore would lack the survivor's files.
+        return sorted(found, key=lambda each: (_site(each), _serial(each)))
 
     def unused_after(self, removed: Collection[str]) -> set[str]:
         """Return the IDs of the snapshots that are useless once those in `removed` are gone.
@@ -281,7 +283,7 @@ class AppRepository:
 
         A cluster that is recovered from these backups takes them over by writing a higher number.
         """
-        return max((int(each.value("site") or 0) for each in self.snapshots), default=0)
+        return max(map(_site, self.snapshots), default=0)
 
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
         """Raise AppError if this cluster must not add or remove snapshots.
@@ -320,8 +322,7 @@ class AppRepository:
         if not (saved := [each for each in saved if each.began <= at]):
             first = format_time(math.ceil(self.configured_at))
             raise AppError("no backup has the configuration of that time", f"the first is {first}")
-        last = max(reversed(saved), key=lambda each: int(each.value("site") or 0))
-        text = self.restic.run("dump", "--no-lock", last.id, f"/{CONFIGURATION_FILE}")
+        text = self.restic.run("dump", "--no-lock", saved[-1].id, f"/{CONFIGURATION_FILE}")
         return decoded(text, SavedConfiguration)
 
     @property
@@ -576,6 +577,10 @@ def _interval_s(following: list[ResticSnapshot]) -> float:
     if not following:
         return 0
     return float(following[0].value("step") or 0) + float(following[-1].value("took") or 0)
+
+
+def _site(snapshot: ResticSnapshot) -> int:
+    return int(snapshot.value("site") or 0)
 
 
 def _serial(snapshot: ResticSnapshot) -> int:

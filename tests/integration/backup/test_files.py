@@ -25,7 +25,6 @@ from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.integration.backup import saved_files
 from tests.integration.backup.saved_files import clock_ahead, contents, restored, write
 from tests.support.file_backups import USER, SavedApplication, reports_shrinkage
-from tests.support.limitations import expect, known_limitation
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(600)]
 own = saved_files.own
@@ -314,8 +313,7 @@ def test_backup_and_restore_work_while_they_are_measured(
     assert any(seen) and seen[-1] is None
 
 
-@known_limitation("L385")
-def test_former_node_cannot_complete_a_backup(
+def test_late_backup_of_a_former_node_is_not_the_latest(
     own: SavedApplication, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require_owner = repository.AppRepository.require_owner
@@ -330,4 +328,4 @@ def test_former_node_cannot_complete_a_backup(
     monkeypatch.setattr(repository.AppRepository, "require_owner", take_over)
     with suppress(AppError):
         own.back_up(CREATE)
-    expect(restored(own, None) == {"file": "survivor"}, "the survivor's backup is the latest")
+    assert restored(own, None) == {"file": "survivor"}

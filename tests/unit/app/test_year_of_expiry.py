@@ -59,7 +59,7 @@ class Catalogs:
         self.last = at
         tags = ("part=files", f"serial={name}", f"since={self.since}", f"step={step}")
         self.files.snapshots.append(ResticSnapshot(name, datetime.fromtimestamp(at, UTC), "", tags))
-        era = self.mariadb.era_at(at)
+        era = self.mariadb.era_at(at, "h")
         starts = [str(self.serial - 1), *[""] * is_backup]
         new = (ArchiveEntry(start=s, end=name, time=at, history="h", era=era) for s in starts)
         self.mariadb = SnapshotCatalog([*self.mariadb.entries, *new])

@@ -188,7 +188,7 @@ class LogArchive:
             history = (await run_blocking(self.ancestry)).history
             now = int(time.time())
             entry = ArchiveEntry(
-                end=binlog.new_marker(), time=now, history=history, era=catalog.era_at(now)
+                end=binlog.new_marker(), time=now, history=history, era=catalog.era_at(now, history)
             )
             await self.query(_MARKER, entry.end, entry.end)
             if (end := await run_blocking(lambda: binlog.locate(self.data, entry.end))) is None:

@@ -6,6 +6,9 @@ logs link to it. No logs lead to restored data, so a time means the database as 
 A new *era* begins whenever the writer's clock is behind the last snapshot. Times are compared only
 within an era, so a wrong clock does not change the order. A replay stops at the first transaction
 after its target, so a restore to a time also needs a backup of the same era.
+
+Each Galera history also begins an era. What a former node still stores after `hamgr recover` thus
+precedes all snapshots of the survivor, even if its time is later (rule 28.7).
 """
 
 import math
@@ -81,12 +84,13 @@ class SnapshotCatalog:
                     self.bases[end] = backup
                     pending += (log for log in self._following[end] if log.era == backup.era)
 
-    def era_at(self, now: int) -> int:
-        """Return the era of a new entry with this Unix time."""
+    def era_at(self, now: int, history: str) -> int:
+        """Return the era of a new entry with this Unix time and Galera history."""
         if not self.entries:
             return 0
         last = self.entries[-1]
-        return last.era + 1 if retention.is_future(last.time, now) else last.era
+        is_new = history != last.history or retention.is_future(last.time, now)
+        return last.era + 1 if is_new else last.era
 
     def of_era(self, era: int) -> "SnapshotCatalog":
         """Return the catalog of one era."""
@@ -120,6 +124,11 @@ class SnapshotCatalog:
                 f"the repository has no backup {label}".strip()
                 + " with the logs that it needs; see `hamgr database backup --list`"
             )
+        # A former node's logs can cover the same time as those of the survivor.
+        history = usable.entries[-1].history
+        latest = SnapshotCatalog(each for each in usable.entries if each.history == history)
+        if any(each.start <= target <= each.end for each in latest.periods):
+            usable = latest
         for entry in sorted(usable.entries, key=lambda each: each.time):
             chain = usable._chain(entry.end, target) if entry.time >= target else []
             if chain and chain[0].era == entry.era:

@@ -21,8 +21,8 @@ pytestmark = pytest.mark.quick
 STOP, ROTATE, WRITE_ROWS, GTID = 3, 4, 23, 162
 
 
-def entry(start, end, time, **fields):
-    return ArchiveEntry(id=start + end, start=start, end=end, time=time, history="h", **fields)
+def entry(start, end, time, history="h", **fields):
+    return ArchiveEntry(id=start + end, start=start, end=end, time=time, history=history, **fields)
 
 
 ENTRIES = [
@@ -69,11 +69,20 @@ def test_expiry_keeps_the_retention(since, start):
 
 def test_clock_that_was_set_back_needs_a_new_backup_for_a_time_but_not_for_the_latest():
     entries = [entry("", "a", 10), entry("a", "b", 9000)]
-    entries.append(entry("a", "c", 30, era=SnapshotCatalog(entries).era_at(30)))
+    entries.append(entry("a", "c", 30, era=SnapshotCatalog(entries).era_at(30, "h")))
     catalog = SnapshotCatalog(entries)
     assert [each.id for each in catalog.choose(None)] == ["a", "ac"]
     assert "c" not in catalog.bases
     assert catalog.expired(0, 30) == []
+
+
+@pytest.mark.parametrize(("target", "last"), [(None, "st"), (33, "st"), (15, "ab")])
+def test_late_snapshots_of_a_former_node_do_not_hide_the_survivor(target, last):
+    before = [entry("", "a", 10), entry("a", "b", 20)]
+    era = SnapshotCatalog(before).era_at(30, "new")
+    survivor = [entry("", "s", 30, "new", era=era), entry("s", "t", 40, "new", era=era)]
+    late = [entry("b", "c", 35), entry("", "d", 45)]
+    assert SnapshotCatalog([*before, *survivor, *late]).choose(target)[-1].id == last
 
 
 def write_log(directory, number, last, time=0):
