@@ -12,6 +12,7 @@ import errno
 import os
 import queue
 import stat
+import struct
 import sys
 import threading
 import uuid
@@ -32,9 +33,24 @@ _THREADS = 16
 """While a node is down, the index lists each changed file, and each costs two round trips."""
 _ID_BYTES = 16
 _MARK_BYTES = 12
+_STAT_BYTES_MAX = 512
 _NAME_OFFSET = 19
 """The position of `d_name` in `struct dirent64`, on all architectures."""
-_DELETED = (errno.ENOENT, errno.ESTALE)
+DELETED = (errno.ENOENT, errno.ESTALE)
+
+
+class Mark(NamedTuple):
+    """The numbers of changes of a file that one copy has missed."""
+
+    data: int = 0
+    """For a directory, any other value than 0 makes GlusterFS compare all names."""
+    metadata: int = 0
+    entries: int = 0
+
+    @classmethod
+    def decode(cls, value: bytes) -> "Mark":
+        """Return the mark in the value of an extended attribute."""
+        return cls(*struct.unpack("!3I", value))
 
 
 class BacklogEntry(NamedTuple):
@@ -136,30 +152,42 @@ class BrickClient:
 
     def backlog(self, copy: str) -> Iterator[BacklogEntry]:
         """See `MarkSource`."""
-        files = _file_ids(self._index_names())
+        files = _file_ids(name for name, _ in self._listing(self._index.raw, None))
         with ThreadPoolExecutor(_THREADS) as pool:
             while batch := [*islice(files, _THREADS * 16)]:
                 yield from filter(None, pool.map(partial(self._entry, copy), batch))
 
+    def mark(self, file: uuid.UUID, copy: str) -> Mark:
+        """Return the mark of a file or directory for a copy."""
+        with self._opened(file.bytes) as handle:
+            return self._mark(handle, copy)
+
+    def entries(self, directory: uuid.UUID) -> Iterator[tuple[str, int]]:
+        """Yield the names in a directory, each with an inode number that is equal on all copies."""
+        # Unless it is asked for each file's status, the brick returns the numbers of its own disk.
+        return self._listing(directory.bytes, ctypes.create_string_buffer(_STAT_BYTES_MAX))
+
     def _entry(self, copy: str, file: uuid.UUID) -> BacklogEntry | None:
         try:
             with self._opened(file.bytes) as handle:
-                return BacklogEntry(file, self._is_directory(handle), self._is_marked(handle, copy))
+                return BacklogEntry(file, self._is_directory(handle), any(self._mark(handle, copy)))
         except OSError as error:
-            if error.errno not in _DELETED:
+            if error.errno not in DELETED:
                 raise
         return None
 
-    def _index_names(self) -> Iterator[str]:
-        with self._opened(self._index.raw) as handle:
+    def _listing(self, directory: bytes, status: object) -> Iterator[tuple[str, int]]:
+        with self._opened(directory) as handle:
             listing = self._pointer("glfs_h_opendir", self._volume, handle)
             entry = ctypes.create_string_buffer(_NAME_OFFSET + 512)
             found = c_void_p()
             while True:
-                self._number("glfs_readdir_r", listing, entry, ctypes.byref(found))
+                self._number("glfs_readdirplus_r", listing, status, entry, ctypes.byref(found))
                 if not found.value:
                     break
-                yield ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET).decode()
+                name = os.fsdecode(ctypes.string_at(ctypes.addressof(entry) + _NAME_OFFSET))
+                if name not in (".", ".."):
+                    yield name, ctypes.c_uint64.from_buffer(entry).value
             self._number("glfs_closedir", listing)
 
     def _is_directory(self, handle: c_void_p) -> bool:
@@ -170,7 +198,7 @@ class BrickClient:
             return False
         return True
 
-    def _is_marked(self, handle: c_void_p, copy: str) -> bool:
+    def _mark(self, handle: c_void_p, copy: str) -> Mark:
         mark = ctypes.create_string_buffer(_MARK_BYTES)
         key = f"trusted.afr.{copy}".encode()
         size = c_size_t(_MARK_BYTES)
@@ -179,7 +207,7 @@ class BrickClient:
         except OSError as error:
             if error.errno != errno.ENODATA:
                 raise
-        return any(mark.raw)
+        return Mark.decode(mark.raw)
 
     @contextmanager
     def _opened(self, file: bytes) -> Iterator[c_void_p]:

@@ -12,9 +12,9 @@ stores it before publishing it. A copy that is two rounds behind has therefore l
 never catch up. It is dropped.
 
 A more recent snapshot looks like a power cut. So before a brick starts, the other two copies mark
-all that has changed since its last round as missing there. If one of them does not run, the brick
-starts at once, because the files are unavailable without it. tests/models/copies.pml checks these
-rules.
+all that has changed since its last round as missing there, and its own node then compares the names
+in the changed directories (`missed_names`). If one of the two does not run, the brick starts at
+once, because the files are unavailable without it. tests/models/copies.pml checks these rules.
 
 A volume that grows from a plain directory has a new *origin*. Copies of different origins ignore
 each other, because neither has recorded what the other lacks. No node mounts the volume for users
@@ -78,6 +78,8 @@ class CopyReport(Struct, frozen=True, kw_only=True):
     """The hosts whose bricks answer its mount."""
     request: str = ""
     """A random value while its brick waits for the marks of the other copies."""
+    requests_all_names: bool = False
+    """`missed_names` has failed, so the marks must cover each name in a changed directory."""
     answered: tuple[str, ...] = ()
     """The current requests of other nodes for which it has set its marks."""
     growth: GrowthProgress | None = None
@@ -156,12 +158,22 @@ def next_rounds(own: Copy, rounds: Rounds, reports: Reports, now: int) -> dict[s
 
 def awaits_marks(request: str, volume: Volume, reports: Reports) -> bool:
     """Return whether both other copies run, and one of their nodes has yet to answer a request."""
+    return any(request not in each.answered for each in _marking_reports(volume, reports))
+
+
+def is_answered(request: str, volume: Volume, reports: Reports) -> bool:
+    """Return whether both other copies run, and have the marks for a request."""
+    return bool(_marking_reports(volume, reports)) and not awaits_marks(request, volume, reports)
+
+
+def _marking_reports(volume: Volume, reports: Reports) -> list[CopyReport]:
+    """Return the reports of the hosts that can set marks: none, unless both other copies run."""
     others = {*volume.hosts} - {volume.node}
     if not others <= reports.keys():
-        return False
+        return []
     mounted = [reports[node] for node in others if reports[node].reached]
     are_running = all(others <= {*each.reached} for each in mounted)
-    return are_running and any(request not in each.answered for each in mounted)
+    return mounted if are_running else []
 
 
 def is_rolled_back(own: Copy, rounds: Rounds, reports: Reports) -> bool:

@@ -34,6 +34,7 @@ from hamgr.drivers.replicated_directory import (
     copies,
     growth_state,
     handles,
+    missed_names,
     mount_hosts,
     repair,
 )
@@ -150,6 +151,9 @@ class _Directory:
     """The copies that the mount knows, and whether it reaches them."""
     token: str = field(default_factory=lambda: os.urandom(4).hex())
     """Identifies this agent's request for marks."""
+    name_comparison: asyncio.Task[None] | None = None
+    """The run of `missed_names` that follows the answers to that request."""
+    requests_all_names: bool = False
     markings: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     """The work for each current request of another node."""
     transfers: tuple[int, ...] = ()
@@ -428,16 +432,23 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             was_behind = is_behind
 
     async def _restore_handles(self, volume: Volume) -> None:
-        description = description_file(Path(volume.run_dir), volume.path)
-        result = await self._run(
-            *("/usr/bin/systemd-run", "--quiet", "--wait", "--pipe", "--collect", "--nice=10"),
+        result = await self._run_program(
+            handles.__name__,
+            volume,
+            "--nice=10",
             *(f"--unit={volume.unit('handles')}", f"--property=PartOf={volume.unit('brick')}"),
-            "--property=PrivateMounts=yes",
-            *(sys.executable, "-I", "-m", handles.__name__, str(description)),
-            timeout_s=math.inf,
         )
         if not result.ok:
             log.warning("cannot examine the copy of %s: %s", volume.path, result.reason)
+
+    async def _run_program(self, module: str, volume: Volume, *options: str) -> CommandResult:
+        description = description_file(Path(volume.run_dir), volume.path)
+        return await self._run(
+            *("/usr/bin/systemd-run", "--quiet", "--wait", "--pipe", "--collect", *options),
+            "--property=PrivateMounts=yes",
+            *(sys.executable, "-I", "-m", module, str(description)),
+            timeout_s=math.inf,
+        )
 
     async def _watch_evictions(self, directory: _Directory) -> None:
         def volume() -> Volume:
@@ -472,7 +483,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 node: CopyReport(copy=each.copy, hosts=each.hosts) for node, each in reports.items()
             },
             removes=not directory.is_configured and not self._marker(service).exists(),
-            awaits_marks=copies.awaits_marks(directory.token, volume, reports),
+            awaits_marks=self._awaits_marks(directory, volume, reports),
             has_grown=_has_grown(volume),
             absent=_absent_server(volume, reports) if directory.has_backlog else "",
         )
@@ -507,6 +518,7 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
             rounds=directory.rounds,
             reached=tuple(node for node, is_up in directory.connected.items() if is_up),
             request=directory.token if needs_marks else "",
+            requests_all_names=directory.requests_all_names,
             answered=tuple(token for token, task in directory.markings.items() if task.done()),
             growth=_growth(volume, directory, reports) if outcome.is_plain else None,
             is_unused=is_unused,
@@ -567,6 +579,27 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                 return mount_hosts.known_hosts(volume, volume.hosts)
         return known
 
+    def _awaits_marks(self, directory: _Directory, volume: Volume, reports: copies.Reports) -> bool:
+        """Return `RepairRequest.awaits_marks`, and begin or end the comparison of the names."""
+        is_stopped = directory.outcome and not directory.outcome.is_running
+        is_answered = copies.is_answered(directory.token, volume, reports)
+        if is_stopped and is_answered and not directory.requests_all_names:
+            if directory.name_comparison is None:
+                directory.name_comparison = self._spawn(self._compare_names(directory, volume))
+            return not directory.name_comparison.done()
+        if directory.name_comparison:
+            directory.name_comparison.cancel()
+            directory.name_comparison = None
+        return copies.awaits_marks(directory.token, volume, reports)
+
+    async def _compare_names(self, directory: _Directory, volume: Volume) -> None:
+        """Run `missed_names`. If it fails, leave the comparison to GlusterFS, which is slower."""
+        if not (result := await self._run_program(missed_names.__name__, volume)).ok:
+            log.warning("cannot compare the names in %s: %s", volume.path, result.reason)
+            directory.requests_all_names = True
+            directory.token = os.urandom(4).hex()
+        directory.wakeup.set()
+
     def _answer_requests(
         self, directory: _Directory, volume: Volume, reports: dict[NodeName, CopyReport]
     ) -> None:
@@ -580,7 +613,11 @@ class ReplicatedDirectoryDriver(MountDriver[ReplicatedDirectorySettings]):
                     directory.markings[report.request] = former[report.request]
                 elif all(map(directory.connected.get, others)):
                     since = report.rounds.get(own.id, 0)
-                    request = RepairRequest(volume=volume, marks=(node, since))
+                    request = RepairRequest(
+                        volume=volume,
+                        marks=(node, since),
+                        marks_all_names=report.requests_all_names,
+                    )
                     directory.markings[report.request] = self._spawn(self._mark(request))
 
     async def _mark(self, request: RepairRequest) -> None:

@@ -4,16 +4,16 @@ GlusterFS keeps these *marks* in extended attributes of the other bricks. The fu
 volume, so they need a mount namespace of their own.
 """
 
-import errno
 import os
 import stat
-import struct
-from collections.abc import Iterator
+import uuid
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hamgr import programs
 from hamgr.drivers.replicated_directory import volume as volumes
+from hamgr.drivers.replicated_directory.brick_client import DELETED, Mark
 from hamgr.drivers.replicated_directory.brick_format import MARK_PREFIX, handle_name
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
@@ -23,8 +23,6 @@ _MARKING_CLIENT = -12
 """GF_CLIENT_PID_ADD_REPLICA_MOUNT, with which `gluster volume replace-brick` mounts."""
 _MARGIN_S = 15
 """Covers the writes in progress. A brick that delays one for longer misses it, and is marked."""
-_COUNTERS = struct.Struct("!3I")
-"""A mark counts the missed changes of the data, the metadata and the directory's entries."""
 
 
 def mark_empty(volume: Volume, node: NodeName) -> None:
@@ -33,15 +31,16 @@ def mark_empty(volume: Volume, node: NodeName) -> None:
         _mark_directory(mount, node)
 
 
-def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
+def mark_changes(volume: Volume, node: NodeName, since: int, all_names: bool = False) -> None:
     """Record that a node lacks what has changed since a Unix time of the local clock.
 
+    Without `all_names`, the node must then run `missed_names` for the entries of the directories.
     The node's brick must be stopped, and the other two must run. Raises OSError.
     """
     (third,) = {*volume.hosts} - {volume.node, node}
     with mounted(volume, "changes", volumes.mount_volfile(volume)) as mount:
         for handle, is_directory in _changed(volume, since - _MARGIN_S):
-            try:
+            with _unless_deleted():
                 # Skip a file whose changes the third copy is marked as lacking; that copy judges
                 # the file itself. Another mark could leave every copy marked as outdated, with none
                 # to heal from.
@@ -50,14 +49,30 @@ def mark_changes(volume: Volume, node: NodeName, since: int) -> None:
                 # Open the file by its ID: unlike a path, that survives a rename, and a user cannot
                 # redirect it.
                 path = mount / ".gfid" / handle.name
-                if is_directory:
+                mark = _marks(handle, node)
+                if not is_directory:
+                    if not (mark.data and mark.metadata):
+                        mark_file(path)
+                elif all_names or not (mark.metadata or _mark_metadata(path)):
                     _mark_directory(path, node)
-                elif not all(_marks(handle, node)[:2]):
-                    mark_file(path)
-            except OSError as error:
-                # Ignore only the errors which mean that the file has just been deleted.
-                if error.errno not in (errno.ENOENT, errno.ESTALE):
-                    raise
+
+
+def mark_all_names(volume: Volume, node: NodeName, directories: Iterable[uuid.UUID]) -> None:
+    """Let GlusterFS compare each name in these directories with a node's. Raises OSError."""
+    with mounted(volume, "names", volumes.mount_volfile(volume)) as mount:
+        for directory in directories:
+            with _unless_deleted():
+                _mark_directory(mount / ".gfid" / str(directory), node)
+
+
+@contextmanager
+def _unless_deleted() -> Iterator[None]:
+    """Ignore only the errors which mean that the file has just been deleted."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in DELETED:
+            raise
 
 
 def has_marks(volume: Volume, node: NodeName) -> bool:
@@ -85,13 +100,22 @@ def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
             yield handle, is_directory
 
 
-def _marks(handle: Path, node: NodeName) -> tuple[int, ...]:
+def _marks(handle: Path, node: NodeName) -> Mark:
     with suppress(OSError):
         name = MARK_PREFIX + volumes.client_name(node)
         # Follow only a directory's handle. That of a user's symbolic link has a second name.
         is_directory = handle.lstat().st_nlink == 1
-        return _COUNTERS.unpack(os.getxattr(handle, name, follow_symlinks=is_directory))
-    return (0, 0, 0)
+        return Mark.decode(os.getxattr(handle, name, follow_symlinks=is_directory))
+    return Mark()
+
+
+def _mark_metadata(path: Path) -> bool:
+    """Return False if the copies refuse the write, as they do while they contradict each other."""
+    try:
+        os.chown(path, -1, -1)
+    except OSError:
+        return False
+    return True
 
 
 def _mark_directory(path: Path, node: NodeName) -> None:

@@ -49,6 +49,8 @@ class RepairRequest(Struct, frozen=True, kw_only=True):
     """Leave a stopped brick stopped, because other nodes can still mark what it may lack."""
     marks: tuple[NodeName, int] | None = None
     """Only mark what has changed since this Unix time as missing on this node."""
+    marks_all_names: bool = False
+    """See `CopyReport.requests_all_names`."""
     serves_transfers: bool = False
     """Only do the copy's part in the transfers of `bulk`."""
     verifies: bool = False
@@ -423,7 +425,7 @@ def main(file: Path) -> None:
             if not (found := local_copy.current_files_of(request.volume)).is_local:
                 raise OSError(found.obstacle)
         elif request.marks:
-            mark_changes(request.volume, *request.marks)
+            mark_changes(request.volume, *request.marks, request.marks_all_names)
         else:
             outcome = repair(request.volume, request.reports, request.awaits_marks)
             if request.absent:

@@ -1,13 +1,58 @@
 """A copy receives the writes that it has missed."""
 
+import subprocess
+import sys
+from types import ModuleType
+
 import msgspec
 import pytest
 
-from hamgr.drivers.replicated_directory import handles
-from tests.integration.files.loopback import running_volume
+from hamgr.drivers.replicated_directory import handles, marking, missed_names
+from tests.integration.files.loopback import LoopbackNode, running_volume, shell
 from tests.integration.install.nodes import wait_for
 
 pytestmark = pytest.mark.nightly
+
+
+def run_program(module: ModuleType, node: LoopbackNode) -> None:
+    description = node.volume.run_file("volume")
+    description.write_bytes(msgspec.json.encode(node.volume))
+    with node.entered():
+        subprocess.run([sys.executable, "-m", module.__name__, description], check=True)
+
+
+def listing(node: LoopbackNode) -> str:
+    return shell(f"""cd {node.brick}
+        find * -printf '%p %y %m %l\\n' -type f -exec sha256sum {{}} + | sort | cat -v""")
+
+
+@pytest.mark.parametrize("arbiter", ["", "n3"])
+def test_copy_from_a_snapshot_is_healed_by_the_names_that_differ(arbiter: str) -> None:
+    with running_volume(arbiter=arbiter) as (n1, n2, n3):
+        shell(f"""cd {n1.mount}; mkdir -p equal quiet hidden busy/moved/inner busy/removed
+            touch equal/file quiet/deleted hidden/dirty-deleted; cd busy
+            for name in kept rewritten deleted renamed replaced; do echo $name >$name; done""")
+        shell(f"cp -a {n2.directory} {n2.disk}/snapshot")
+        shell(f"""cd {n1.mount}; rm quiet/deleted; chmod 700 equal; touch top; cd busy
+            echo new >rewritten; rm deleted; rmdir removed; mv renamed "$(printf 'odd\\377')"
+            echo new >new; mv new replaced; mv moved ../quiet; ln -s kept link
+            mkdir created; echo new >created/file""")
+        n2.kill()
+        shell(f"rm -r {n2.directory}; mv {n2.disk}/snapshot {n2.directory}")
+        shell(f"cd {n1.mount}; echo new >busy/missed; rm hidden/dirty-deleted")
+        expected = listing(n1)
+
+        with n1.entered() as volume:
+            marking.mark_changes(volume, n2.name, 0)
+        run_program(missed_names, n2)
+        for name in ("equal", "busy"):
+            assert not marking._marks(n1.brick / name, n2.name).data, "all names are marked"
+        assert not [*n2.directory.glob("indices/entry-changes/*/kept")]
+        n2.start("brick")
+        for node in (n1, n3):
+            node.start("heal")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        assert listing(n2) == listing(n1) == expected
 
 
 @pytest.mark.affected
@@ -34,10 +79,7 @@ def test_copy_receives_links_that_were_created_and_changed_without_it(arbiter: s
             mkdir sub; ln -s /etc sub/new; chown -h 1234 old renamed new sub/new""")
         n2.start("brick")
         for node in (n1, n3):
-            description = node.volume.run_file("volume")
-            description.write_bytes(msgspec.json.encode(node.volume))
-            with node.entered():
-                handles.main(description)
+            run_program(handles, node)
             assert node.backlog()
         for node in (n1, n3):
             node.start("heal")

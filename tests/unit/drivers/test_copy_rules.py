@@ -1,14 +1,23 @@
-"""Checks two decisions about copies for all their inputs. Each mutant must violate a property."""
+"""Checks the decisions about copies for all their inputs. Each mutant must violate a property."""
 
 import asyncio
+import errno
 import inspect
+import os
+import shutil
+import uuid
+from contextlib import nullcontext, suppress
 from itertools import combinations, product
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
-from hamgr.drivers.replicated_directory import check, eviction
+from hamgr.drivers.replicated_directory import check, eviction, missed_links, missed_names
+from hamgr.drivers.replicated_directory.brick_client import BacklogEntry, Mark
+from hamgr.drivers.replicated_directory.brick_format import handle_name
+from hamgr.drivers.replicated_directory.brick_walk import path_of
 
 pytestmark = pytest.mark.quick
 
@@ -123,3 +132,91 @@ def repair_violations(module):
 )
 def test_comparison_repairs_only_a_stable_minority(old, new, violations):
     assert repair_violations(mutated(check, old, new)) == violations
+
+
+def name_violations(module, top):
+    """Each copy has no file or one of two under a name. The local file's content is its ID."""
+    identity = uuid.uuid4()
+    directory = top / "brick/.glusterfs" / handle_name(identity)
+    module._inode = lambda path: int(path.read_text())
+    module.files = MagicMock(make_directory=lambda path: path.mkdir(parents=True))
+    found = set()
+    for name, own, theirs, entries in product(("a", "dirty-a"), range(3), range(3), range(2)):
+        shutil.rmtree(top)
+        directory.mkdir(parents=True)
+        if own:
+            (directory / name).write_text(str(own))
+        other = MagicMock()
+        other.backlog.return_value = [BacklogEntry(identity, is_directory=True, is_marked=True)]
+        other.mark.return_value = Mark(metadata=1, entries=entries)
+        other.entries.return_value = [(name, theirs)] if theirs else []
+        module.marking = MagicMock()
+        module.mark_missed_names(SimpleNamespace(node="n1", directory=top), other)
+        is_index_read = entries and name == "a"
+        is_listed = (top / f"indices/entry-changes/{identity}/{name}").exists()
+        if module.marking.mark_all_names.called:
+            if own == theirs or is_index_read:
+                found.add("marks all names")
+        elif own != theirs and not (is_listed and is_index_read):
+            found.add("misses a name")
+    return found
+
+
+@pytest.mark.parametrize(
+    "old, new, violations",
+    [
+        ("", "", set()),
+        (" and _inode(directory / name) == inode", "", {"misses a name"}),
+        ("names.add(name)", "pass", {"misses a name"}),
+        ("not other.mark(identity, own).entries or ", "", {"misses a name"}),
+        ("name.startswith(_HIDDEN_PREFIXES)", "False", {"misses a name"}),
+        ("if not names:", "if False:", {"marks all names"}),
+    ],
+)
+def test_returning_copy_marks_the_names_that_differ(old, new, violations, tmp_path):
+    assert name_violations(mutated(missed_names, old, new), tmp_path) == violations
+
+
+def unmarked(module, top, marked, error, is_mounted):
+    """Return the names that lose their marks if the other copy answers with `error`, or 0."""
+    names = []
+    copy = MagicMock(is_mount=lambda: is_mounted)
+    (copy / ".gfid" / "ID").lstat.side_effect = OSError(error, "") if error else None
+    module.mounted = lambda *_: nullcontext(copy)
+    module.client_volfile = MagicMock()
+    module._has_marked_link = lambda *_: True
+    module._is_marked = lambda entry, node: path_of(entry).readlink().name in marked
+    module.os = SimpleNamespace(
+        fstat=os.fstat,
+        getxattr=lambda *_: bytes(16),
+        removexattr=lambda path, _: names.append(path.readlink().name),
+    )
+    with suppress(OSError):
+        module.unmark_missed_links(SimpleNamespace(hosts=HOSTS[:2], node="n1", directory=top))
+    return names
+
+
+@pytest.mark.parametrize(
+    "old, new",
+    [
+        ("", ""),
+        ("if _lacks(copy, link)", "if True"),
+        ("if _is_marked(parent, node)", "if True"),
+        ("copy.is_mount()", "True"),
+        ("error.errno not in (errno.ENOENT, errno.ESTALE)", "False"),
+        ("stat.S_ISLNK(os.fstat(entry).st_mode) and ", ""),
+    ],
+)
+def test_only_a_missing_link_in_a_marked_directory_loses_its_mark(old, new, tmp_path):
+    module = mutated(missed_links, old, new)
+    (tmp_path / "brick").mkdir()
+    (tmp_path / "brick/file").touch()
+    (tmp_path / "brick/link").symlink_to("file")
+    absent = (errno.ENOENT, errno.ESTALE)
+    marks = product(("brick", ""), ("link", "file"))
+    wrong = []
+    for marked, error, is_mounted in product(marks, (0, errno.ENOTCONN, *absent), (False, True)):
+        is_missing = marked == ("brick", "link") and error in absent and is_mounted
+        if unmarked(module, tmp_path, marked, error, is_mounted) != ["link"] * is_missing:
+            wrong.append((marked, error, is_mounted))
+    assert bool(wrong) == bool(old), wrong
