@@ -3,8 +3,8 @@
 A brick creates a file first, and then its *handle* in `.glusterfs`, by which it finds the file from
 its ID. A full disk or a crash can come between the two. The other copies then record the missed
 writes, but GlusterFS never heals the file, because it looks for the handle. The agent runs this
-program while a backlog persists. It also removes the other known obstacle to healing (see
-`missed_links`). The argument is the volume's `description_file`.
+program while a backlog persists. It also removes the other known obstacles to healing (see
+`remove_unfinished` and `missed_links`). The argument is the volume's `description_file`.
 """
 
 import errno
@@ -14,6 +14,7 @@ import stat
 import sys
 import time
 import uuid
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -27,6 +28,8 @@ from hamgr.drivers.replicated_directory.volume import FILL, SEED, Volume
 _SKIPPED = (".glusterfs", FILL, SEED, DISCARDED_PREFIX)
 """A restore's directory is examined, because its files are healed like the users'."""
 _SETTLE_S = 2.0
+_CREATION_S = 30.0
+"""No creation is in progress for this long, because the agent suspends a brick whose disk hangs."""
 _ENTRIES_MAX = 10_000
 """Limits the memory. The next run takes the remaining entries."""
 
@@ -41,6 +44,35 @@ def restore_handles(brick: Path) -> None:
     for path, handle in candidates:
         if _missing_handle(brick, path) == handle:
             _create(brick, path, handle)
+
+
+def remove_unfinished(brick: Path, age_s: float = _CREATION_S) -> None:
+    """Remove the empty entries that a crash has left without an ID. Raises OSError.
+
+    The brick has never confirmed their creation. GlusterFS cannot delete them, so it would never
+    finish healing a directory in which the other copies no longer have that name.
+    """
+    for path in entries(brick, Path(), _SKIPPED):
+        with suppress(FileNotFoundError, NotADirectoryError), opened(brick, path.parent) as parent:
+            entry = path_of(parent) / path.name
+            # A directory without an ID has lost its attributes, so its entries may be complete.
+            if _is_unfinished(entry, age_s) and ID_ATTRIBUTE in os.listxattr(path_of(parent)):
+                try:
+                    entry.unlink()
+                except IsADirectoryError:
+                    entry.rmdir()
+
+
+def _is_unfinished(entry: Path, age_s: float) -> bool:
+    if ID_ATTRIBUTE in os.listxattr(entry, follow_symlinks=False):
+        return False
+    status = entry.lstat()
+    if abs(time.time() - status.st_ctime) < age_s:
+        return False
+    if stat.S_ISDIR(status.st_mode):
+        return not os.listdir(entry)
+    # A second link is the handle of a complete file that has lost its ID.
+    return status.st_nlink == 1 and (stat.S_ISLNK(status.st_mode) or not status.st_size)
 
 
 def _missing_handle(brick: Path, path: Path) -> Path | None:
@@ -75,6 +107,7 @@ def main(description: Path) -> None:
     """Remove the local obstacles to healing. Raises OSError."""
     volume = msgspec.json.decode(description.read_bytes(), type=Volume)
     restore_handles(volume.directory / "brick")
+    remove_unfinished(volume.directory / "brick")
     unmark_missed_links(volume)
 
 

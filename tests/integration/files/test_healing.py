@@ -89,6 +89,20 @@ def test_copy_receives_links_that_were_created_and_changed_without_it(arbiter: s
             assert (n2.brick / name).lstat().st_uid == 1234
 
 
+def test_copy_is_healed_after_a_crash_before_new_entries_had_an_id() -> None:
+    with running_volume() as (n1, _, n3):
+        shell(f"cd {n1.mount}; touch old")
+        n3.kill("brick")
+        for top in (n3.brick, n1.mount):
+            shell(f"cd {top}; touch file kept; mkdir directory; ln -s old link")
+        shell(f"cd {n1.mount}; mv file renamed; rm -r directory link")
+        n3.start("brick")
+        handles.remove_unfinished(n3.brick, 0)
+        n1.start("heal")
+        wait_for(lambda: not n1.backlog(), "the healing")
+        assert listing(n3) == listing(n1)
+
+
 def test_restored_handles_equal_those_of_glusterfs() -> None:
     with running_volume() as (n1, _, _):
         n1.run(f"cd {n1.volume.path}; mkdir -p a/b; echo text >a/b/file; ln -s /etc/passwd a/link")

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from hamgr.drivers.replicated_directory.handles import remove_unfinished
 from hamgr.drivers.replicated_directory.local_copy import CurrentFiles, OutdatedCopy, current_files
 from tests.integration.files.joined import as_joined
 from tests.integration.files.loopback import PATH, LoopbackNode, running_volume
@@ -60,6 +61,7 @@ def test_only_a_copy_that_has_missed_nothing_is_read() -> None:
         n2.kill("brick")
         assert not source(n1).is_local, "only an outdated copy has answered"
         n2.start("brick")
+        remove_unfinished(n3.brick, 0)  # The agent does this while a backlog persists.
         n1.start("heal")
         assert source(n3, within_s=120).is_local
         assert n3.contents()["missed"] == b"text"

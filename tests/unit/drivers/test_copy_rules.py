@@ -14,7 +14,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hamgr.drivers.replicated_directory import check, eviction, missed_links, missed_names
+from hamgr.drivers.replicated_directory import check, eviction, handles, missed_links, missed_names
 from hamgr.drivers.replicated_directory.brick_client import BacklogEntry, Mark
 from hamgr.drivers.replicated_directory.brick_format import handle_name
 from hamgr.drivers.replicated_directory.brick_walk import path_of
@@ -219,4 +219,36 @@ def test_only_a_missing_link_in_a_marked_directory_loses_its_mark(old, new, tmp_
         is_missing = marked == ("brick", "link") and error in absent and is_mounted
         if unmarked(module, tmp_path, marked, error, is_mounted) != ["link"] * is_missing:
             wrong.append((marked, error, is_mounted))
+    assert bool(wrong) == bool(old), wrong
+
+
+@pytest.mark.parametrize(
+    "old, new",
+    [
+        ("", ""),
+        ("ID_ATTRIBUTE in os.listxattr(entry, follow_symlinks=False)", "False"),
+        (" and ID_ATTRIBUTE in os.listxattr(path_of(parent))", ""),
+        ("< age_s", "< 0"),
+        ("status.st_nlink == 1 and ", ""),
+        ("not status.st_size", "True"),
+    ],
+)
+def test_only_an_old_empty_file_that_never_had_an_id_is_removed(old, new, tmp_path):
+    module = mutated(handles, old, new)
+    with_id = set()
+    module.os = SimpleNamespace(
+        listxattr=lambda path, **_: [handles.ID_ATTRIBUTE] * (path.resolve() in with_id)
+    )
+    wrong = []
+    for number, reasons in enumerate(product((False, True), repeat=5)):
+        has_id, is_parent_damaged, is_new, has_handle, has_content = reasons
+        file = tmp_path / str(number) / "file"
+        file.parent.mkdir()
+        file.write_text("x" * has_content)
+        if has_handle:
+            os.link(file, file.with_name(".glusterfs"))
+        with_id.update([file] * has_id, [file.parent] * (not is_parent_damaged))
+        module.remove_unfinished(file.parent, 3600 * is_new)
+        if file.exists() != any(reasons):
+            wrong.append(reasons)
     assert bool(wrong) == bool(old), wrong
