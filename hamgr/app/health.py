@@ -5,7 +5,6 @@ import ssl
 
 from hamgr.config.apps.application import Application, bracketed
 from hamgr.config.apps.profile import MAIN_SERVER
-from hamgr.drivers.balancer.peer_tls import tls_port
 from hamgr.drivers.checks.probes import ProbeError, probe_http
 from hamgr.drivers.checks.settings import Probe
 from hamgr.model.types import NodeName
@@ -17,10 +16,8 @@ def server_origin(app: Application, node: NodeName) -> str:
     With several nodes, the scheme is HTTPS, and a client needs the TLS settings of `peer_context`.
     """
     address = bracketed(str(app.nodes[node][0]))
-    port = app.ports[MAIN_SERVER]
-    if len(app.nodes) == 1:
-        return f"http://{address}:{port}"
-    return f"https://{address}:{tls_port(port)}"
+    scheme = "https" if len(app.nodes) > 1 else "http"
+    return f"{scheme}://{address}:{app.port_for_peers(app.ports[MAIN_SERVER])}"
 
 
 def peer_context(app: Application) -> ssl.SSLContext:

@@ -9,7 +9,6 @@ from hamgr.config.apps.application import FILES_JOB
 from hamgr.config.apps.table import RETURNING
 from hamgr.config.schema import Config, Group, Service, Vip
 from hamgr.drivers import registry
-from hamgr.drivers.balancer.peer_tls import tls_port
 from hamgr.drivers.checks.settings import ProbePlan
 from hamgr.drivers.protocols import as_proxy
 from hamgr.drivers.settings import Offer
@@ -204,22 +203,15 @@ def _node_ports(config: Config, name: GroupName) -> Iterator[Target]:
     for offer, node in product(map(_offer, group.service), group.nodes):
         usable = (each for each in config.node[node].addresses if not each.is_link_local)
         if host := next((str(each) for each in usable if listens_on(offer, each)), ""):
+            app = config.application_behind_tls(node, offer.port)
             yield Target(
                 kind=ProbeKind.PORT,
                 group=name,
                 host=host,
-                port=_port_for_peers(config, node, offer.port),
+                port=app.port_for_peers(offer.port) if app else offer.port,
                 node=node,
                 must_accept=offer.is_balancer,
             )
-
-
-def _port_for_peers(config: Config, node: NodeName, port: int) -> int:
-    """Return the TLS port if an application closes `port` to the other nodes, or else `port`."""
-    for app in config.applications.values():
-        if node in app.nodes and len(app.nodes) > 1 and port in app.tls_targets:
-            return tls_port(port)
-    return port
 
 
 def _offers_at_vips(config: Config, name: GroupName) -> Iterator[Offer]:

@@ -653,6 +653,11 @@ class Config(Struct, frozen=True, kw_only=True):
         serves_alone = self.app and (self.has_one_node or self.stored.pinned_to)
         return voters.pop() if serves_alone and len(voters) == 1 else ""
 
+    def application_behind_tls(self, node: NodeName, port: int) -> Application | None:
+        """Return the application that closes a node's port to all other machines, if one does."""
+        apps = self.applications.values()
+        return next((app for app in apps if node in app.nodes and port in app.tls_targets), None)
+
     def application(self, name: str) -> Application:
         """Return the application of an `[app]` table. One that is not installed may lack texts."""
         table = self.app[name]

@@ -148,8 +148,8 @@ def _checks_config(config: Config) -> ChecksConfig:
 
 def _queried_database(config: Config, group: QuiescedGroup) -> QueriedDatabase:
     driver, port = group.ports[0]
-    for app in config.applications.values():
-        if group.name == app.group("db") and port in app.tls_targets:
+    for node in group.nodes:
+        if app := config.application_behind_tls(node, port):
             # Only the local proxy can reach a primary on another node.
             hosts = dict.fromkeys(group.nodes, "127.0.0.1")
             return QueriedDatabase(driver, app.port(POOLER_OFFSET), hosts)

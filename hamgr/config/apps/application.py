@@ -376,6 +376,10 @@ class Application:
 
         return ports
 
+    def port_for_peers(self, port: int) -> int:
+        """Return the port at which the application's nodes reach one of `tls_targets`."""
+        return tls_port(port) if len(self.nodes) > 1 else port
+
     @property
     def internal_ports(self) -> list[int]:
         """All ports that the application opens, except those for users."""
