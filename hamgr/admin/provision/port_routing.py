@@ -16,6 +16,7 @@ from hamgr import programs
 from hamgr.programs import Unlimited
 
 # The priorities. An admitted address skips to `_END`, so that all other rules still apply.
+_OWN_ADDRESSES = 87
 _LOCAL_ONLY = 88
 _METADATA = 89
 _ADMIT = 90
@@ -49,12 +50,12 @@ def restrict(
             *(_rule(_ADMIT, address) for address in addresses if ports),
             *(_rule(_PROHIBIT, port) for port in ports),
             *(_metadata_rule(version, user) for user in confined_users),
+            # Look up the table `local` here, because a VRF moves the kernel's own rule for it
+            # behind the prohibition, which would then refuse this machine's connections too.
+            *(_rule(_OWN_ADDRESSES, port) for port in local_ports),
+            *(_rule(_LOCAL_ONLY, port) for port in local_ports),
         ]
-        listed = _listed(version)
-        # The kernel's first rule answers this machine's own connections, unless a VRF has moved it.
-        if any((rule["priority"], rule.get("table")) == (0, "local") for rule in listed):
-            wanted += (_rule(_LOCAL_ONLY, port) for port in local_ports)
-        present = _present(version, listed)
+        present = _present(version, _listed(version))
         commands = [f"rule add {rule}\n" for rule in wanted if rule not in present]
         commands += (f"rule delete {rule}\n" for rule in present if rule not in wanted)
         if commands:
@@ -69,6 +70,7 @@ def _rule(priority: int, value: object = None) -> str:
         _ADMIT: f"to {value} goto {_END}",
         _PROHIBIT: f"ipproto 6 sport {value} prohibit",
         _LOCAL_ONLY: f"ipproto 6 sport {value} prohibit",
+        _OWN_ADDRESSES: f"ipproto 6 sport {value} lookup local",
         _END: "nop",
         _METADATA: f"{value} ipproto 6 dport 80 prohibit",
     }
@@ -91,7 +93,7 @@ def _present(version: int, rules: list[dict[str, Any]]) -> list[str]:
         _metadata_rule(version, rule["uid_start"])
         if priority == _METADATA
         else _rule(priority, rule.get("dst") or rule.get("sport"))
-        for priority in (_PROHIBIT, _ADMIT, _END, _METADATA, _LOCAL_ONLY)
+        for priority in (_PROHIBIT, _ADMIT, _END, _METADATA, _LOCAL_ONLY, _OWN_ADDRESSES)
         for rule in rules
         if (rule["priority"], rule.get("protocol"), rule.get("iif")) == (priority, "kernel", "lo")
     ]

@@ -115,7 +115,11 @@ def test_private_ports_stay_closed_without_the_filter(version: int) -> None:
         lan.run("node", "nft", "flush", "ruleset")
         assert not connects("other", "node", 7001)
         assert connects("peer", "node", 7001) and connects("node", "node", 7001)
-        assert not connects("peer", "node", 7003) and connects("node", "node", 7003)
+        for old, new in ((0, 2000), (2000, 0)):  # A VRF needs the first of these moves.
+            lan.ip("node", f"-{version} rule add priority {new} protocol kernel lookup local")
+            lan.ip("node", f"-{version} rule delete priority {old}")
+            restrict([7001, 7003, 40001], "peer")
+            assert not connects("peer", "node", 7003) and connects("node", "node", 7003)
         assert connects("other", "node", 7002) and connects("node", "other", 7001)
         reserved = Path("/proc/sys/net/ipv4/ip_local_reserved_ports")
         assert lan.call("node", reserved.read_text).split() == ["40001"]
