@@ -1,5 +1,8 @@
 """Sends single requests to an S3 bucket, for the operations that restic and rclone lack.
 
+The requests are signed here, because a node need have neither botocore nor curl. Debian 12's curl
+would also leave the order of the parameters and the hash of the body to its caller.
+
 Source: "Authenticating Requests (AWS Signature Version 4)" in the Amazon S3 API Reference.
 """
 

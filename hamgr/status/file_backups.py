@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from hamgr.model.database.backups import (
     BACKUP_ERROR,
     FILES_INTERVAL_S,
+    HISTORY_DAYS,
     PROTECTION,
     RECOVERABLE_FROM,
     RECOVERABLE_UNTIL,
@@ -122,7 +123,12 @@ def _protection_notes(inputs: StatusInputs) -> Iterator[str]:
                 continue
             state = HistoryProtection.UNVERIFIED if job.failure else details[key]
             text = f"the backups in the {title} of {owners[job.group]} are {state}"
-            if state != HistoryProtection.PROTECTED:
+            if state == HistoryProtection.PROTECTED:
+                text += (
+                    f" for {HISTORY_DAYS} days from S3 requests with the nodes' keys; "
+                    "their rights outside S3 are not tested"
+                )
+            else:
                 text += f"; `hamgr job run {job.subject}` says why"
             yield text
 

@@ -11,6 +11,7 @@ import sys
 from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
+from xml.etree import ElementTree
 
 from hamgr.adapters import s3
 from hamgr.adapters.rclone import ObjectStore
@@ -18,7 +19,12 @@ from hamgr.app.node.applied import STATE_DIR, read_application
 from hamgr.app.node.progress import show
 from hamgr.config.apps.application import PROTECTION_JOB
 from hamgr.files import write_file
-from hamgr.model.database.backups import PROTECTION, SECOND_PROTECTION, HistoryProtection
+from hamgr.model.database.backups import (
+    HISTORY_DAYS,
+    PROTECTION,
+    SECOND_PROTECTION,
+    HistoryProtection,
+)
 from hamgr.model.errors import HamgrError
 
 TEST_OBJECT = "hamgr-protection-test"
@@ -49,8 +55,8 @@ def examine(store: ObjectStore) -> ProtectionVerdict:
     if not store.access_key:
         return ProtectionVerdict(HistoryProtection.UNVERIFIED, "the test needs S3 keys")
     try:
-        weakness = _version_weakness(store) or _setting_weakness(store)
-    except OSError as error:
+        weakness = _version_weakness(store) or _setting_weakness(store) or _expiry_weakness(store)
+    except (OSError, ValueError, ElementTree.ParseError) as error:
         return ProtectionVerdict(HistoryProtection.UNVERIFIED, str(error))
     if weakness:
         return ProtectionVerdict(HistoryProtection.DELETABLE, weakness)
@@ -117,6 +123,28 @@ def _setting_weakness(store: ObjectStore) -> str:
         if answer.status != HTTPStatus.BAD_REQUEST:
             _successful(answer)
         return f"the keys are not denied a change of the bucket's {name}"
+    return ""
+
+
+def _expiry_weakness(store: ObjectStore) -> str:
+    """Return how a lifecycle rule would finish a deletion before anybody notices it, or ""."""
+    answer = s3.request(store, "GET", query={"lifecycle": ""})
+    if answer.status in (HTTPStatus.NOT_FOUND, HTTPStatus.NOT_IMPLEMENTED):
+        return ""
+    if answer.is_denied:
+        raise OSError("the keys lack the permission s3:GetLifecycleConfiguration")
+    own = _key(store, "")
+    for rule in ElementTree.fromstring(_successful(answer).body).iterfind("{*}Rule"):
+        # Ignore the filters by tag and size, because any object of the repository may match them.
+        prefix = rule.findtext(".//{*}Prefix", "")
+        overlaps = own.startswith(prefix) or prefix.startswith(own)
+        if rule.findtext("{*}Status") != "Enabled" or not overlaps:
+            continue
+        if any(rule.findtext(f"{{*}}Expiration/{{*}}{limit}") for limit in ("Days", "Date")):
+            return "a lifecycle rule deletes objects that the backups still need"
+        for expiry in rule.iterfind("{*}NoncurrentVersionExpiration"):
+            if int(expiry.findtext("{*}NoncurrentDays", "0")) < HISTORY_DAYS:
+                return f"a lifecycle rule keeps deleted objects for less than {HISTORY_DAYS} days"
     return ""
 
 

@@ -35,10 +35,12 @@ DISCARD_FUTURE = "discard-future"
 # The details of the job that tests an application's repositories. Each is a `HistoryProtection`.
 PROTECTION = "protection"
 SECOND_PROTECTION = "second_protection"
+HISTORY_DAYS = 30
+"""How long a protected repository keeps an object that has been deleted or overwritten."""
 
 
 class HistoryProtection(StrEnum):
-    """Whether the earlier states of a repository would survive root on a node."""
+    """Whether the earlier states of a repository would survive S3 requests with its keys."""
 
     PROTECTED = "protected"
     DELETABLE = "deletable"

@@ -59,6 +59,25 @@ def test_only_the_complete_policy_counts_as_protection(store: ObjectStore) -> No
 
 
 @pytest.mark.affected("Backups")
+def test_early_expiry_ends_the_protection(protected: ObjectStore) -> None:
+    versions = "<{0}><NoncurrentDays>%d</NoncurrentDays></{0}>".format(
+        "NoncurrentVersionExpiration"
+    )
+    for prefix, action, state in (
+        ("", versions % 30, HistoryProtection.PROTECTED),
+        ("other/", versions % 1, HistoryProtection.PROTECTED),
+        ("", versions % 1, HistoryProtection.DELETABLE),
+        ("crm/database", "<Expiration><Days>90</Days></Expiration>", HistoryProtection.DELETABLE),
+    ):
+        administer(
+            f"{protected.settings.url.netloc}?lifecycle=",
+            "<LifecycleConfiguration><Rule><ID>a</ID><Status>Enabled</Status><Filter>"
+            f"<Prefix>{prefix}</Prefix></Filter>{action}</Rule></LifecycleConfiguration>".encode(),
+        )
+        assert examine(protected).state is state, action
+
+
+@pytest.mark.affected("Backups")
 def test_earlier_state_survives_the_keys(protected: ObjectStore, tmp_path: Path) -> None:
     restic(protected).create()
     save(protected, "before")
