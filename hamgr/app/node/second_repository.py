@@ -2,30 +2,38 @@
 
 Usage: python -m hamgr.app.node.second_repository NAME [prove]
 
-A scheduled run only adds data, so that damage to the first repository does not spread. The restore
-drill runs the job with `prove` after it has restored the application from the first repository. The
-job then compares the contents of both repositories, and removes from the second what has expired in
-the first.
+A scheduled run only adds objects, and replaces catalogs that it has tested, so that damage to the
+first repository does not spread. The restore drill runs the job with `prove` after it has restored
+the application from the first repository. The job then compares the contents of both repositories,
+and removes from the second what has expired in the first.
 """
 
 import os
+import shutil
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum, auto
-from pathlib import PurePosixPath
+from itertools import accumulate
+from pathlib import Path, PurePosixPath
 
 from hamgr.adapters.rclone import ObjectStore
+from hamgr.app import databases
 from hamgr.app.node.applied import read_application
+from hamgr.app.node.catalog_check import CatalogCheck
 from hamgr.app.node.progress import show
 from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, require_mounted
 from hamgr.app.secrets import AppError
+from hamgr.files import sync_directory, sync_tree
 from hamgr.model.errors import HamgrError
 from hamgr.status.formatting import format_size
 
 PROVE = "prove"
 _IDENTITY = f"{SUBDIRECTORY}/config"
 """The object that identifies a repository: restic writes it only once, with a random ID."""
+_INCOMING = "hamgr-incoming"
+_BATCH_BYTES = 2 << 30
+"""Limits the work that an interrupted copy to a directory loses."""
 _ATTEMPTS = 3
 
 
@@ -67,13 +75,49 @@ def _objects(store: ObjectStore, kind: _Kind) -> dict[str, int]:
     }
 
 
+def _transfer(source: ObjectStore, target: ObjectStore, sizes: Mapping[str, int]) -> None:
+    """Copy objects so that each appears completely or not at all. `sizes` has their bytes.
+
+    S3 guarantees that. In a directory, rclone 1.60 writes under the final name, and nothing could
+    tell the rest of an interrupted run from an object that damage has enlarged in `source`.
+    """
+    if target.is_bucket:
+        source.copy_objects(target, sizes)
+        return
+    incoming = Path(str(target), _INCOMING)
+    for batch in _batches(sizes):
+        if incoming.exists():
+            shutil.rmtree(incoming)
+        incoming.mkdir()
+        source.copy_objects(ObjectStore.directory(incoming), batch)
+        sync_tree(incoming)
+        arrived = {name: Path(str(target), name) for name in batch if (incoming / name).exists()}
+        for name, path in arrived.items():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            (incoming / name).replace(path)
+        for directory in {parent for name in arrived for parent in Path(name).parents}:
+            sync_directory(str(target) / directory)
+        shutil.rmtree(incoming)
+
+
+def _batches(sizes: Mapping[str, int]) -> Iterable[list[str]]:
+    batches: dict[int, list[str]] = {}
+    for name, total in zip(sizes, accumulate(sizes.values()), strict=True):
+        batches.setdefault(total // _BATCH_BYTES, []).append(name)
+    return batches.values()
+
+
 class SecondRepository:
     """Keeps the repository `second` equal to `first`, to which backups may be written meanwhile.
 
     The methods raise HamgrError or OSError.
     """
 
-    def __init__(self, first: ObjectStore, second: ObjectStore) -> None:
+    def __init__(
+        self, first: ObjectStore, second: ObjectStore, check: CatalogCheck | None = None
+    ) -> None:
+        """Without `check`, the catalogs are copied even if they are damaged."""
+        self._check = check
         self._first = first
         self._second = second
 
@@ -104,10 +148,8 @@ class SecondRepository:
         self._require_same_origin(present)
 
         def add(objects: Mapping[str, int]) -> None:
-            # Copy the objects that are missing or too short. If the second repository is a
-            # directory, an interrupted run can have left a partial file there.
-            new = [name for name, size in objects.items() if present.get(name, -1) < size]
-            first.copy_objects(second, new)
+            new = {name: size for name, size in objects.items() if name not in present}
+            _transfer(first, second, new)
 
         catalogs = _objects(first, _Kind.CATALOG)
         first.copy_objects(stage, catalogs)
@@ -121,12 +163,14 @@ class SecondRepository:
         if indexes.keys() - second.sizes().keys():
             return None
         add(snapshots)
-        stage.copy_to(second)
+        if self._check:
+            self._check.require_intact(Path(str(stage)), present)
+        _transfer(stage, second, stage.sizes())
         return snapshots | indexes | data
 
     def _require_same_origin(self, present: Mapping[str, int]) -> None:
         if not any(size for name, size in present.items() if _kind(name)):
-            self._first.copy_objects(self._second, [_IDENTITY])
+            _transfer(self._first, self._second, {_IDENTITY: 0})
         if self._first.differences(self._second, [_IDENTITY]):
             raise AppError(
                 f"{self._second} is not a copy of {self._first}, or one of them is unreadable",
@@ -168,7 +212,9 @@ def main(name: str, *arguments: str) -> None:
         # recovered from that repository writes its own backups there.
         if _objects(second, _Kind.SNAPSHOT):
             AppRepository(settings, secrets.copies).require_owner(app, secrets)
-        copy = SecondRepository(ObjectStore(app.backup, secrets.copies), second)
+        user = databases.managed_server(config, app).settings.user
+        check = CatalogCheck(user, secrets.copies[app.database_key_file].strip())
+        copy = SecondRepository(ObjectStore(app.backup, secrets.copies), second, check)
         sizes = copy.prove() if PROVE in arguments else copy.update()
         show(f"{second} has a copy of {format_size(sum(sizes.values()))}")
     except (HamgrError, OSError) as error:
