@@ -262,7 +262,7 @@ DESCRIPTIONS = {
         Trait.UNRELATED_TO_FAILOVER,
     ),
     ProblemCode.DISK_FILLING: Description(
-        "No local disk will be full within a week, at the growth of the last days.",
+        "No disk or network mount will be full within a week, at the recent growth.",
         "enlarge that disk, or delete the replaced data that `hamgr doctor` lists on that node",
         Trait.UNRELATED_TO_FAILOVER,
     ),

@@ -18,7 +18,7 @@ from msgspec import DecodeError, json
 
 from hamgr.adapters.process.modules import run_module
 from hamgr.adapters.runtime.periodic import PeriodicTask
-from hamgr.agent.disk_forecast import DiskForecast
+from hamgr.agent.disk_forecast import filling_disks
 from hamgr.agent.rehearsal import program
 from hamgr.agent.rehearsal.program import RehearsalOrder, RehearsalOutcome
 from hamgr.files import reserve_space
@@ -103,7 +103,7 @@ class RehearsalScheduler:
         self._files: dict[str, str] = {}
         self.full_file_systems: tuple[str, ...] = ()
         """Like `_files`, this is replaced by the thread."""
-        self.forecast = DiskForecast(run_dir / "disk-forecast.json")
+        self.filling_disks: dict[str, int] = {}
         self._posted = RehearsalChanged()
         self._polling = PeriodicTask(POLL_S, self.poll)
         self._thread: threading.Thread | None = None
@@ -152,12 +152,12 @@ class RehearsalScheduler:
                 self._task = asyncio.create_task(self._rehearse(0 if is_urgent else NICENESS))
 
     def _observe(self) -> None:
+        self.filling_disks = filling_disks(self._run_dir)
         paths = (str(self._run_dir), "/tmp", "/var/log")
         self.full_file_systems = tuple(filter(_is_full, paths))
         if str(self._run_dir) not in self.full_file_systems:  # A start may need what was released.
             reserve_space(self._run_dir, RESERVE_BYTES)
         self._files = {path: program.signature(path) for path in self._rehearsed_files}
-        self.forecast.update(time.monotonic())
 
     def _is_due(self) -> bool:
         result = self.result()

@@ -611,7 +611,7 @@ class _Diagnostics:
                 announcements=tuple(announcements.current()),
                 rehearsal=adapters.rehearsals.result(),
                 full_file_systems=adapters.rehearsals.full_file_systems,
-                filling_disks=adapters.rehearsals.forecast.filling,
+                filling_disks=adapters.rehearsals.filling_disks,
                 restarts=adapters.restarts.facts,
             ),
             counters={
