@@ -134,10 +134,16 @@ def _defect(text: str, host: str) -> str:
         < first.not_valid_after_utc
     ):
         return "has expired or is not valid yet; give a current certificate"
-    names = []
-    with suppress(x509.ExtensionNotFound):
-        alternatives = first.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        names = [str(each.value).lower() for each in alternatives]
-    if {host, f"*.{host.partition('.')[2]}"}.isdisjoint(names):
+    if not is_for_host(text, host):
         return f"is not valid for {host}; give another certificate, or correct --hostname"
     return ""
+
+
+def is_for_host(text: str, host: str) -> bool:
+    """Return whether the first certificate in a PEM text names `host`, whoever has issued it."""
+    names = []
+    with suppress(ValueError, x509.ExtensionNotFound):
+        extensions = x509.load_pem_x509_certificate(text.encode()).extensions
+        alternatives = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = [str(each.value).lower() for each in alternatives]
+    return not {host, f"*.{host.partition('.')[2]}"}.isdisjoint(names)

@@ -17,7 +17,7 @@ import tomlkit
 from msgspec import structs
 
 from hamgr.admin.provision import files
-from hamgr.app.drafts.certificate import with_certificate
+from hamgr.app.drafts.certificate import is_for_host, with_certificate
 from hamgr.app.drafts.changes import (
     BACKUP_FILE_KEYS,
     AppChanges,
@@ -144,25 +144,27 @@ class LostSite:
         """Raise AppError if the lost site still serves users at its name or one of its addresses.
 
         Watching the repository for new backups is not enough, because a site can run while its
-        backups fail. Only a web server with the lost site's certificate counts, because an
-        unrelated machine may have taken over an address.
+        backups fail. Only a web server with a certificate for the application's host name counts,
+        because an unrelated machine may have taken over an address. It need not be the saved
+        certificate, which the site can have replaced since its last backup.
         """
         app = self.config.application(self.saved.app)
-        saved = "".join(self.saved.secrets.certificate.split())
-        if not saved:
+        if not self.saved.secrets.certificate:
             return
+        name = app.hostname.strip("[]")
         port = app.table.https_port
         addresses = (str(each[0]) for each in app.nodes.values() if each)
-        for host in filter(None, dict.fromkeys((app.vip, *addresses, app.hostname.strip("[]")))):
+        for host in filter(None, dict.fromkeys((app.vip, *addresses, name))):
             try:
                 presented = ssl.get_server_certificate((host, port), timeout=_CONNECT_S)
             except OSError:
                 continue
             origin = f"https://{bracketed(host)}:{port}"
-            if "".join(presented.split()) in saved and not check_health(app, origin):
+            if is_for_host(presented, name) and not check_health(app, origin):
                 raise AppError(
                     f"the old site still serves users at {origin}",
-                    "switch its nodes off, or add --rehearse to only try the recovery",
+                    "switch its nodes off, or add --rehearse to only try the recovery; if that is "
+                    "only a notice of the outage, let it answer with status 503",
                 )
 
     def tables(self, hosts: list[str]) -> dict[tuple[str, ...], dict[str, Any]]:

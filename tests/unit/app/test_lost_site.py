@@ -174,13 +174,16 @@ def test_passwords_in_the_working_copy_are_replaced(
     assert later == ([RotateSecrets("crm")] if place else [])
 
 
-def new_certificate() -> str:
+def new_certificate(host: str = "") -> str:
     authority = certificates.authority(certificates.derive_key(bytes(32)))
-    return certificates.issue(authority, "crm", ["127.0.0.1"], timedelta(days=1)).combined
+    host = host or site().config.application("crm").hostname
+    return certificates.issue(authority, "crm", [host], timedelta(days=1)).combined
 
 
 @pytest.fixture
-def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+def served(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[str]:
     """Lead all connections to an HTTPS server on loopback, and yield its certificate."""
 
     class Healthy(BaseHTTPRequestHandler):
@@ -189,7 +192,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             self.send_header("Content-Length", "0")
             self.end_headers()
 
-    (pem := tmp_path / "pem").write_text(new_certificate())
+    (pem := tmp_path / "pem").write_text(new_certificate(getattr(request, "param", "")))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem)
     with HTTPServer(("127.0.0.1", 0), Healthy) as server:
@@ -211,8 +214,13 @@ def is_refused(certificate: str) -> bool:
     return True
 
 
-def test_only_the_old_site_at_its_address_prevents_the_recovery(served: str) -> None:
+def test_old_site_prevents_the_recovery_even_after_a_renewal(served: str) -> None:
     assert is_refused(served)
+    assert is_refused(new_certificate())
+
+
+@pytest.mark.parametrize("served", ["unrelated.test"], indirect=True)
+def test_another_server_at_the_old_address_is_ignored(served: str) -> None:
     assert not is_refused(new_certificate())
 
 
