@@ -165,6 +165,11 @@ def _most_important(watched: Watched) -> Outdated | None:
     return Outdated(pids[0], *found[0]) if found else None
 
 
+def runs_replaced_code(pid: int) -> bool:
+    """Return whether a process's program or one of its libraries was replaced. Raises OSError."""
+    return any(_replaced_code(pid, is_database=False, seen=set()))
+
+
 def _replaced_code(
     pid: int, is_database: bool, seen: set[str]
 ) -> Iterator[tuple[Change, str, float]]:

@@ -372,8 +372,9 @@ def _set_up_member(
         # a node that has served users, such a directory could contain uploads, and `link` reports
         # it as a problem instead.
         own.keep_shipped(links)
-    tls_files = peer_files(app, node, secrets_key(config)) | tls_server.server_files(app, node)
-    wanted = tls_files | wanted
+    identity = peer_files(app, node, secrets_key(config))
+    tls_files = tls_server.server_files(app, node)
+    wanted = identity | tls_files | wanted
     former = dict(own.manifest.hashes)
     cache_links = links.keys() & caches.outer_links(app)
     own.keep_shipped(cache_links - own.manifest.links.keys())
@@ -392,7 +393,8 @@ def _set_up_member(
     _finish(own, {*wanted, *links}, may_delete)
     if tls_server.unit_file(app.name) in wanted:
         has_changed = any(former.get(path) != own.manifest.hashes.get(path) for path in tls_files)
-        problems += _start_tls_server(app, has_changed=has_changed)
+        certificates = " ".join(_file_hash(Path(path)) for path in identity)
+        problems += tls_server.keep_current(app.name, certificates, has_changed=has_changed)
     try:
         version = _version(app) if is_complete else ""
     except AppError as error:
@@ -420,15 +422,6 @@ def _missing_modules(app: Application) -> tuple[str, ...]:
         return ()
     directories = map(app.render, app.profile.adopt.module_directories)
     return absent_modules(app.adoption.modules, directories)
-
-
-def _start_tls_server(app: Application, *, has_changed: bool) -> Iterator[Finding]:
-    unit = tls_unit(app.name)
-    if not systemctl.attempt("restart" if has_changed else "start", unit).ok:
-        yield Finding(
-            f"the other nodes cannot reach its servers, because {unit} does not start",
-            f"read `journalctl -u {unit}`",
-        )
 
 
 def _may_delete(user: pwd.struct_passwd, name: str) -> bool:

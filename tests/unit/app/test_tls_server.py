@@ -1,11 +1,16 @@
 """The proxies, the TLS server and the packet filter of an application agree on its ports."""
 
+import os
+import shutil
+import subprocess
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from hamgr.admin.provision.filter_rules import private_ports, tls_targets
+from hamgr.app.node import tls_server
 from hamgr.app.node.peer_certificate import peer_files
 from hamgr.app.node.tls_server import server_files
 from hamgr.config.apps import application
@@ -43,6 +48,27 @@ def test_no_probe_asks_for_a_port_that_is_closed_to_other_nodes() -> None:
     probed = {each.port for each in probe_plan(config).expected.targets}
     assert probed.isdisjoint(tls_targets([text]))
     assert tls_port(config.applications["crm"].database_port) in probed
+
+
+def test_proxy_reloads_only_for_new_certificates_or_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reloads(certificates: str) -> bool:
+        assert not [*tls_server.keep_current("crm", certificates, has_changed=False)]
+        return bool(systemd.attempt.call_args.args[0] == "reload")
+
+    program = Path(shutil.copy("/bin/cat", tmp_path))
+    monkeypatch.setattr(tls_server, "_RUN", tmp_path)
+    monkeypatch.setattr(tls_server, "systemctl", systemd := Mock())
+    monkeypatch.setattr("hamgr.adapters.process.outdated._is_temporary", lambda _: False)
+    with subprocess.Popen([program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as proxy:
+        assert proxy.stdin and proxy.stdout
+        os.write(proxy.stdin.fileno(), b"started\n")
+        proxy.stdout.readline()
+        systemd.show.return_value = {"MainPID": proxy.pid}
+        assert [*map(reloads, "aabb")] == [True, False, True, False]
+        program.unlink()
+        assert reloads("b")
 
 
 def test_certificate_changes_only_with_the_key(
