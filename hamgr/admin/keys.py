@@ -5,13 +5,16 @@ show that a reachable node has not completed the preceding step, because the two
 reject each other's heartbeats. Repeating a step has no effect. Keys are identified by fingerprint.
 """
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from hamgr import systemctl
 from hamgr.client import agent
 from hamgr.client.agent import AgentError
+from hamgr.config.apps import application
 from hamgr.config.keys import add_key, drop_other_key, read_keys, use_other_key
 from hamgr.config.load import load
 from hamgr.control import AgentStatus
@@ -25,6 +28,8 @@ from hamgr.waiting import poll
 
 RELOAD_TIMEOUT_S = 5.0
 POLL_S = 0.05
+_PROXY_RELOAD_S = 3.0
+"""A proxy looks for new certificates once a second, and then loads them."""
 
 Fingerprints = tuple[str, ...]
 """The keys of a node. The first signs; all are accepted."""
@@ -172,8 +177,21 @@ class KeyRotation:
                 "the agent, or the node cannot rejoin."
             )
 
+    def _update_applications(self) -> None:
+        """Replace the certificates between an application's nodes, which follow from the keys."""
+        if not Path(application.KEY_FILE).exists():
+            return
+        if not systemctl.attempt("restart", application.UNIT).ok:
+            raise ReloadUnconfirmed(
+                f"{self.file} was changed, but the applications still have their old certificates",
+                f"read `journalctl -u {application.UNIT}`, and repeat this step",
+            )
+        time.sleep(_PROXY_RELOAD_S)
+
     def _reload_until(self, is_loaded: Callable[[Fingerprints], bool]) -> None:
         """If the agent is running, make it reload the file and wait until its keys have changed."""
+        # This comes first, because the other nodes take the agent's keys as proof of the step.
+        self._update_applications()
         if self.status is None:
             return
         try:

@@ -106,7 +106,7 @@ def secrets_key(config: Config, key_file: Path = Path(KEY_FILE)) -> bytes:
     if not config.stored.key:
         return os.urandom(32)
     with suppress(ValueError):
-        return decrypt(b64decode(config.stored.key), _cluster_keys(config), _KEY_PURPOSE)
+        return decrypt(b64decode(config.stored.key), cluster_keys(config), _KEY_PURPOSE)
     try:
         return bytes.fromhex(key_file.read_text())
     except (OSError, ValueError):
@@ -121,7 +121,7 @@ def sealed_key(config: Config, key: bytes) -> str:
     The stored value is reused while the current cluster key decrypts it. Encrypting again would
     give another text, which would look like a change of the configuration.
     """
-    keys = _cluster_keys(config)
+    keys = cluster_keys(config)
     with suppress(ValueError):
         if decrypt(b64decode(config.stored.key), keys[:1], _KEY_PURPOSE) == key:
             return config.stored.key
@@ -147,7 +147,8 @@ def _purpose(app: str) -> bytes:
     return f"hamgr app secrets {app}".encode()
 
 
-def _cluster_keys(config: Config) -> tuple[bytes, ...]:
+def cluster_keys(config: Config) -> tuple[bytes, ...]:
+    """Return the keys in this node's key file. The first signs."""
     try:
         return read_keys(config.cluster.key_file)
     except SecretFileError as error:

@@ -184,6 +184,7 @@ def remove(names: Sequence[str], ssh_user: str | None, **options: Any) -> None:
             return
         changes.remove(name)
     screen.echo(f"{name} is removed. Erase its disks, which contain the cluster's secrets.")
+    screen.echo("To revoke its certificates for the data, rotate the cluster key with `hamgr key`.")
 
 
 @node.command(short_help="Replace a node with an empty machine.", epilog=_EXIT_HELP)

@@ -1,8 +1,10 @@
 """The certificates with which the nodes of an application verify each other."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
-from hamgr.app.node.peer_certificate import issue
+from hamgr.app.node.peer_certificate import issue, peer_files
+from hamgr.files import write_file
 
 FOREIGN = b"x" * 32
 
@@ -14,3 +16,11 @@ def write_peer_files(directory: Path, secret: bytes = bytes(32)) -> dict[str, st
         path.touch(0o600)
         path.write_text(text)
     return {key: str(path) for key, path in paths.items()}
+
+
+def follow_keys(directory: Path, *keys: bytes) -> None:
+    """Replace the files of `write_peer_files` as the setup of a node with these keys does."""
+    app = Mock(peer_cert_file=f"{directory}/peer.pem", peer_ca_file=f"{directory}/peer-ca.pem")
+    app.name = "crm"
+    for path, file in peer_files(app, "node", keys).items():
+        write_file(Path(path), file.text.encode())

@@ -1,26 +1,28 @@
 """The certificate with which the nodes of one application verify each other.
 
-The private key of the certificate authority (CA) is derived from the key that encrypts the
-applications' secrets. Every node has that encryption key, and rotating the cluster key does not
-change it. Neither ZooKeeper nor another application trusts this CA.
+The application has a certificate authority (CA) for each key in the cluster's key file. A node
+trusts all of them, and issues its own certificate from that of the signing key. The three steps of
+`hamgr key` therefore replace the CA without an interruption, and lock out a machine that has only
+the old key. Neither ZooKeeper nor another application trusts these CAs.
 
-The certificates do not expire (RFC 5280, section 4.1.2.5). An expiry would protect nothing, because
-whoever can read a node's private key can also derive that of the CA. It would also interrupt the
-service, because a GlusterFS mount reads its certificate only once.
+Each run of `setup` renews what is due. GlusterFS reads the files for each connection, and the
+proxies are reloaded.
 """
 
 import hashlib
 import hmac
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from hamgr.adapters import certificates
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.config.apps.application import Application
 from hamgr.model.types import NodeName
 
 _VALID_FROM = datetime.fromtimestamp(1, UTC)
-_VALID_UNTIL = datetime(9999, 1, 1, tzinfo=UTC)
+"""With a later time, a node whose clock is ahead would issue a certificate that others refuse."""
 
 
 def issue(secret: bytes, node: NodeName) -> tuple[str, str]:
@@ -29,28 +31,33 @@ def issue(secret: bytes, node: NodeName) -> tuple[str, str]:
     Returns two PEM texts: the node's new key together with its certificate, and the CA's
     certificate.
     """
-    from hamgr.adapters import certificates
-
-    lifetime = _VALID_UNTIL - datetime.now(UTC)
-    authority = certificates.authority(certificates.derive_key(secret), lifetime, _VALID_FROM)
-    own = certificates.issue(authority, node, (), lifetime, _VALID_FROM)
+    authority = certificates.authority(certificates.derive_key(secret), valid_from=_VALID_FROM)
+    own = certificates.issue(authority, node, valid_from=_VALID_FROM)
     return own.combined, authority.certificate
 
 
-def peer_files(app: Application, node: NodeName, key: bytes) -> dict[str, GeneratedFile]:
-    """Return the files with the node's certificate and the CA's certificate, by path.
+def peer_files(app: Application, node: NodeName, keys: Sequence[bytes]) -> dict[str, GeneratedFile]:
+    """Return the files with the CAs' certificates and the node's certificate, by path.
 
-    Existing files are reused unless `key`, from which the CA is derived, has changed. Raises
-    OSError.
+    `keys` are the cluster's keys, of which the first signs. An existing file is reused until they
+    change or its renewal is due. Raises OSError.
     """
-    secret = hmac.digest(key, f"hamgr peer authority {app.name}".encode(), "sha256")
-    header = f"# Issued by hamgr: {hashlib.sha256(secret).hexdigest()[:32]}\n"
-    files = {}
-    for index, path in enumerate((app.peer_cert_file, app.peer_ca_file)):
-        text = ""
-        with suppress(FileNotFoundError):
-            text = Path(path).read_text(errors="replace")
-        if not text.startswith(header):
-            text = header + issue(secret, node)[index]
-        files[path] = GeneratedFile(text, 0o600, needs_restart=False)
-    return files
+    purpose = f"hamgr peer authority {app.name}".encode()
+    secrets = [hmac.digest(key, purpose, "sha256") for key in keys]
+    header = f"# Issued by hamgr: {hashlib.sha256(b''.join(secrets)).hexdigest()[:32]}\n"
+    own, trusted = zip(*(issue(secret, node) for secret in secrets), strict=True)
+    fresh = {app.peer_ca_file: "".join(trusted), app.peer_cert_file: own[0]}
+    return {
+        path: GeneratedFile(_reusable(path, header) or header + text, 0o600, needs_restart=False)
+        for path, text in fresh.items()
+    }
+
+
+def _reusable(path: str, header: str) -> str:
+    """Return the text of a file, or "" if it must be replaced."""
+    with suppress(FileNotFoundError, certificates.CertificateError):
+        text = Path(path).read_text(errors="replace")
+        remaining = certificates.validity(text).end - datetime.now(UTC)
+        if text.startswith(header) and remaining > certificates.NODE_LIFETIME / 2:
+            return text
+    return ""

@@ -30,7 +30,7 @@ from hamgr.app.node.code_inspection import last_inspection, start_inspection
 from hamgr.app.node.comparison import absent_modules
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.node.peer_certificate import peer_files
-from hamgr.app.secrets import AppError, AppSecrets, explained, secrets_key, unseal
+from hamgr.app.secrets import AppError, AppSecrets, cluster_keys, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import (
@@ -292,7 +292,7 @@ def set_up(config: Config, node: NodeName, *, may_delete: bool) -> dict[str, App
             if node in app.nodes:
                 reports[name] = _set_up_member(config, app, node, secrets, may_delete)
             else:
-                _set_up_witness(name, secrets, peer_files(app, node, key))
+                _set_up_witness(name, secrets, peer_files(app, node, cluster_keys(config)))
                 if node == app.witness and app.product == MARIADB:
                     _create_arbitrator_user()
         except (HamgrError, OSError) as error:
@@ -372,7 +372,7 @@ def _set_up_member(
         # a node that has served users, such a directory could contain uploads, and `link` reports
         # it as a problem instead.
         own.keep_shipped(links)
-    identity = peer_files(app, node, secrets_key(config))
+    identity = peer_files(app, node, cluster_keys(config))
     tls_files = tls_server.server_files(app, node)
     wanted = identity | tls_files | wanted
     former = dict(own.manifest.hashes)

@@ -394,7 +394,7 @@ def _install(volume: Volume) -> None:
         systemctl.run("daemon-reload")
     for role in {*changed} - {"mount", "plain"}:
         systemctl.run("try-restart", volume.unit(role))
-    # GlusterFS reads these files only once, so it must not start before a new node has them.
+    # GlusterFS cannot connect without these files, so it must not start before a node has them.
     for file in (volume.cert_file, volume.ca_file):
         if file and not (volume.is_single or os.path.exists(file)):
             raise OSError(f"{file} does not exist")

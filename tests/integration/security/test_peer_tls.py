@@ -1,5 +1,6 @@
 """TLS between nodes, with the real GlusterFS, HAProxy and nftables, but no agents."""
 
+import signal
 import socket
 import ssl
 import subprocess
@@ -21,7 +22,7 @@ from tests.integration.balancers.support import NODES, process
 from tests.integration.field.support import wait_until
 from tests.integration.files.loopback import LoopbackNode, running_volume
 from tests.integration.security.wiretap import ALL_PROTOCOLS, captured
-from tests.support.peer_files import FOREIGN, write_peer_files
+from tests.support.peer_files import FOREIGN, follow_keys, write_peer_files
 
 pytestmark = pytest.mark.affected
 MARKER = b"a customer's secret"
@@ -75,6 +76,61 @@ def test_files_reach_neither_a_capture_nor_a_host_with_a_node_s_address() -> Non
         wait_until(lambda: n2.reached() >= {"n1", "n2"}, "the real copies")
         (n2.mount / "b").write_bytes(MARKER)
         assert "b" not in n3.contents()
+
+
+def test_running_glusterfs_follows_a_rotation_and_refuses_the_old_key() -> None:
+    with running_volume(("brick",)) as (n1, n2, removed):
+        n1.start("mount")
+        n1.wait_connected()
+        (n1.mount / "a").write_bytes(MARKER)
+        follow_keys(removed.home, b"old", b"new")
+        follow_keys(n1.home, b"new", b"old")
+        assert _read_from_first_brick(removed) == MARKER
+        for node in (n1, n2):
+            follow_keys(node.home, b"new")
+        assert not _read_from_first_brick(removed)
+        n2.kill("brick")
+        wait_until(lambda: "n2" not in n1.reached(), "the end of the connection")
+        n2.start("brick")
+        wait_until(lambda: "n2" in n1.reached(), "a connection with the new certificates")
+
+
+def test_a_reload_replaces_the_authority_and_fails_no_connection(tmp_path: Path) -> None:
+    def connect(*keys: bytes) -> ssl.SSLSocket:
+        follow_keys(client, *keys)
+        context = ssl.create_default_context(cafile=client / "peer-ca.pem")
+        context.check_hostname = False
+        context.load_cert_chain(client / "peer.pem")
+        return context.wrap_socket(socket.create_connection((NODES["n2"], tls_port(port)), 30))
+
+    def refuses_old_key() -> bool:
+        connect(b"new", b"old").close()
+        try:
+            connect(b"old", b"new").close()
+        except ssl.SSLError:
+            return True
+        return False
+
+    (client := tmp_path / "client").mkdir()
+    files = write_peer_files(tmp_path)
+    follow_keys(tmp_path, b"old", b"new")
+    port = server_port()
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server((NODES["n2"], port), backlog=4096))
+        listener.settimeout(30)
+        proxy = start_tls_server(stack, NODES["n2"], port, files)
+        session = stack.enter_context(connect(b"old"))
+        follow_keys(tmp_path, b"new")
+        proxy.send_signal(signal.SIGUSR2)
+        wait_until(refuses_old_key, "the reload")
+        session.sendall(MARKER)
+
+        def has_arrived() -> bool:
+            with suppress(ConnectionError), listener.accept()[0] as connection:
+                return connection.recv(100) == MARKER
+            return False
+
+        wait_until(has_arrived, "the data of the earlier connection")
 
 
 def test_a_node_s_address_does_not_open_a_server_s_own_port() -> None:
@@ -171,8 +227,13 @@ def test_the_tls_server_feeds_its_watchdog(tmp_path: Path, monkeypatch: pytest.M
         (directory / "notify").chmod(0o777)
         systemd.settimeout(20)
         monkeypatch.setenv("NOTIFY_SOCKET", str(directory / "notify"))
-        start_tls_server(stack, NODES["n1"], server_port(), write_peer_files(tmp_path))
-        messages: list[bytes] = []
-        while messages.count(b"WATCHDOG=1") < 3:
-            messages.append(systemd.recv(100).splitlines()[0])
-        assert [each for each in messages if each != b"WATCHDOG=1"][-1] == b"READY=1"
+        proxy = start_tls_server(stack, NODES["n1"], server_port(), write_peer_files(tmp_path))
+        for is_reload in (False, True):
+            if is_reload:
+                proxy.send_signal(signal.SIGUSR2)
+            while not systemd.recv(100).startswith(b"READY=1"):
+                pass
+            messages = [b"READY=1"]
+            while messages.count(b"WATCHDOG=1") < 3:
+                messages.append(systemd.recv(100).splitlines()[0])
+            assert [each for each in messages if each != b"WATCHDOG=1"][-1] == b"READY=1"

@@ -143,7 +143,7 @@ def test_repeated_step_rotates_once() -> None:
     assert with_rotated_secrets(first, "crm", bytes(32), "two") != first
 
 
-def test_the_key_of_the_peers_authority_does_not_follow_from_the_backup(monkeypatch) -> None:
+def test_the_key_of_the_secrets_does_not_follow_from_the_backup(monkeypatch) -> None:
     monkeypatch.setattr(lost_site, "secrets_key", secrets_key)
     monkeypatch.setattr(lost_site, "sealed_key", lambda _, key: key.hex())
     lost = replace(site(), next_repository="/next")

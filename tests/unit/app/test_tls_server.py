@@ -4,11 +4,13 @@ import os
 import shutil
 import subprocess
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from hamgr.adapters import certificates
 from hamgr.admin.provision.filter_rules import private_ports, tls_targets
 from hamgr.app.node import tls_server
 from hamgr.app.node.peer_certificate import peer_files
@@ -71,14 +73,19 @@ def test_proxy_reloads_only_for_new_certificates_or_code(
         assert reloads("b")
 
 
-def test_certificate_changes_only_with_the_key(
+def test_certificate_changes_only_with_the_key_or_before_its_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = valid(stored_text(TABLE, COMPLETE)).applications["crm"]
     monkeypatch.setattr(application, "ROOT", str(tmp_path))
     Path(app.directory).mkdir()
-    first = peer_files(app, "n1", b"key")
+    first = peer_files(app, "n1", [b"key"])
     for path, file in first.items():
         Path(path).write_text(file.text)
-    assert peer_files(app, "n1", b"key") == first
-    assert {*peer_files(app, "n1", b"other").values()}.isdisjoint(first.values())
+    assert peer_files(app, "n1", [b"key"]) == first
+    assert {*peer_files(app, "n1", [b"other"]).values()}.isdisjoint(first.values())
+    for path, file in first.items():
+        late = certificates.validity(file.text).end - timedelta(days=365)
+        clock = Mock(now=Mock(return_value=late))
+        monkeypatch.setattr("hamgr.app.node.peer_certificate.datetime", clock)
+        assert peer_files(app, "n1", [b"key"])[path] != file
