@@ -28,6 +28,7 @@ from hamgr.app.node import copy as copies
 from hamgr.app.node import modules
 from hamgr.app.node.applied import STATE_DIR, current_configuration, read_application
 from hamgr.app.node.copy import AppCopy
+from hamgr.app.node.data_review import review, review_lines
 from hamgr.app.node.repository import AppRepository
 from hamgr.app.recover import RecoverApp
 from hamgr.app.rotate import RotateSecrets
@@ -37,13 +38,17 @@ from hamgr.cli.app import ask_s3_keys, complete_installation, obtain_certificate
 from hamgr.cli.app_access import app_changes
 from hamgr.cli.operation import await_earlier, complete_operation
 from hamgr.client.agent import RUN_DIR
+from hamgr.config.apps.application import DATABASE_PASSWORD
 from hamgr.config.apps.table import RUNNING, AppFiles
+from hamgr.files import write_file
 from hamgr.options.times import format_time
 
 _PREFIX = "backup."
 _ARRIVAL_S = 900
 """By default, the log and the files of a time have reached the repository this much later."""
 _COPY_PORT = 8443
+_REVIEW_FILE = Path("/etc/hamgr/restored-data.txt")
+_SHOWN_ENTRIES = 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,7 +126,21 @@ def recover_site(
             rotation = RotateSecrets(draft.name)
             complete_operation(rotation, timeout=cluster.timeout_s, run_dir=cluster.run_dir)
         problems = [*problems, *obtain_certificate(draft.app, cluster.run_dir)]
-    screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
+        screen.echo("\n".join((*summary(draft, problems), *_omissions(lost, draft))))
+        if lost.next_repository:
+            show_restored_data(draft.name)
+
+
+def show_restored_data(name: str) -> None:
+    """List what an intruder may have left in the data. Raises HamgrError or OSError."""
+    config, app, secrets = read_application(name)
+    if host.local_node(config, None) not in app.nodes:
+        screen.echo(f"To list the restored users and code, repeat this on {min(app.nodes)}.")
+        return
+    found = review(app, secrets.value(DATABASE_PASSWORD))
+    screen.echo(f"Remove what is not yours from the restored data. {_REVIEW_FILE} lists it all:")
+    screen.echo("\n".join(f"  {line}" for line in review_lines(found, _SHOWN_ENTRIES)))
+    write_file(_REVIEW_FILE, "".join(f"{line}\n" for line in review_lines(found)).encode())
 
 
 def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:

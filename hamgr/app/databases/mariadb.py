@@ -55,6 +55,13 @@ SELECT HEX(CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host),
         ' IDENTIFIED VIA unix_socket;', ' ACCOUNT LOCK;')))
 FROM mysql.user WHERE is_role = 'N' AND NOT (host = '%' AND user IN ('{owner}', '{reader}'));
 """
+_REVIEW = {
+    "triggers": "SELECT CONCAT(event_object_table, ': ', trigger_name) "
+    "FROM information_schema.triggers WHERE trigger_schema <> 'sys'",
+    "stored routines": "SELECT routine_name FROM information_schema.routines "
+    "WHERE routine_schema NOT IN ('sys', 'mysql')",
+    "scheduled events": "SELECT event_name FROM information_schema.events",
+}
 _OPEN_ACCOUNTS = (
     "SELECT CONCAT(user, '@', host) FROM mysql.user WHERE is_role = 'N' "
     "AND host NOT IN ('localhost', '127.0.0.1', '::1') AND authentication_string = '' "
@@ -67,6 +74,7 @@ class LocalMariadb(LocalServer):
 
     system_user = "mysql"
     default_port = 3306
+    review_queries = _REVIEW
     script_client = "mariadb"
     conflicting_unit = prerequisites.MARIADB_UNIT
 

@@ -83,6 +83,17 @@ END $$;
 """A script that grants `role` privileges on all schemas, tables and sequences except the system's.
 Granting the built-in role pg_read_all_data would be simpler, but would also expose the password
 hashes of all roles."""
+_REVIEW = {
+    # Name the schema, because the application's own search_path could hide the catalog.
+    "triggers": "SELECT tgname FROM pg_catalog.pg_trigger WHERE NOT tgisinternal "
+    "UNION ALL SELECT evtname FROM pg_catalog.pg_event_trigger",
+    # The objects of initdb have IDs below 16384.
+    "stored routines": "SELECT proname FROM pg_catalog.pg_proc WHERE oid >= 16384 "
+    "AND oid NOT IN (SELECT objid FROM pg_catalog.pg_depend WHERE deptype = 'e')",
+    "extensions": "SELECT extname FROM pg_catalog.pg_extension",
+    "settings of roles and databases": "SELECT split_part(unnest(setconfig), '=', 1) "
+    "FROM pg_catalog.pg_db_role_setting",
+}
 _LOCK_OTHERS = r"""
 ALTER ROLE SESSION_USER PASSWORD NULL;
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
@@ -104,6 +115,7 @@ class LocalPostgresql(LocalServer):
 
     system_user = "postgres"
     default_port = 5432
+    review_queries = _REVIEW
     script_client = "psql -Xq -o /dev/null -v ON_ERROR_STOP=1"
 
     @staticmethod

@@ -30,6 +30,8 @@ class LocalServer(ABC):
     system_user: ClassVar[str]
     """The Unix user that Debian's package creates for the database server."""
     default_port: ClassVar[int]
+    review_queries: ClassVar[dict[str, str]]
+    """Like a profile's `database.review`, for what the database itself executes or applies."""
     script_client: ClassVar[str]
     """The command line that runs an SQL script and stops at the first error. It appears in the
     instructions that `hamgr app export` writes."""

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from hamgr.app.drafts.lost_site import LostSite
+from hamgr.app.node.data_review import printable
 from hamgr.config.apps.profile import MAIN_FILE, read_profile
 
 
@@ -15,8 +16,7 @@ def carried_items(lost: LostSite) -> Iterator[str]:
     commands, because a unit, an image, a directive or a path can also give root access. Control
     characters are escaped, so that one line cannot hide others in the terminal.
     """
-    for line in _items(lost):
-        yield "".join(each if each.isprintable() else ascii(each)[1:-1] for each in line)
+    yield from map(printable, _items(lost))
 
 
 def _items(lost: LostSite) -> Iterator[str]:

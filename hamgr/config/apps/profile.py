@@ -69,6 +69,8 @@ class ProfileDatabase(Struct, frozen=True, kw_only=True):
     """Further PostgreSQL databases that need session pooling, as for `LISTEN`."""
     end_sessions: str = ""
     """SQL that logs all users out after a break-in."""
+    review: dict[str, str] = field(default_factory=dict)
+    """Queries by title, whose rows a recovery after a break-in shows, such as users."""
     parameters: dict[str, Scalar] = field(default_factory=dict)
     """Parameters of the database server."""
 

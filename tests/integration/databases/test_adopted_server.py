@@ -4,7 +4,7 @@ import shutil
 import socket
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -21,7 +21,7 @@ from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.app.databases.postgresql import LocalPostgresql
 from hamgr.app.databases.server import repeat_until_accepted
 from hamgr.app.inventory import ItemTopic, lacking_consent
-from hamgr.app.node import task_runner
+from hamgr.app.node import data_review, task_runner
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import RUNNING, StoredAdoption
 from hamgr.config.schema import Config
@@ -178,6 +178,21 @@ def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
     logins = "SELECT rolname, rolpassword IS NULL FROM pg_authid WHERE rolcanlogin ORDER BY 1;"
     assert server.sql(logins).split() == ["app_crm|f", "postgres|t"]
 
+    query("app_crm", "CREATE FUNCTION planted() RETURNS int LANGUAGE sql AS 'SELECT 1'")
+    columns = "E'\\033[2Jevil' AS username, '' AS email, true AS is_superuser, true AS is_active"
+    query("app_crm", f"CREATE TABLE creme_core_cremeuser AS SELECT {columns}")
+    text = reviewed("creme", lambda sql: query("app_crm", sql))
+    assert all(each in text for each in ("planted", "evil", "lock_timeout"))
+    assert "\033" not in text
+
+
+def reviewed(profile: str, query: Callable[[str], str]) -> str:
+    """Return the list that a recovery after a break-in shows."""
+    with patch.object(data_review, "query_as_owner", lambda _, __, sql: query(sql)):
+        text = "\n".join(data_review.review_lines(data_review.review(shipped_app(profile, {}), "")))
+    assert "ERROR" not in text
+    return text
+
 
 def revoke_access(server: LocalServer) -> None:
     """Run the task with Creme's profile, and without a pooler."""
@@ -282,3 +297,12 @@ def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
     server.lock_other_logins()
     assert all("locked" in query(name, "SELECT 1") for name in others)
     assert query("app_crm", "SELECT 1") == server.sql("SELECT 1;") == "1"
+
+    server.sql(
+        "USE old_db; CREATE TABLE wp_users SELECT 1 ID, 'evil' user_login, '' user_email;"
+        "CREATE TABLE wp_usermeta (user_id int, meta_key text, meta_value text);"
+        "CREATE TABLE wp_options (option_name text, option_value text);"
+        "CREATE TRIGGER planted BEFORE INSERT ON wp_users FOR EACH ROW SET @a = 1;"
+    )
+    text = reviewed("wordpress", lambda sql: query("app_crm", sql))
+    assert "evil" in text and "planted" in text

@@ -163,6 +163,7 @@ def test_passwords_in_the_working_copy_are_replaced(
     for name in (
         *("examine_site", "with_new_repository", "AppRecovery", "app_changes", "await_earlier"),
         *("complete_installation", "complete_operation", "obtain_certificate", "summary"),
+        "show_restored_data",
     ):
         monkeypatch.setattr(command, name, getattr(calls, name))
     monkeypatch.setattr(lost_site, "write_file", Mock())
@@ -170,7 +171,7 @@ def test_passwords_in_the_working_copy_are_replaced(
     recovery, *later = (
         each.args[-1] for each in calls.method_calls if each[0].startswith("complete_")
     )
-    assert recovery.follows_break_in == bool(place)
+    assert recovery.follows_break_in == calls.show_restored_data.called == bool(place)
     assert later == ([RotateSecrets("crm")] if place else [])
 
 
