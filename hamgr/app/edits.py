@@ -86,6 +86,14 @@ def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> st
     return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
 
 
+def with_restore(text: str, name: str, operation: str, target: float) -> str:
+    """Return the configuration with the record that an operation has restored a Unix time."""
+    config = _parsed(text)
+    state = config.stored.app[name]
+    state = replace(state, restores=state.restores | {operation: int(target)})
+    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
+
+
 def with_alerts(text: str) -> str:
     """Return the configuration with `alerts.urls_file` set to ALERTS_FILE, if it was unset."""
     config = _parsed(text)

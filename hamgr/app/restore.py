@@ -50,6 +50,7 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         # Files are replaced on the node of the database's primary. If there was no primary before
         # the restore, `replace_files_early` did nothing, so replace the files now.
         yield Step("replacing the files, unless already done", self.replace_files)
+        yield Step("setting aside newer local code", self.revert_local_code, is_optional=True)
         yield Step("starting the application", downtime.end)
         yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
 
@@ -139,6 +140,11 @@ class RestoreSteps(StepList["RestoreApp", "RestoreState"]):
         self.state.may_have_new_files = True
         self.save()
         self.state.file_notes = self.cluster.nodes.call(tasks.ReplaceFiles(self._files))
+
+    def revert_local_code(self) -> None:
+        """Set aside the code that the application has put on the nodes since the restored time."""
+        if self.request.target is not None and not self.request.database_only:
+            self.cluster.setup.revert_local_code(self.request.target)
 
     def return_files(self) -> None:
         """Put back the files that were in use before the restore."""

@@ -115,6 +115,11 @@ class SetupActions:
 
         self._apply(change)
 
+    def revert_local_code(self, target: float) -> None:
+        """Have each node set aside what `writable_code` has gained since a Unix time."""
+        if self._application().profile.writable_code:
+            self._apply(lambda text: edits.with_restore(text, self.name, self.run.id, target))
+
     def await_groups(self, *suffixes: str) -> None:
         """Wait until the application's groups with these suffixes run.
 

@@ -29,6 +29,7 @@ from hamgr.app.node.applied import current_configuration
 from hamgr.app.node.code_inspection import last_inspection, start_inspection
 from hamgr.app.node.comparison import absent_modules
 from hamgr.app.node.generated import GeneratedFile
+from hamgr.app.node.local_code import changed_entries
 from hamgr.app.node.peer_certificate import peer_files
 from hamgr.app.secrets import AppError, AppSecrets, cluster_keys, explained, secrets_key, unseal
 from hamgr.config import sizing
@@ -72,6 +73,8 @@ class Manifest(Struct, kw_only=True):
     disabled: list[str] = []
     """The units that hamgr has disabled. A listed unit is not disabled a second time, so it stays
     enabled if the operator enables it again."""
+    restores: list[str] = []
+    """The keys of `StoredApp.restores` that this node has followed."""
 
 
 class NodeFiles:
@@ -152,6 +155,23 @@ class NodeFiles:
             if path.is_dir() and not path.is_symlink() and any(path.iterdir()):
                 _set_aside(path, SHIPPED_SUFFIX)
 
+    def follow_restores(self, app: Application, user_id: int) -> None:
+        """Set aside what the application has added to `writable_code` since a restore's time.
+
+        The entries go below DIRECTORY.replaced, readable only by root. A node that was down during
+        the restore does this when it returns. A new node has nothing to set aside.
+        """
+        restores = app.state.restores
+        times = [time for key, time in restores.items() if key not in self.manifest.restores]
+        skipped = {link + ADOPTED_SUFFIX for link in generated.links(app)}
+        for name in app.profile.writable_code if times and self.manifest.hashes else ():
+            directory = self._root / name[1:]
+            if directory.is_dir():
+                packages = map(app.render, app.profile.packages)
+                entries = changed_entries(directory, user_id, min(times), packages, skipped)
+                _move_entries(directory, [*entries], Path(f"{directory}.replaced"))
+        self.manifest.restores = [*restores]
+
     def retain(self, paths: Container[str]) -> None:
         """Delete the files and links that hamgr has generated and that are not listed in `paths`.
 
@@ -205,6 +225,19 @@ def _set_aside(path: Path, suffix: str) -> None:
         with directory_of(path) as parent:
             _rename(parent, path.name, parent, kept.name)
         sync_directory(path.parent)
+
+
+def _move_entries(directory: Path, names: list[str], parent: Path) -> None:
+    """Move entries of `directory` into a new subdirectory of `parent`."""
+    if not names:
+        return
+    kept = parent / os.urandom(4).hex()
+    make_directory(kept)
+    for name in names:
+        with directory_of(directory / name) as source, directory_of(kept / name) as target:
+            _rename(source, name, target, name)
+    sync_directory(kept)
+    sync_directory(directory)
 
 
 def _rename(parent: int, name: str, new_parent: int, new_name: str) -> None:
@@ -354,6 +387,7 @@ def _set_up_member(
         NodeSoftware(releases=app.stored_releases).save(app)
     _create_database_directories(config, app)
     own = NodeFiles(app.name)
+    problems += _follow_restores(own, app, user.pw_uid)
     units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
@@ -415,6 +449,13 @@ def _set_up_member(
         missing_modules=_missing_modules(app),
         problems=tuple(problems),
     )
+
+
+def _follow_restores(own: NodeFiles, app: Application, user_id: int) -> Iterator[Finding]:
+    try:
+        own.follow_restores(app, user_id)
+    except (HamgrError, OSError) as error:
+        yield explained("code that is newer than its restored data cannot be set aside", error)
 
 
 def _missing_modules(app: Application) -> tuple[str, ...]:
@@ -486,7 +527,9 @@ def _user(name: str) -> pwd.struct_passwd | None:
 
 def _create_user(app: Application) -> None:
     if _user(app.user) is None:
-        line = f'u {app.user} {app.state.user_id} "Application {app.name}" {app.home}'
+        # Do not register the writable home directory: the mail server would run the commands of a
+        # .forward file there outside the sandbox, and sshd would accept its keys.
+        line = f'u {app.user} {app.state.user_id} "Application {app.name}" /nonexistent'
         _run("systemd-sysusers", "--inline", line)
 
 

@@ -309,6 +309,9 @@ class AppProfile(Struct, frozen=True, kw_only=True):
     The default is the files of `packages`, and those that a `command` names."""
     local_paths: tuple[str, ...] = ()
     """Paths, with `*`, outside the shared directories, whose files each node generates itself."""
+    writable_code: tuple[Annotated[str, PLAIN_PATH], ...] = ()
+    """Local directories to which the application adds dispensable code. A restore to a time moves
+    the entries that it has changed since to `DIRECTORY.replaced`."""
     modules: ProfileModules | None = None
     """See [Modules](#modules)."""
     options: ProfileOptions = ProfileOptions()

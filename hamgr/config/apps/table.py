@@ -277,6 +277,8 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
     releases: dict[str, StoredRelease] = field(default_factory=dict)
     """By the number of the revision that has added them."""
+    restores: dict[str, int] = field(default_factory=dict)
+    """With `writable_code`: the Unix time to which each restore has returned, by operation."""
 
 
 class StoredTables(Struct, frozen=True, kw_only=True):

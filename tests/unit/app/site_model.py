@@ -139,6 +139,9 @@ class Setup(_Part):
         self.site.is_database_taken = False
         self.site.is_old_running = True
 
+    def revert_local_code(self, target: float) -> None:
+        pass
+
     def rotate_secrets(self) -> None:
         self.site.has_stale_password = True
 
