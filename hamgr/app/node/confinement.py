@@ -76,6 +76,27 @@ is remounted read-only. The script never makes a read-only mount writable, so a 
 /usr/bin is mounted with nosuid to disable sudo and su. That is skipped if sendmail leads to a
 program there, such as msmtp, which may need to change its user or group.
 """
+_ISOLATION = r"""
+my ($create, $add_rule, $restrict, $refer, $beneath) = (444, 445, 446, 1 << 13, 1);
+my $handled = pack "Q", $refer;
+my $rules = syscall $create, $handled, length $handled, 0;
+if ($rules >= 0) {
+    open my $root, "<", "/" or die "cannot open /: $!\n";
+    my $rule = pack "Ql", $refer, fileno $root;
+    syscall($add_rule, $rules, $beneath, $rule, 0) == 0 and syscall($restrict, $rules, 0) == 0
+        or die "cannot enter a Landlock domain: $!\n";
+}
+exec { $ARGV[0] } @ARGV or die "cannot run $ARGV[0]: $!\n";
+"""
+"""A Perl program that runs its arguments in a new domain of landlock(7), if the kernel has that.
+
+The domain allows all access to files. Its purpose is that a process in it cannot trace one outside,
+or follow that one's /proc/PID/root. Otherwise any other process of the user, such as the profile's
+`version` command, would lead out of the mount namespace.
+
+Debian 12's setpriv cannot do this. Perl is on every Debian system, and unlike Python it changes
+neither the locale nor the handling of SIGPIPE for the command.
+"""
 
 
 def preparing_lines(app: Application, as_user: str) -> Iterator[str]:
@@ -108,7 +129,8 @@ def command_prefix(app: Application) -> str:
     # Use slave propagation, so that unmounting the shared files on the node also unmounts them in
     # this namespace.
     unshare = "/usr/bin/unshare --mount --propagation slave"
-    return f'{unshare} /bin/sh -ec {shlex.quote(script)} sh "$built"'
+    isolate = f"/usr/bin/env PERL_BADLANG=0 /usr/bin/perl -e {shlex.quote(_ISOLATION)}"
+    return f'{unshare} /bin/sh -ec {shlex.quote(script)} sh "$built" {isolate}'
 
 
 def _shell_pattern(pattern: str) -> str:

@@ -25,6 +25,9 @@ for each in /srv /var/lib /var/spool; do mount -t tmpfs test $each; done
 mkdir -p /srv/code/logs /srv/code/lib /var/spool/cron /var/spool/mail /var/lib/hamgr-apps/crm
 ln -s ../lib /srv/code/logs/link
 chown -R www-data /srv/code /var/spool /var/lib/hamgr-apps/crm
+setpriv --reuid www-data --regid www-data --init-groups --pdeathsig KILL sleep 60 >/dev/null &
+outside=$!
+trap 'kill $outside' EXIT
 """
 BUILT = "/var/lib/hamgr-apps/crm/.hamgr-built"
 
@@ -38,6 +41,8 @@ BUILT = "/var/lib/hamgr-apps/crm/.hamgr-built"
         (f"mv {BUILT} away", False),
         ("touch /srv/code/planted", False),
         ("touch /srv/code/lib/planted", False),
+        ("touch /proc/$outside/root/srv/code/planted", False),
+        ("sh -ec 'mkdir a b; touch a/file; ln a/file b; echo | cat /dev/stdin'", True),
         ("touch /var/spool/cron/planted", False),
     ],
 )
