@@ -140,18 +140,30 @@ def test_running_bricks_keep_a_reserve_of_inodes_and_allow_deletions() -> None:
         asyncio.run(scenario(nodes))
 
 
-@known_limitation("L355")
-def test_open_file_is_not_read_from_a_copy_that_has_refused_a_write() -> None:
-    """A mount learns which copies of a file are current only when it looks up the name."""
-    with running_volume(disk_mib=32, inodes=640) as nodes:
-        reader, writer, _ = nodes
-        for full in nodes:
-            (writer.mount / full.name).touch()
-            with (reader.mount / full.name).open("rb") as file:
-                (full.disk / "ballast").mkdir()
-                use_blocks(full, 0)
-                with (writer.mount / full.name).open("ab") as appended:
-                    appended.write(bytes(100_000))
-                content = file.read()
-            expect(len(content) == 100_000, "the reader sees the acknowledged write")
-            shutil.rmtree(full.disk / "ballast")
+@pytest.mark.parametrize(
+    "arbiter, is_idle",
+    [("", False), ("n3", False), pytest.param("", True, marks=known_limitation("L355"))],
+)
+def test_open_file_is_not_read_from_a_copy_that_has_refused_a_write(
+    arbiter: str, is_idle: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_idle:
+        monkeypatch.setattr("hamgr.drivers.replicated_directory.volume.NOTICE_S", 2)
+    with running_volume(disk_mib=32, inodes=640, arbiter=arbiter) as (reader, writer, third):
+        for node in (writer, third):  # A brick forgets the subscriptions when it restarts.
+            node.kill("brick")
+            node.start("brick")
+            reader.wait_connected()
+            writer.wait_connected()
+        (writer.mount / "file").touch()
+        with (reader.mount / "file").open("rb") as file:
+            (reader.disk / "ballast").mkdir()
+            use_blocks(reader, 0)
+            time.sleep(3 if is_idle else 0)
+            with (writer.mount / "file").open("ab") as appended:
+                appended.write(bytes(100_000))
+            assert (reader.brick / "file").stat().st_size < 100_000
+            # The write does not wait for the notices. This is answered on the same connections.
+            os.statvfs(reader.mount)
+            content = file.read()
+        expect(len(content) == 100_000, "the reader sees the acknowledged write")
