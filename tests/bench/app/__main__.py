@@ -5,6 +5,7 @@ Example: `make app-bench APPS=wordpress ROWS=latency,backup SIZE=small`
 
 import re
 import secrets
+import shutil
 import sys
 from collections.abc import Collection
 from contextlib import closing
@@ -17,7 +18,7 @@ import click
 from tests.bench.app import targets
 from tests.bench.app.applications import APPLICATIONS
 from tests.bench.app.bench import Bench, Options
-from tests.bench.app.data import SIZES, Size
+from tests.bench.app.data import CACHE, SIZES, Size
 from tests.bench.app.results import Results, RowResult
 from tests.bench.app.rows import ON_ONE_NODE, ROWS, WITH_DATA, WITHOUT_DATA, measure
 from tests.bench.app.systems import Setup, log
@@ -26,6 +27,8 @@ from tests.integration.app.harness import TIMING
 
 VERSION_0_4 = "b8791a9c"
 _OTHERS_END_WITHIN_S = 3600.0
+_COPIES_OF_DATA = 15
+"""An estimate for four nodes, their restores, two repositories and the generated archive."""
 _ROWS_HELP = "\b\nRows:\n" + "\n".join(f"  {name:16} {row.__doc__}" for name, row in ROWS.items())
 
 
@@ -36,6 +39,17 @@ def _some_of(
     if unknown := set(names) - set(known):
         raise click.BadParameter(f"{min(unknown)} is unknown; choose from {', '.join(known)}")
     return names
+
+
+def _require_space(size: Size) -> None:
+    """The nodes' disks are sparse files, so the nodes cannot see that this machine's is full."""
+    data_bytes = size.files * size.mean_file_bytes + size.large_file_bytes + size.database_bytes
+    needed = _COPIES_OF_DATA * data_bytes
+    CACHE.mkdir(parents=True, exist_ok=True)
+    if shutil.disk_usage(CACHE).free < needed:
+        raise click.ClickException(
+            f"this size needs about {needed / 1e9:.0f} GB in {CACHE.parent}; free that space"
+        )
 
 
 def _measure_fixed(setup: Setup, options: Options, results: Results, file: Path) -> None:
@@ -95,6 +109,8 @@ def main(
         size = replace(size, files=files, large_file_bytes=0)
     if empty_files:
         size = replace(size, mean_file_bytes=0)
+    if size.on_disk and not keep:
+        _require_space(size)
     options = Options(
         prefix=keep or secrets.token_hex(2),
         keeps_sites=bool(keep),

@@ -56,6 +56,7 @@ class Bench:
             if not self.options.keeps_sites:
                 self._cluster.site.remove()
             raise
+        self._cluster.release_space()
         self._cluster.wait_for_jobs()
         return self._cluster
 
@@ -64,6 +65,7 @@ class Bench:
         if not self.options.has_plain:
             return None
         self._plain.start()
+        self._plain.release_space()
         return self._plain
 
     def systems(self) -> list[Server]:

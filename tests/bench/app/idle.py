@@ -16,7 +16,13 @@ from tests.lab import cgroup
 NODE = "node"
 SERVICES = "system.slice"
 ENDED = "units that have ended"
-_OTHER_PROGRAMS = ("hamgr-server-*", "hamgr-app-*", "hamgr-files-*", "hamgr-zookeeper.service")
+_OTHER_PROGRAMS = (
+    "hamgr-server-*",
+    "hamgr-app-*",
+    "hamgr-files-*",
+    "hamgr-tls.*",
+    "hamgr-zookeeper.service",
+)
 """The units in which hamgr runs the database, the proxies, the application and ZooKeeper."""
 _SETTLE_S = 20
 _SHOWN_PERCENT = 0.2

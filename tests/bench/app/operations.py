@@ -100,7 +100,8 @@ def replacement(bench: Bench) -> Iterator[Figure]:
     cluster.site.discard(old)
     new = cluster.site.add(old.number, cluster.volumes)
     cluster.prepare(new)
-    seconds = cluster.time(f"rm -f .ssh/known_hosts; hamgr node replace {new} --yes --ssh")
+    command = f"hamgr node replace {new} --yes --ssh --timeout {COMMAND_S}"
+    seconds = cluster.time(f"rm -f .ssh/known_hosts; {command}")
     yield Figure("hamgr", "Replacement", seconds + timed(cluster.wait_healthy))
     yield from _plain_restore_of_files(bench)
 

@@ -12,11 +12,14 @@ from functools import partial
 from itertools import pairwise
 from statistics import mean, median
 
+from hamgr.config.expansion import STOP_WITHIN
+from hamgr.model.types import SECOND
 from tests.bench.app.applications import PAGE_RECORDS
 from tests.bench.app.bench import Bench
 from tests.bench.app.load import Load, Request
 from tests.bench.app.results import Figure
 from tests.bench.app.systems import Cluster, Server, User, timed
+from tests.bench.app.targets import SERVER_MOVE
 from tests.integration.app import users
 from tests.integration.install.nodes import Node, wait_for
 from tests.integration.postgresql.users import failures, longest_s
@@ -202,6 +205,9 @@ def loss_of_primary(bench: Bench) -> Iterator[Figure]:
     with _committing(cluster, other) as commits:
         yield from _outage(cluster, primary.power_off)
     yield Figure(cluster.column, "The database commits nothing", longest_gap_s(commits))
+    if cluster.app.product.single_server:
+        start_s = _start_s(cluster.app.holder("app"))
+        yield Figure(cluster.column, SERVER_MOVE, STOP_WITHIN / SECOND + start_s)
     if plain := bench.plain():
         (node,) = plain.site.nodes
         yield from _outage(plain, partial(_cycle_power, node))
@@ -219,6 +225,16 @@ def loss_of_other(bench: Bench) -> Iterator[Figure]:
     cluster = bench.cluster()
     _, _, other = _separate_roles(cluster)
     yield from _outage(cluster, other.power_off)
+
+
+def _start_s(node: Node) -> float:
+    """Return how long systemd has last needed to empty the caches and start the server."""
+    output = node.run(
+        "systemctl show --value -p InactiveExitTimestampMonotonic,ActiveEnterTimestampMonotonic "
+        "hamgr-caches.crm.service hamgr-app-crm.web.service"
+    )
+    times_us = [int(each) for each in output.split() if each != "0"]
+    return (max(times_us) - min(times_us)) / 1e6
 
 
 def _cycle_power(node: Node) -> None:

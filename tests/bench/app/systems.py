@@ -113,6 +113,11 @@ class Server:
         self.site.heal()
         self.log_in()
 
+    def release_space(self) -> None:
+        """Return deleted data's space to this machine, whose disk the rows would otherwise fill."""
+        for node in self.site.nodes if self.setup.size.on_disk else ():
+            node.disks["/"].trim()
+
     def create(self) -> None:
         """Create the site with one node, on which the application runs with its data."""
         application = self.application
@@ -252,8 +257,10 @@ class Cluster(Server):
         log(f"{application.name}: adopting the server")
         backups = f"--backup {REPOSITORY}" if self.setup.has_backups else ""
         vip = f"--address {self.app.vip}/24" if self.app.vip else ""
+        # The baseline's version asks for no consent.
+        consent = "--accept all" if "--accept " in self.run("hamgr app adopt --help") else ""
         seconds = self.time(
-            f"hamgr app adopt {application.name} --yes --accept all {vip} "
+            f"hamgr app adopt {application.name} --yes {consent} {vip} "
             f"--hostname {HOST} --certificate {PEM} --timeout {COMMAND_S} {backups} "
             f"{application.product.options} {application.adoption_options}"
         )

@@ -8,6 +8,7 @@ from tests.bench.app.results import FIXED, Figure, RowResult
 FULL_RESTORE = "restic's restore of all files"
 UNCHANGED = "Backup of the files, none changed"
 CHANGED = "Backup of the files, 100 changed"
+SERVER_MOVE = "The only server's stop_within and start"
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Target:
     column: str = "plain"
     margin: float = 0
     adds_fixed: bool = False
+    allowance: str = ""
+    """The title of a figure that is added too, if the same row has it."""
 
 
 _BULK = Target(8, FULL_RESTORE, adds_fixed=True)
@@ -36,7 +39,9 @@ TARGETS = {
     "Save with cache files, median": Target(1.5),
     "Upload, median": Target(2.5),
     "Download, median": Target(1, margin=15),
-    "Nobody is served": Target(1, "The database commits nothing", column="hamgr", margin=1),
+    "Nobody is served": Target(
+        1, "The database commits nothing", column="hamgr", margin=1, allowance=SERVER_MOVE
+    ),
 }
 _OF_ONE_NODE = TARGETS | {
     title: Target(1.15) for title in TARGETS if title.startswith(("Page", "Save"))
@@ -75,7 +80,8 @@ def _judged(figure: Figure, target: Target | None, rows: Sequence[RowResult]) ->
     if reference is None:
         return figure
     fixed = _value(rows[:1], FIXED, figure.title) if target.adds_fixed else 0
-    return replace(figure, at_most=target.factor * reference + target.margin + (fixed or 0))
+    margin = target.margin + (_value(rows[:1], "hamgr", target.allowance) or 0)
+    return replace(figure, at_most=target.factor * reference + margin + (fixed or 0))
 
 
 def _value(rows: Sequence[RowResult], column: str, title: str) -> float | None:

@@ -120,6 +120,13 @@ class Disk:
         """Make everything on this disk durable. A global sync would hide other disks' losses."""
         run("sync", "--file-system", str(self.path))
 
+    def trim(self) -> None:
+        """Flush the disk, and free the parts of its images that hold only deleted data."""
+        for mount in (self._files, self._backing):
+            with mount.opened():
+                run("sync", "--file-system", str(mount.path))
+                run("fstrim", str(mount.path))
+
     def cut_power(self) -> None:
         """Discard the unflushed data. All access fails until `restart`."""
         self._resume()

@@ -96,3 +96,15 @@ def test_target_has_the_plain_time_of_the_same_application_and_the_fixed_time() 
     targets.add_fixed(own, RowResult("crm", "restore", figures=[Figure("hamgr", "Restore", 35)]))
     targets.judge([other, plain, own])
     assert own.figures[0].at_most == 55
+
+
+def test_only_the_loss_of_the_single_server_may_take_its_move_longer() -> None:
+    outage = Figure("hamgr", "Nobody is served", 9)
+    database = Figure("hamgr", "The database commits nothing", 4)
+    move = Figure("hamgr", targets.SERVER_MOVE, 7)
+    rows = [
+        RowResult("wordpress", "loss-of-primary", figures=[outage, database, move]),
+        RowResult("wordpress", "loss-of-other", figures=[outage]),
+    ]
+    targets.judge(rows)
+    assert [row.figures[0].at_most for row in rows] == [12, 5]
