@@ -235,7 +235,7 @@ def brick_volfile(volume: Volume) -> str:
         "xattrop-dirty-watchlist": "trusted.afr.dirty",
         "xattrop-pending-watchlist": f"trusted.afr.{client_name('')}",
     }
-    notices = {
+    notices: dict[str, object] = {
         # The only client needs no notices, because it knows which copies have missed its writes.
         "cache-invalidation": "off" if volume.single_client else "on",
         "cache-invalidation-timeout": NOTICE_S,
