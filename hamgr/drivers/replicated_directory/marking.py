@@ -44,12 +44,12 @@ def mark_changes(volume: Volume, node: NodeName, since: int, all_names: bool = F
                 # Skip a file whose changes the third copy is marked as lacking; that copy judges
                 # the file itself. Another mark could leave every copy marked as outdated, with none
                 # to heal from.
-                if any(_marks(handle, third)):
+                if any(read_mark(handle, third)):
                     continue
                 # Open the file by its ID: unlike a path, that survives a rename, and a user cannot
                 # redirect it.
                 path = mount / ".gfid" / handle.name
-                mark = _marks(handle, node)
+                mark = read_mark(handle, node)
                 if not is_directory:
                     if not (mark.data and mark.metadata):
                         mark_file(path)
@@ -80,7 +80,7 @@ def has_marks(volume: Volume, node: NodeName) -> bool:
     handles = volume.directory / "brick/.glusterfs"
     with os.scandir(volume.directory / "indices/xattrop") as index:
         names = (entry.name for entry in index)
-        return any(any(_marks(handles / handle_name(name), node)) for name in names)
+        return any(any(read_mark(handles / handle_name(name), node)) for name in names)
 
 
 def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
@@ -100,7 +100,8 @@ def _changed(volume: Volume, since: int) -> Iterator[tuple[Path, bool]]:
             yield handle, is_directory
 
 
-def _marks(handle: Path, node: NodeName) -> Mark:
+def read_mark(handle: Path, node: NodeName) -> Mark:
+    """Return what the local brick has recorded that a node lacks; nothing after an error."""
     with suppress(OSError):
         name = MARK_PREFIX + volumes.client_name(node)
         # Follow only a directory's handle. That of a user's symbolic link has a second name.

@@ -24,12 +24,11 @@ from hamgr import files
 from hamgr.drivers.replicated_directory import marking
 from hamgr.drivers.replicated_directory.brick_client import DELETED, BrickClient
 from hamgr.drivers.replicated_directory.brick_format import ID_ATTRIBUTE, ROOT_ID, handle_name
+from hamgr.drivers.replicated_directory.reserved_names import RESERVED_PREFIXES
 from hamgr.drivers.replicated_directory.volume import Volume, client_name, client_volfile
 from hamgr.model.types import NodeName
 
 _CONNECT_S = 60
-_HIDDEN_PREFIXES = ("xattrop-", "dirty-")
-"""GlusterFS takes such names in an index for its own files, and skips them."""
 _RENAMES_MAX = 100
 """GlusterFS heals a directory's new name only after its old one, and reads no further in the index
 after a batch with such a failure. Too many renamed directories could fill the first batch."""
@@ -81,7 +80,7 @@ def _is_internal(name: str) -> bool:
 
 
 def _can_be_indexed(directory: Path, names: set[str]) -> bool:
-    if any(name.startswith(_HIDDEN_PREFIXES) for name in names):
+    if any(name.startswith(RESERVED_PREFIXES) for name in names):
         return False
     with os.scandir(directory) as entries:
         former = sum(each.name in names and each.is_dir(follow_symlinks=False) for each in entries)

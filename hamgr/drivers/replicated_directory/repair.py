@@ -34,7 +34,7 @@ from hamgr.model.errors import Finding
 from hamgr.model.types import NodeName
 from hamgr.programs import ProgramError
 
-_ROLES = ("growth", "check", "mount", "heal", "brick")
+_ROLES = ("growth", "check", "mount", "heal", "names", "brick")
 """The units that a plain directory does without, in the order in which they stop."""
 
 

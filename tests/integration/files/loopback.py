@@ -25,13 +25,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Literal
 
+import msgspec
+
 from hamgr.drivers.replicated_directory import volume as volumes
 from hamgr.drivers.replicated_directory.volume import Volume
 from hamgr.model.types import NodeName
 from tests.integration.install.nodes import wait_for
 from tests.support.peer_files import write_peer_files
 
-Role = Literal["brick", "mount", "heal"]
+Role = Literal["brick", "mount", "heal", "names"]
 PATH = "/srv/files"
 USER = "www-data"
 _CLONE_FS = 0x200
@@ -130,11 +132,16 @@ class LoopbackNode:
         """
         for role in roles:
             volfile = self.volume.run_file(f"{role}.vol")
-            volfile.write_text(getattr(volumes, f"{role}_volfile")(self.volume))
+            if role == "names":
+                self.volume.run_file("volume").write_bytes(msgspec.json.encode(self.volume))
+            else:
+                volfile.write_text(getattr(volumes, f"{role}_volfile")(self.volume))
             line = volumes.units(self.volume)[role].split("ExecStart=")[1].splitlines()[0]
             program, *words = shlex.split(line)
             options = [str(self.mount) if word == PATH else word for word in words]
-            if not is_served:
+            if role == "names":
+                options.remove("-I")  # Use this checkout, even if another one is installed.
+            elif not is_served:
                 options = [each for each in options if not each.startswith("--volfile")]
                 options.insert(0, f"--volfile={volfile}")
             with self.entered(), (self.home / f"{role}.log").open("a") as log:

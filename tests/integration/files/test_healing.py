@@ -10,6 +10,7 @@ import pytest
 from hamgr.drivers.replicated_directory import handles, marking, missed_names
 from tests.integration.files.loopback import LoopbackNode, running_volume, shell
 from tests.integration.install.nodes import wait_for
+from tests.support.limitations import expect, known_limitation
 
 pytestmark = pytest.mark.nightly
 
@@ -46,13 +47,45 @@ def test_copy_from_a_snapshot_is_healed_by_the_names_that_differ(arbiter: str) -
             marking.mark_changes(volume, n2.name, 0)
         run_program(missed_names, n2)
         for name in ("equal", "busy"):
-            assert not marking._marks(n1.brick / name, n2.name).data, "all names are marked"
+            assert not marking.read_mark(n1.brick / name, n2.name).data, "all names are marked"
         assert not [*n2.directory.glob("indices/entry-changes/*/kept")]
         n2.start("brick")
         for node in (n1, n3):
             node.start("heal")
         wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
         assert listing(n2) == listing(n1) == expected
+
+
+@pytest.mark.parametrize("arbiter", ["", "n3"])
+def test_names_that_glusterfs_reserves_are_healed_after_a_partition(arbiter: str) -> None:
+    with running_volume(("brick", "mount", "names"), arbiter=arbiter) as (n1, n2, n3):
+        shell(f"cd {n1.mount}; mkdir a b plain; echo old | tee a/dirty-gone b/xattrop-replaced")
+        n2.silence()
+        shell(f"""cd {n1.mount}; touch plain/file; rm a/dirty-gone; echo new | tee dirty-new b/new
+            mv b/new b/xattrop-replaced""")
+        expected = listing(n1)
+        changed = [node.brick / name for node in (n1, n3) for name in ("", "a", "b")]
+        wait_for(lambda: all(marking.read_mark(d, n2.name).data for d in changed), "the marks")
+        assert not marking.read_mark(n1.brick / "plain", n2.name).data
+        n2.reconnect()
+        for node in (n1, n3):
+            node.start("heal")
+        wait_for(lambda: not any(node.backlog() for node in (n1, n2, n3)), "the healing", 120)
+        assert listing(n2) == listing(n1) == expected
+
+
+@known_limitation("L455")
+def test_reserved_name_stays_deleted_if_the_healing_precedes_the_search() -> None:
+    with running_volume() as (n1, n2, n3):
+        shell(f"touch {n1.mount}/dirty-gone")
+        n2.kill("brick")
+        shell(f"rm {n1.mount}/dirty-gone")
+        wait_for(n1.backlog, "the record of the deletion")
+        n2.start("brick")
+        n1.start("heal")
+        wait_for(lambda: not n1.backlog() and not n3.backlog(), "the healing")
+        n2.wait_connected()
+        expect(not (n2.mount / "dirty-gone").exists(), "the file stays deleted")
 
 
 @pytest.mark.affected

@@ -169,7 +169,7 @@ def name_violations(module, top):
         (" and _inode(directory / name) == inode", "", {"misses a name"}),
         ("names.add(name)", "pass", {"misses a name"}),
         ("not other.mark(identity, own).entries or ", "", {"misses a name"}),
-        ("name.startswith(_HIDDEN_PREFIXES)", "False", {"misses a name"}),
+        ("name.startswith(RESERVED_PREFIXES)", "False", {"misses a name"}),
         ("if not names:", "if False:", {"marks all names"}),
     ],
 )

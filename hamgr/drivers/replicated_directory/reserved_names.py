@@ -1,0 +1,74 @@
+"""The program that lets GlusterFS heal the names that it reserves for its own index files.
+
+A brick records each name that another copy has missed in an index. When GlusterFS reads that index,
+it skips the names with RESERVED_PREFIXES, and then removes the directory's mark. A user's file with
+such a name would stay missing on that copy, or return after its deletion. This program finds those
+names while the copy is absent, and makes GlusterFS compare their whole directories. Doing that for
+every directory would cost several round trips for each name after any interruption.
+Source: `index_fill_readdir` in xlators/features/index of GlusterFS 10.
+
+The argument is the volume's `description_file`. The program needs a mount namespace of its own.
+"""
+
+import os
+import sys
+import time
+import uuid
+from pathlib import Path
+
+import msgspec
+
+from hamgr.drivers.replicated_directory import marking
+from hamgr.drivers.replicated_directory.brick_format import handle_name
+from hamgr.drivers.replicated_directory.volume import Volume
+from hamgr.model.types import NodeName
+
+RESERVED_PREFIXES = ("xattrop-", "dirty-")
+_PAUSE_S = 0.5
+_CPU_SHARE = 0.05
+"""The part of one processor that the search of a large backlog may use."""
+
+
+def affected_directories(volume: Volume) -> dict[NodeName, list[uuid.UUID]]:
+    """Return the directories in which GlusterFS would skip a name, by the copy that is outdated.
+
+    Raises OSError.
+    """
+    found: dict[NodeName, list[uuid.UUID]] = {}
+    indices = volume.directory / "indices"
+    if not (indices / "xattrop").exists():  # A new brick has yet to create it.
+        return found
+    with os.scandir(indices / "xattrop") as backlog:
+        for entry in backlog:
+            if not _has_reserved_name(f"{indices}/entry-changes/{entry.name}"):
+                continue
+            handle = volume.directory / "brick/.glusterfs" / handle_name(entry.name)
+            for node in {*volume.hosts} - {volume.node}:
+                mark = marking.read_mark(handle, node)
+                # Only extend a mark for the entries, so that no current copy counts as outdated.
+                # A directory's mark for data means that GlusterFS already compares all names.
+                if mark.entries and not mark.data:
+                    found.setdefault(node, []).append(uuid.UUID(entry.name))
+    return found
+
+
+def _has_reserved_name(index: str) -> bool:
+    try:
+        with os.scandir(index) as entries:
+            return any(each.name.startswith(RESERVED_PREFIXES) for each in entries)
+    except FileNotFoundError:
+        return False
+
+
+def main(description: Path) -> None:
+    """Run until a signal arrives. Raises OSError, after which systemd starts the program again."""
+    while True:
+        began = time.process_time()
+        volume = msgspec.json.decode(description.read_bytes(), type=Volume)
+        for node, directories in affected_directories(volume).items():
+            marking.mark_all_names(volume, node, directories)
+        time.sleep(max(_PAUSE_S, (time.process_time() - began) / _CPU_SHARE))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
