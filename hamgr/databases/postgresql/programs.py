@@ -86,8 +86,11 @@ class ControlData:
 
 def newest_timeline(data: Path, known: int) -> int:
     """Return the timeline that recovery aims for, found as PostgreSQL finds it."""
-    while (data / f"pg_wal/{known + 1:08X}.history").exists():
-        known += 1
+    candidate = known + 1
+    while (file := data / f"pg_wal/{candidate:08X}.history").exists():
+        if file.stat().st_size:  # An empty file only reserves its number; see `timeline_gap`.
+            known = candidate
+        candidate += 1
     return known
 
 

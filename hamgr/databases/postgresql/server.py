@@ -18,6 +18,7 @@ from hamgr.databases.postgresql import (
     programs,
     rebuild,
     reserves,
+    timeline_gap,
     tls_files,
     volumes,
     wal,
@@ -317,6 +318,7 @@ class PostgresServer:
             seen,
             system=system,
             timeline=programs.newest_timeline(data, control.timeline),
+            timelines_to_skip=timeline_gap.timelines_to_skip(self._files),
             offset=offset,
             copy_reason=self._periodic.copy_reason or self._repairs.copy_reason,
             problem=self._find_problem(process),
@@ -631,6 +633,9 @@ class PostgresServer:
                 self._repairs.forget()
                 self._write_role(RoleSettings(action.source))
             case model.Promote():
+                if action.skipped:
+                    reserve = partial(timeline_gap.reserve, self._layout.wal, action.skipped)
+                    await run_blocking(reserve)
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)
@@ -668,6 +673,7 @@ class PostgresServer:
         self._control = None
         if sync_replicas is None:
             self._monitor.forbid_archiving()
+            await run_blocking(partial(timeline_gap.discard_unused, layout.wal))
             await self._repairs.prepare_replica()
         files.write()
         listen_addresses = await files.read("listen_addresses")
@@ -809,6 +815,8 @@ class PostgresServer:
         # The promotion has removed the mark. Without it, a start by hand would be writable.
         with suppress(OSError):  # The periodic work tries again, and reports the error.
             self._mark_as_replica()
+        with suppress(OSError):  # Without the record, the next promotion only skips numbers again.
+            timeline_gap.note_promotion(self._files)
         # The clients come when this returns. Another system may have sorted the indexes.
         await self._indexes.begin(self._session)
         await self._admit_clients()

@@ -148,6 +148,8 @@ class PromotionObservation(Struct, frozen=True, kw_only=True):
     """The server is not a replica, or was started by someone else and may not be one."""
     timeline: int = 0
     """The newest timeline that the data knows of."""
+    timelines_to_skip: int = 0
+    """How many of the following numbers former members may have used (rule 28.7)."""
     offset: int = 0
     """The end of the log that a primary has flushed, or that a replica has replayed."""
     backlog: int = 0
@@ -282,6 +284,8 @@ class Promote(Struct, frozen=True):
     """Put `sync_replicas` into effect, and then make the replica a primary on the next timeline."""
 
     sync_replicas: SyncReplicas
+    skipped: tuple[int, ...] = ()
+    """The timeline numbers that must stay unused."""
 
 
 class SetSyncReplicas(Struct, frozen=True):

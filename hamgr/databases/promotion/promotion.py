@@ -72,11 +72,15 @@ class Promotion:
         # promoted without the commits of this primary.
         if not is_committed(record, [local.report(State.PROMOTING), *local.peers(now)]):
             return None
-        branch = Branch(self.ballot, local.seen.offset, local.seen.timeline + 1, self._loss)
+        following = local.seen.timeline + 1
+        # A new, empty database shares no history with former members.
+        timeline = following + (0 if local.seen.unused else local.seen.timelines_to_skip)
+        branch = Branch(self.ballot, local.seen.offset, timeline, self._loss)
         local.store(history=history.extend(local.stored.history, branch), is_protected=False)
         local.detached = local.final = False
         self.is_complete = True
-        return Promote(sync_replicas_for(local.policy, record, record.members))
+        skipped = tuple(range(following, timeline))
+        return Promote(sync_replicas_for(local.policy, record, record.members), skipped)
 
     def _is_catching_up(self, goal: PromotionReport, now: Instant) -> bool:
         offset = self._local.seen.offset

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -710,3 +711,39 @@ async def test_repeated_request_does_not_begin_a_new_repository(
         machine.directory("repository")
         assert not await machine.job("backup", REPEATED)
         assert not list(machine.repository.glob("backup/*"))
+
+
+@in_event_loop
+async def test_survivor_shares_no_timeline_with_the_former_nodes(machine: BackedUp) -> None:
+    current = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+    in_base = partial(subprocess.run, shell=True, cwd=machine.base, check=True)
+    async with machine.backed_up():
+        machine.insert(1)
+        machine.crash()
+    in_base("mkdir survivor; cp -a main* state survivor")
+    async with machine.running():  # The survivor misses this failover.
+        await machine.promote(2)
+        machine.insert(2)
+        last = machine.fill_wal(8)[-1]
+        await machine.wait(lambda _: any(machine.repository.rglob(f"{last}-*.zst")))
+        former = machine.sql(current)
+        machine.crash()
+    in_base("rm -r main* state; mv survivor/* .")
+    # An interrupted attempt to skip timelines must not prevent the start.
+    (machine.data / f"pg_wal/{former}.history").touch()
+    machine.backup["site"] = 1
+    async with machine.running():
+        await machine.promote(3)
+        machine.insert(3)
+        own = machine.sql(current)
+        assert own > former
+        await machine.wait(lambda member: member.timeline == int(own, 16))
+        machine.crash()
+    async with machine.running():
+        await machine.promote(4)
+        assert int(machine.sql(current), 16) == int(own, 16) + 1
+        await machine.wait_recoverable()
+        target = machine.insert(4)
+        machine.insert(5)
+        assert not await machine.restore(target)
+        assert machine.rows() == [1, 3, 4]
