@@ -30,6 +30,10 @@ from hamgr.client.agent import AgentError
 if TYPE_CHECKING:
     from hamgr.admin.nodes.changes import NodeChanges
 
+_REVOCATION = """\
+If you cannot erase a disk, rotate the cluster key with `hamgr key` to end its access to the data.
+It then still has access to ZooKeeper, and the key of the applications' secrets. To end that too,
+follow "Revoke all secrets" in docs/how-to/secrets.md."""
 _EXIT_HELP = "Exit status: 0 done; 1 refused or cancelled; 3 not finished, so repeat the command."
 
 
@@ -181,10 +185,10 @@ def remove(names: Sequence[str], ssh_user: str | None, **options: Any) -> None:
             from hamgr.cli.growth import return_to_one
 
             return_to_one(changes, names, ssh_user)
-            return
-        changes.remove(name)
-    screen.echo(f"{name} is removed. Erase its disks, which contain the cluster's secrets.")
-    screen.echo("To revoke its certificates for the data, rotate the cluster key with `hamgr key`.")
+        else:
+            changes.remove(name)
+            screen.echo(f"{name} is removed. Erase its disks, which contain the cluster's secrets.")
+    screen.echo(_REVOCATION)
 
 
 @node.command(short_help="Replace a node with an empty machine.", epilog=_EXIT_HELP)

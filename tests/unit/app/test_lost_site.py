@@ -21,7 +21,7 @@ from hamgr.app.drafts.root_access import carried_items
 from hamgr.app.edits import with_rotated_secrets
 from hamgr.app.node.repository import database_key
 from hamgr.app.rotate import RotateSecrets
-from hamgr.app.secrets import AppError, AppSecrets, rotated, secrets_key
+from hamgr.app.secrets import AppError, AppSecrets, rotated, secrets_key, unseal
 from hamgr.cli import lost_site as command
 from hamgr.config.apps.table import RUNNING
 from tests.support.limitations import expect, known_limitation
@@ -141,6 +141,16 @@ def test_repeated_step_rotates_once() -> None:
     first = with_rotated_secrets(draft(site()).text, "crm", bytes(32), "one")
     assert with_rotated_secrets(first, "crm", bytes(32), "one") == first
     assert with_rotated_secrets(first, "crm", bytes(32), "two") != first
+
+
+@known_limitation("L446")
+def test_removed_node_cannot_read_rotated_secrets() -> None:
+    former_key = bytes(32)
+    config = validated(with_rotated_secrets(draft(site()).text, "crm", former_key, "one"))
+    leaked = None
+    with suppress(AppError):
+        leaked = unseal(config.stored.app["crm"].secrets, former_key, "crm")
+    expect(leaked is None, "the new secrets have a new key")
 
 
 def test_the_key_of_the_secrets_does_not_follow_from_the_backup(monkeypatch) -> None:
