@@ -15,7 +15,7 @@ writes to its queue. Sources: mount_namespaces(7), systemd.exec(5).
 
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 
 from hamgr.config.apps.application import Application
@@ -119,11 +119,9 @@ def preparing_lines(app: Application, as_user: str) -> Iterator[str]:
 
 def command_prefix(app: Application) -> str:
     """Return a shell prefix with which root runs a command in the restricted mount namespace."""
-    roots = (server.document_root for server in app.profile.server.values())
-    code = (app.render(each).rstrip("/") for each in (*_SYSTEM, *app.profile.code, *roots))
     script = _SCRIPT.format(
         writable=shlex.join(_writable_paths(app)),
-        code=" ".join(_shell_pattern(each) for each in dict.fromkeys(code) if each),
+        code=" ".join(map(_shell_pattern, _code_patterns(app))),
         hidden=shlex.join(_HIDDEN),
     )
     # Use slave propagation, so that unmounting the shared files on the node also unmounts them in
@@ -131,6 +129,39 @@ def command_prefix(app: Application) -> str:
     unshare = "/usr/bin/unshare --mount --propagation slave"
     isolate = f"/usr/bin/env PERL_BADLANG=0 /usr/bin/perl -e {shlex.quote(_ISOLATION)}"
     return f'{unshare} /bin/sh -ec {shlex.quote(script)} sh "$built" {isolate}'
+
+
+def existing_unit_settings(app: Application) -> Iterator[str]:
+    """Yield the settings that restrict the files of a profile's `unit`, which has no launcher.
+
+    They omit the filters of UNIT_SETTINGS, which would break sendmail in a unit with User=, and the
+    paths with wildcards, which systemd does not expand.
+    """
+    code = [PurePosixPath(each) for each in _code_patterns(app) if not re.search(r"[*?\[]", each)]
+    local = {PurePosixPath(each) for each in _writable_paths(app)}
+    # A local path can be a file, or not exist yet, so the application must write to its parent.
+    # Name none outside the code, because that would only weaken the unit's own sandbox.
+    writable = {path.parent for path in local if any(each in path.parents for each in code)}
+    # Unlike the launcher, systemd would also make the mounts below the code read-only.
+    files = PurePosixPath(app.files)
+    if any(each in files.parents for each in code):
+        writable.add(files)
+    yield from _path_settings("ReadOnlyPaths", {*code} - writable - local)
+    yield from _path_settings("ReadWritePaths", writable - {*code})
+    yield from _path_settings("InaccessiblePaths", map(PurePosixPath, _HIDDEN))
+    yield from ("PrivateTmp=yes", "ProtectProc=invisible")
+
+
+def _path_settings(key: str, paths: Iterable[PurePosixPath]) -> Iterator[str]:
+    for path in sorted(paths):
+        escaped = re.sub(r'["\\]', r"\\\g<0>", str(path)).replace("%", "%%")
+        yield f'{key}="-{escaped}"'
+
+
+def _code_patterns(app: Application) -> list[str]:
+    roots = (server.document_root for server in app.profile.server.values())
+    code = (app.render(each).rstrip("/") for each in (*_SYSTEM, *app.profile.code, *roots))
+    return [each for each in dict.fromkeys(code) if each]
 
 
 def _shell_pattern(pattern: str) -> str:

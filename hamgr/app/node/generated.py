@@ -337,6 +337,9 @@ def _unit(app: Application, name: str, is_unprivileged: bool) -> Iterator[str]:
         # variable such as HOME or PYTHONPATH could make a root command load the application's code.
         omitted = f"# The environment is omitted, because not all commands run as {app.user}."
         yield f"EnvironmentFile={app.directory}/environment" if is_unprivileged else omitted
+        # A command that runs as root can need the hidden paths, and could leave the sandbox anyway.
+        if is_unprivileged and app.user != "root":
+            yield from confinement.existing_unit_settings(app)
         return
     if is_server and app.profile.server[name].document_root:
         # Stop Apache with SIGWINCH, which lets running requests finish. Apache itself passes the

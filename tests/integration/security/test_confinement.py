@@ -6,11 +6,15 @@ from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.admin.provision import app_filter, filter_rules
-from hamgr.app.node.generated import generated_files
+from hamgr.app.node.generated import UNITS, generated_files
 from hamgr.app.secrets import AppSecrets
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import COPYING, StoredAdoption
 from hamgr.config.load import parse
+from tests.support.limitations import expect, known_limitation
 from tests.unit.config.applications import MINIMAL, PATH, TABLE, stored_text
 
 pytestmark = pytest.mark.affected
@@ -29,6 +33,7 @@ setpriv --reuid www-data --regid www-data --init-groups --pdeathsig KILL sleep 6
 outside=$!
 trap 'kill $outside' EXIT
 """
+SHOP = f'[app.shop]\nprofile = "{PATH}"\naddress = "10.0.0.101/24"\nfirst_port = 7520\n'
 BUILT = "/var/lib/hamgr-apps/crm/.hamgr-built"
 
 
@@ -95,8 +100,7 @@ run(f"{route} 33")
 
 
 def test_filter_closes_only_metadata_and_the_other_application():
-    shop = f'[app.shop]\nprofile = "{PATH}"\naddress = "10.0.0.101/24"\nfirst_port = 7520\n'
-    config = parse(stored_text(TABLE + shop)).config
+    config = parse(stored_text(TABLE + SHOP)).config
     outgoing = [*app_filter.output_rules(config, {33: [config.applications["crm"]]})]
     script = filter_rules.private_ports_script([7500], [ip_address("10.0.0.11")], (), outgoing)
     argv = ["unshare", "--net", sys.executable, "-c", NETWORK]
@@ -106,3 +110,45 @@ def test_filter_closes_only_metadata_and_the_other_application():
 @pytest.mark.parametrize(("keys", "users"), [("", [33]), ("cloud_metadata = true\n", [])])
 def test_metadata_needs_consent(keys: str, users: list[int]):
     assert filter_rules.application_rules(stored_text(TABLE + keys, PROFILE))[1] == users
+
+
+@pytest.mark.parametrize("node", ["n2", pytest.param("n1", marks=known_limitation("L415"))])
+def test_filter_applies_during_an_adoption(node: str):
+    text = stored_text(TABLE, PROFILE)
+    stored = parse(text).config.stored
+    state = replace(stored.app["crm"], stage=COPYING, adoption=StoredAdoption(node="n1"))
+    config = parse(with_stored(text, replace(stored, app={"crm": state}))).config
+    expect(33 in app_filter.confined_users(config, config.node[node].addresses), "rules apply")
+
+
+@pytest.mark.parametrize(
+    ("unprivileged", "path"),
+    [
+        (["a.service"], "/srv/code"),
+        pytest.param(["a.service"], "/srv/lib", marks=known_limitation("L415")),
+        pytest.param([], "/srv/code", marks=known_limitation("L415")),
+    ],
+)
+def test_systemd_protects_the_code_of_an_existing_unit(tmp_path: Path, unprivileged, path: str):
+    profile = """health = "/"
+        code = ["/srv/code", "/srv/lib*"]
+        local_paths = ["/srv/code/var/app.log"]
+        server.web = { unit = "a.service", port = 8080 }
+    """
+    app = parse(stored_text(TABLE, profile)).config.applications["crm"]
+    files = generated_files(app, AppSecrets(), unprivileged)
+    unit = tmp_path / "a.service"
+    unit.write_text(files[f"{UNITS}/a.service.d/hamgr-app.conf"].text + "ExecStart=/bin/true\n")
+    argv = ["env", "SYSTEMD_LOG_LEVEL=debug", "systemd-analyze", "verify", unit]
+    lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
+    loaded = {words[0]: words[1:] for words in map(str.split, lines) if words}
+    expect(f"-{path}" in loaded.get("ReadOnlyPaths:", ()), "the code is read-only")
+    assert loaded["ReadWritePaths:"] == ["-/srv/code/var"]
+    assert "-/run/postgresql" in loaded["InaccessiblePaths:"]
+
+
+@known_limitation("L415")
+def test_databases_of_two_applications_have_different_system_users():
+    groups = parse(stored_text(TABLE + SHOP)).config.group
+    crm, shop = (groups[name].service[0].settings.user for name in ("crm-db", "shop-db"))
+    expect(crm != shop, "a superuser of one database cannot read the files of the other")
