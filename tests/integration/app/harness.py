@@ -191,8 +191,10 @@ class AppCluster(Cluster):
 def nodes_for(
     product: Product, count: int = 3, volumes: Mapping[str, int] | None = None
 ) -> AbstractContextManager[Site]:
-    """Provide fresh nodes with the product's packages, or HAMGR_SITE if that is set."""
+    """Provide fresh nodes with the product's packages, or HAMGR_SITE, which is created once."""
     if KEPT_SITE:
+        if not Site(KEPT_SITE).directory.exists():
+            Site.create(KEPT_SITE, count, product.packages, volumes, product.shared())
         return nullcontext(Site(KEPT_SITE))
     return fresh_nodes(count, product.packages, volumes, product.shared())
 
