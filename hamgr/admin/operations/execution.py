@@ -209,7 +209,7 @@ class OperationAttempt:
                         request, self.run_dir, _ANSWER_S, _ignore
                     )
             if known is None or known.state == RequestState.OPEN:
-                return f"the {request.kind} is in progress"
+                return f"the {request.kind} request is in progress"
             answers.append(known)
             return ""
 

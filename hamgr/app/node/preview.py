@@ -26,6 +26,7 @@ _CLOCK_DIFFERENCE_S = 60
 _CHECK_S = 30
 _COPY_NEW_FILES = """
 as() { setpriv --reuid "$1" --regid "$(id -g "$1")" --init-groups -- env -C "$2" "${@:3}"; }
+as "$3" / test -w "$4" || exit 0
 as "$3" "$4" rm -rf .hamgr-trial
 as "$3" "$4" mkdir .hamgr-trial
 as "$1" "$2" find . -type f -newermt "@$5" ! -name '.hamgr*' -print0 |
@@ -43,7 +44,8 @@ sync --file-system "$4"
 
 It copies only files modified after the Unix time $5. It reads as the user $1 and writes as the user
 $3, so that root never follows a planted link. Files go to a temporary directory first. Otherwise an
-interruption could leave a truncated file, which the next run would not replace.
+interruption could leave a truncated file, which the next run would not replace. A directory that
+the user $3 cannot write, such as one with root's plugins, holds no uploads and is left alone.
 """
 
 

@@ -5,7 +5,7 @@ from functools import cached_property
 from msgspec import Struct
 from msgspec.structs import replace
 
-from hamgr.model.database.details import Details
+from hamgr.model.database.details import Details, copy_details
 from hamgr.model.database.state import State
 from hamgr.model.types import NodeName
 
@@ -70,7 +70,8 @@ class MemberSummary(Struct, frozen=True, kw_only=True, dict=True):
 
     def shown_details(self) -> dict[str, str]:
         """Return the details that concern an operator."""
-        return {name: value for name, value in self.details.items() if name != RESTART_ORDERED}
+        hidden = {RESTART_ORDERED, *copy_details(0, 0)}
+        return {name: value for name, value in self.details.items() if name not in hidden}
 
 
 class Traffic(Struct, frozen=True, kw_only=True):

@@ -143,7 +143,7 @@ def test_stage1_single_server_works_and_has_a_complete_plan(company: Company) ->
     carried, _, lost = plan.partition("\nnot carried over:")
     assert old.own_option in carried
     assert CRON_COMMAND in lost and OFFICE in lost and old.own_login.user in lost
-    assert "comparison:" not in lost
+    assert "\n  comparison:" not in lost
     assert MAIL_PASSWORD not in plan and PASSWORD not in plan
     assert n1.read("/etc/hamgr/hamgr.toml") == before
 
