@@ -163,9 +163,9 @@ class _Runner:
     def finish(self) -> str:
         position = self._position
         if failure := self._run.checkpoint.failure:
-            # The agent has marked the operation as failed, as it does after repeated crashes of
-            # this process. Before the irreversible step, `_require_commit` raises, and the steps
-            # are undone. After that step, undoing is impossible, so clear the mark and continue.
+            # The agent has marked the operation as failed, for example because the operation's
+            # process kept crashing. If the steps can still be undone, `_require_commit` raises to
+            # start that. Otherwise, clear the mark and continue.
             self._require_commit(self._steps()[position.begun - 1], OperationError(failure))
             self._run.save(failure="")
         while position.finished < len(self._steps()):

@@ -142,7 +142,7 @@ class DiscardStagedFiles(NodeTask[None], frozen=True):
 
 
 class SetPassword(NodeTask[None], frozen=True):
-    """Gives the application's database login its stored password, and waits until it works."""
+    """Sets the database login's password from the application's secrets, and tests the login."""
 
 
 class RevokeAccess(NodeTask[None], frozen=True):

@@ -137,7 +137,7 @@ class LocalServer(ABC):
 
     @abstractmethod
     def with_tuning(self, adoption: StoredAdoption) -> StoredAdoption:
-        """Return `adoption` with the server's limit of connections and the size of its cache."""
+        """Return a copy of `adoption` that records the server's connection limit and cache size."""
 
     @abstractmethod
     def inventory(self, adoption: StoredAdoption) -> tuple[StoredAdoption, list[InventoryItem]]:

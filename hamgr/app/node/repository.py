@@ -431,10 +431,10 @@ class AppRepository:
     ) -> None:
         """Create the directory `target`, and restore each saved directory into it as of `point`.
 
-        The result belongs to the application's user. It is safe for that user to own the parent of
-        `target`. Neighboring snapshots are merged in, so the result includes files deleted shortly
-        before the point or created shortly after it. After a failure, the caller must remove
-        `target`.
+        The result belongs to the application's user. That user cannot redirect root's writes, even
+        if it owns the parent of `target`. The snapshots just before and after `point` are merged,
+        so the result includes files deleted shortly before the point or created shortly after it.
+        After a failure, the caller must remove `target`.
 
         `progress` is told how many of the expected `size` bytes have been written. `paths`, a
         result of `covering_paths`, limits the restore to those paths.
