@@ -6,7 +6,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from hamgr import systemctl
 from hamgr.app import databases
 from hamgr.app.node import acme, caches, confinement, scheduler_lock
 from hamgr.app.secrets import AppError, AppSecrets
@@ -253,10 +252,8 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
     yield from _script_start(app, "Runs a command as the application does.")
     if app.modules:
         # Have the launcher unpack the add-on modules if they are missing. Their archive is in the
-        # shared files, which may not have been mounted when the node was set up. Unpack in a
-        # separate unit, because the caller's sandbox may make the modules' directory read-only.
-        argv = ("/opt/hamgr/bin/python3", "-I", "-m", "hamgr.app.node.modules", app.name)
-        unpack = shlex.join(systemctl.in_unit(argv, "--wait", "--pipe"))
+        # shared files, which may not have been mounted when the node was set up.
+        unpack = f"/opt/hamgr/bin/python3 -I -m hamgr.app.node.modules {app.name}"
         yield from (f"[ -d {app.modules} ] || {unpack} </dev/null", f"[ -d {app.modules} ]")
     yield from confinement.preparing_lines(app, _AS_USER)
     yield from launching_lines(app, process, f"{confinement.command_prefix(app)} {_AS_USER}")

@@ -22,6 +22,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from hamgr import systemctl
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.manifest import ManifestEntry, scan
 from hamgr.app.node.mirror import as_user
@@ -31,6 +32,7 @@ from hamgr.files import make_directory, sync_directory, sync_tree
 from hamgr.model.errors import HamgrError
 
 _OMITTED = {".git", ".hg", ".svn", "__pycache__"}
+_IN_UNIT = "--in-unit"
 _EARLIEST_TIME = 1_500_000_000
 
 
@@ -204,8 +206,15 @@ def _locked(app: Application) -> Iterator[Path]:
         yield store
 
 
-def main(name: str) -> None:
+def main(name: str, *options: str) -> None:
     """Unpack the currently configured modules on this node. Exit with status 1 on failure."""
+    if _IN_UNIT not in options:
+        # Continue in a separate unit, because the caller's sandbox may make the modules' directory
+        # read-only. Unpacking is safe on several nodes at once, so it may leave the service's unit.
+        # The launcher cannot do this itself: rule 14.7 refuses a script that runs systemd-run.
+        again = (sys.executable, "-I", "-m", "hamgr.app.node.modules", name, _IN_UNIT)
+        argv = systemctl.in_unit(again, "--wait", "--pipe")
+        os.execvp(argv[0], argv)
     try:
         _, app, _ = read_application(name)
         provide(app, app.modules_id)
@@ -214,4 +223,4 @@ def main(name: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])

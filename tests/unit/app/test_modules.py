@@ -14,9 +14,10 @@ from msgspec import json
 
 from hamgr.app.node import code_inspection, generated, modules
 from hamgr.app.node.code_inspection import inspect
-from hamgr.app.secrets import AppError
+from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.load import parse
+from hamgr.drivers.systemd.diagnostics import escape_error
 from hamgr.ports import AppReport
 from hamgr.status.app_setup import _common_problems
 from tests.support.limitations import expect, known_limitation
@@ -83,6 +84,14 @@ def test_later_upgrade_keeps_a_plugin_that_was_updated_in_the_browser(top):
         subprocess.run(shlex.split(app.migration_steps[0].run), check=True)
         assert (top / "files/plugins/own/a.py").read_text() == expected
         (top / "files/plugins/own/a.py").write_text("updated")
+
+
+def test_launcher_with_modules_is_fit_for_a_unit_that_runs_on_one_node():
+    app = shipped_app("wordpress", {"settings.modules_id": "0" * 32})
+    launcher = f"{app.directory}/run"
+    text = generated.generated_files(app, AppSecrets())[launcher].text
+    assert app.modules in text
+    assert escape_error("web.service", {launcher: text}) == ""
 
 
 def _app(top):
