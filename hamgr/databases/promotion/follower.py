@@ -193,8 +193,11 @@ class Follower:
             return "the node has only an unused database"
         return self._copy_reason
 
-    def follow(self, now: Instant) -> Action | None:
-        """Return the next action that connects the running server to the primary, if any."""
+    def follow(self, now: Instant, is_stalled: bool) -> Action | None:
+        """Return the next action that connects the running server to the primary, if any.
+
+        `is_stalled` says that the server's recovery makes no progress.
+        """
         local = self._local
         primary = self._local.upstream(now)
         seen = local.seen
@@ -216,7 +219,11 @@ class Follower:
             if history.is_ambiguous(local.stored.history, primary.history):
                 self._copy_reason = _AMBIGUOUS
             return None if self._copy_reason else local.follow(primary)
-        return self._join(primary, now) if local.final else None
+        # Data without a history is copied wherever its log ends; its recovery only shows whether it
+        # is unused and need not be kept. If the node lost its state just after a rewind, that
+        # recovery never ends, because it needs the primary's log.
+        is_unknown = local.stored.data is Data.NEW and not local.stored.history
+        return self._join(primary, now) if local.final or (is_unknown and is_stalled) else None
 
     def _join(self, primary: PromotionReport, now: Instant) -> Action | None:
         local = self._local

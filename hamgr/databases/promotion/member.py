@@ -682,7 +682,8 @@ class Member:
         if not seen.running and seen.system:
             return Start() if may_retry else None
         if promotion is None:
-            return follower.follow(now) if seen.running and may_retry else None
+            is_stalled = self.recovery.is_stalled(now)
+            return follower.follow(now, is_stalled) if seen.running and may_retry else None
         if (local.detached and not local.is_recovered) or not may_retry:
             return None
         action = promotion.decide(now, forced=self.is_forced(now))

@@ -28,8 +28,12 @@ class RecoveryMonitor:
         return (
             not self._has_recovered
             and self._local.stored.data is Data.VALID
-            and (self._highest is None or now - self._highest[1] < RECOVERY_WAIT)
+            and not self.is_stalled(now)
         )
+
+    def is_stalled(self, now: Instant) -> bool:
+        """Return whether the server's recovery has made no progress for RECOVERY_WAIT."""
+        return self._highest is not None and now - self._highest[1] >= RECOVERY_WAIT
 
     def receive(self, report: PromotionReport, now: Instant, *, is_candidate: bool) -> None:
         """Take note of a peer's report, before `LocalState` does."""

@@ -81,13 +81,3 @@ def test_candidate_that_gives_way_has_not_failed() -> None:
     world.scheduler.after(cut.at + 18 * SECOND, examine)
     assert world.run().violations == () and failures
     expect(failures == [0], "no failure counts against the member")
-
-
-@known_limitation("L314")
-def test_replica_rejoins_after_it_has_lost_its_state_during_a_rebuild() -> None:
-    run = started()
-    name = next(name for name, server in run.site.servers.items() if not server.primary)
-    run.site.lose_state(name)
-    data = run.site.servers[name].data
-    data.consistent_at = len(data.log) + 5
-    expect(not run.recover(), "all members replicate")

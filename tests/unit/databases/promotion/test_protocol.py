@@ -39,7 +39,6 @@ from tests.simulator.database.server import Violation
 from tests.simulator.database.site import Snapshot
 from tests.simulator.database.world import DatabaseWorld, database_scenario
 from tests.simulator.scenario import Fault, Scenario
-from tests.support.limitations import expect, known_limitation
 from tests.unit.databases.promotion.situations import (
     REMOTE,
     THREE,
@@ -1254,24 +1253,9 @@ def test_driver_learns_of_a_shared_timeline_number(monkeypatch: pytest.MonkeyPat
     pytest.fail("no copy has named the shared timeline")
 
 
-@pytest.mark.parametrize("seed", [*range(10), 12, 65, 88, 174])
+@pytest.mark.parametrize("seed", [*range(10), 12, 65, 72, 88, 174])
 def test_adversary_causes_no_loss_and_the_database_recovers(seed: int) -> None:
     assert Adversary(seed).run() == ("", "")
-
-
-@known_limitation("L441")
-def test_rebuilt_member_that_loses_its_state_blocks_no_promotion_and_rejoins() -> None:
-    """In this run, n1 gets the grant before its rebuilt data has become consistent."""
-    run = Adversary(72)
-    kind, _ = run.run()
-    assert kind in ("", "no recovery")
-    assert commits_during(run, 2)
-    if kind:
-        rebuilt = run.site.nodes["n1"].member
-        assert rebuilt is not None
-        assert rebuilt.reinitialize(run.now) is None
-        assert run.recover() == ""
-    expect(not kind, "the member rejoins without an operator")
 
 
 @pytest.mark.parametrize("seed", range(3))
