@@ -152,6 +152,7 @@ class PostgresServer:
         self._wal_end: tuple[object, int | None] = None, None
         """The result of `wal.find_end`, after the postmaster and the file that it is valid for."""
         self._end_finder = wal.EndFinder(layout)
+        self._gap = timeline_gap.TimelineGap(self._files)
         self._start_age = _Age()
         self._peer_states: dict[str, State] = {}
         self._adoption_check_at = 0.0
@@ -314,11 +315,12 @@ class PostgresServer:
             offset = programs.wal_file_offset(file, control.segment_bytes) if file else 0
         is_unmarked = not (is_adopted(self._layout) or is_opened_by_hamgr(self._layout))
         is_foreign = is_unmarked and not (process is not None and process.is_managed)
+        timeline = programs.newest_timeline(data, control.timeline)
         return replace(
             seen,
             system=system,
-            timeline=programs.newest_timeline(data, control.timeline),
-            timelines_to_skip=timeline_gap.timelines_to_skip(self._files),
+            timeline=timeline,
+            timelines_to_skip=0 if seen.primary else self._gap.timelines_to_skip(timeline),
             offset=offset,
             copy_reason=self._periodic.copy_reason or self._repairs.copy_reason,
             problem=self._find_problem(process),

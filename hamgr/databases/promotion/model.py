@@ -148,8 +148,8 @@ class PromotionObservation(Struct, frozen=True, kw_only=True):
     """The server is not a replica, or was started by someone else and may not be one."""
     timeline: int = 0
     """The newest timeline that the data knows of."""
-    timelines_to_skip: int = 0
-    """How many of the following numbers former members may have used (rule 28.7)."""
+    timelines_to_skip: int | None = 0
+    """How many following numbers former members may have used (rule 28.7). None: not known yet."""
     offset: int = 0
     """The end of the log that a primary has flushed, or that a replica has replayed."""
     backlog: int = 0

@@ -72,9 +72,12 @@ class Promotion:
         # promoted without the commits of this primary.
         if not is_committed(record, [local.report(State.PROMOTING), *local.peers(now)]):
             return None
-        following = local.seen.timeline + 1
         # A new, empty database shares no history with former members.
-        timeline = following + (0 if local.seen.unused else local.seen.timelines_to_skip)
+        gap = 0 if local.seen.unused else local.seen.timelines_to_skip
+        if gap is None:
+            return None
+        following = local.seen.timeline + 1
+        timeline = following + gap
         branch = Branch(self.ballot, local.seen.offset, timeline, self._loss)
         local.store(history=history.extend(local.stored.history, branch), is_protected=False)
         local.detached = local.final = False

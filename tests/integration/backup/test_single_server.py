@@ -728,15 +728,26 @@ async def test_survivor_shares_no_timeline_with_the_former_nodes(machine: Backed
         await machine.wait(lambda _: any(machine.repository.rglob(f"{last}-*.zst")))
         former = machine.sql(current)
         machine.crash()
-    in_base("rm -r main* state; mv survivor/* .")
+    in_base("rm -r main* state; cp -a survivor/* .")
     # An interrupted attempt to skip timelines must not prevent the start.
     (machine.data / f"pg_wal/{former}.history").touch()
     machine.backup["site"] = 1
     async with machine.running():
         await machine.promote(3)
-        machine.insert(3)
+        machine.insert(30)
         own = machine.sql(current)
         assert own > former
+        last = machine.fill_wal(2)[-1]
+        await machine.wait(lambda _: any(machine.repository.rglob(f"{last}-*.zst")))
+        machine.crash()
+    # That node is lost too, and another one with the same data is recovered.
+    in_base("rm -r main* state; mv survivor/* .")
+    machine.backup["site"] = 2
+    async with machine.running():
+        await machine.promote(3)
+        machine.insert(3)
+        assert machine.sql(current) > own
+        own = machine.sql(current)
         await machine.wait(lambda member: member.timeline == int(own, 16))
         machine.crash()
     async with machine.running():

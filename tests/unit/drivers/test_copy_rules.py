@@ -2,14 +2,13 @@
 
 import asyncio
 import errno
-import inspect
 import os
 import shutil
 import uuid
 from contextlib import nullcontext, suppress
 from itertools import combinations, product
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -18,20 +17,13 @@ from hamgr.drivers.replicated_directory import check, eviction, handles, missed_
 from hamgr.drivers.replicated_directory.brick_client import BacklogEntry, Mark
 from hamgr.drivers.replicated_directory.brick_format import handle_name
 from hamgr.drivers.replicated_directory.brick_walk import path_of
+from tests.support.mutation import mutated
 
 pytestmark = pytest.mark.quick
 
 HOSTS = ("n1", "n2", "n3")
 VOLUME = SimpleNamespace(hosts=HOSTS, addresses=(*HOSTS, "n4"))
 SUBSETS = [set(each) for size in range(4) for each in combinations(HOSTS, size)]
-
-
-def mutated(module, old="", new=""):
-    source = inspect.getsource(module)
-    assert not old or source.count(old) == 1, "the mutant no longer fits the code"
-    copy = ModuleType(module.__name__)
-    exec(source.replace(old, new), vars(copy))
-    return copy
 
 
 async def disconnects(module, victim, answers, reached):
