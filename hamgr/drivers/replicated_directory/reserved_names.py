@@ -6,6 +6,7 @@ such a name would stay missing on that copy, or return after its deletion. This 
 names while the copy is absent, and makes GlusterFS compare their whole directories. Doing that for
 every directory would cost several round trips for each name after any interruption.
 Source: `index_fill_readdir` in xlators/features/index of GlusterFS 10.
+tests/models/missed_names.pml checks this, and shows what a late search misses (limitation L455).
 
 The argument is the volume's `description_file`. The program needs a mount namespace of its own.
 """

@@ -88,6 +88,24 @@ def test_reserved_name_stays_deleted_if_the_healing_precedes_the_search() -> Non
         expect(not (n2.mount / "dirty-gone").exists(), "the file stays deleted")
 
 
+@known_limitation("L455")
+def test_reserved_name_stays_replaced_if_the_healing_precedes_the_search() -> None:
+    with running_volume() as (n1, n2, n3):
+        read = f"cat {n2.mount}/dirty-file || true"
+        shell(f"printf old >{n1.mount}/dirty-file")
+        n2.kill("brick")
+        shell(f"cd {n1.mount}; printf new >file; mv file dirty-file")
+        n2.start("brick")
+        n1.start("heal")
+        wait_for(lambda: not marking.read_mark(n3.brick, n2.name).entries, "the healing")
+        n2.wait_connected()
+        content = shell(read)
+        assert n1.backlog() or content == "new", "nothing shows the fault"
+        (n2.brick / "dirty-file").unlink()
+        wait_for(lambda: shell(read) == "new", "the effect of the manual's workaround")
+        expect(content == "new", "the new file is readable")
+
+
 @pytest.mark.affected
 def test_copy_is_healed_after_a_crash() -> None:
     with running_volume() as (n1, n2, n3):

@@ -13,7 +13,14 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from hamgr.drivers.replicated_directory import check, eviction, handles, missed_links, missed_names
+from hamgr.drivers.replicated_directory import (
+    check,
+    eviction,
+    handles,
+    missed_links,
+    missed_names,
+    reserved_names,
+)
 from hamgr.drivers.replicated_directory.brick_client import BacklogEntry, Mark
 from hamgr.drivers.replicated_directory.brick_format import handle_name
 from hamgr.drivers.replicated_directory.brick_walk import path_of
@@ -167,6 +174,48 @@ def name_violations(module, top):
 )
 def test_returning_copy_marks_the_names_that_differ(old, new, violations, tmp_path):
     assert name_violations(mutated(missed_names, old, new), tmp_path) == violations
+
+
+def search_violations(module, top):
+    """The index has one name, n2 has any mark, and n3 is current."""
+    identity = uuid.uuid4()
+    volume = SimpleNamespace(node="n1", hosts=HOSTS, directory=top)
+    marks = {}
+    module.marking = SimpleNamespace(read_mark=lambda handle, node: marks.get(node, Mark()))
+    found = set()
+    for name, entries, data in product(("a", "dirty-a", "xattrop-a"), range(2), range(2)):
+        shutil.rmtree(top)
+        for path in (
+            f"xattrop/{identity}",
+            "xattrop/xattrop-1",
+            f"entry-changes/{identity}/{name}",
+        ):
+            (top / "indices" / path).mkdir(parents=True)
+        marks["n2"] = Mark(data=data, entries=entries)
+        affected = module.affected_directories(volume)
+        is_skipped = name != "a" and entries and not data
+        if is_skipped and affected.get("n2") != [identity]:
+            found.add("misses a name")
+        if "n3" in affected or (affected and not entries):
+            found.add("marks a current copy")
+        elif affected and not is_skipped:
+            found.add("marks all names")
+    return found
+
+
+@pytest.mark.parametrize(
+    "old, new, violations",
+    [
+        ("", "", set()),
+        ('"xattrop-", ', "", {"misses a name"}),
+        (', "dirty-"', "", {"misses a name"}),
+        ("mark.entries and ", "", {"marks a current copy"}),
+        (" and not mark.data", "", {"marks all names"}),
+        ("each.name.startswith(RESERVED_PREFIXES)", "True", {"marks all names"}),
+    ],
+)
+def test_search_extends_only_the_marks_that_hide_a_name(old, new, violations, tmp_path):
+    assert search_violations(mutated(reserved_names, old, new), tmp_path) == violations
 
 
 def unmarked(module, top, marked, error, is_mounted):
