@@ -14,7 +14,7 @@ import secrets
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -33,6 +33,7 @@ from tests.integration.app.customized import (
 )
 from tests.integration.app.harness import INSTALL_S, SITE_AUTHORITY, AppCluster, fresh_machines
 from tests.integration.app.leaving import leave
+from tests.integration.app.real_browser import logged_in
 from tests.integration.app.single_servers import HOST, PASSWORD, PEM
 from tests.integration.app.users import ERRORS, Browser, Session
 from tests.integration.install.nodes import CLIENT_ADDRESS, Node, Site, wait_for
@@ -192,9 +193,15 @@ def test_stage3_adopted_on_one_node(company: Company) -> None:
 def test_stage4_grown_and_first_node_destroyed(company: Company, cluster: AppCluster) -> None:
     n1, n2, n3 = company.site.nodes
     login = reporting_login(n1)
-    n1.run(f"hamgr node add n2={n2.address} n3={n3.address} --vip {VIP}/24 --yes", INSTALL_S)
+    growth = f"hamgr node add n2={n2.address} n3={n3.address} --vip {VIP}/24 --yes"
+    print(n1.run(growth, INSTALL_S))  # noqa: T201
     cluster.wait_healthy()
-    company.site.discard(n1)
+    app = replace(cluster.app, vip=VIP)
+    with logged_in(app) as user:
+        reference = secrets.token_hex(6)
+        app.log_in().write(reference)
+        company.site.discard(n1)
+        user.assert_sees(reference)
     company.work(VIP, login)
     company.assert_tuned(VIP, login)
 
