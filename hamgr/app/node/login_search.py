@@ -29,8 +29,9 @@ _DISTINCT_PASSWORD = re.compile(r"(?=.*[^a-z]).{8,}|.{12,}")
 """Matches a password that is unlikely to occur in a file by chance, unlike "wordpress"."""
 _LOGIN_FORMS = (
     r"(?:sql|maria|postgres)[\w+]*://{login}[:@]",
-    r"""(?:user(?:_?name)?|login|uid)['"\]]*\s*(?:=>|[=:,>])\s*['"]?{login}(?![\w.@/-])""",
-    r"\s-u\s*{login}\s",
+    r"""(?:user(?:_?name)?|login|\buid)['"\]]*\s*(?:=>|[=:,>])\s*['"]?{login}(?![\w.@/-])""",
+    r"\b(?:mysql|maria|psql|pg_)(?:.|\\\n){{0,200}}\s-u\s*{login}\s",
+    r"\s-u\s*{login}\s.{{0,200}}\b(?:psql|pg_)",
     # The arguments of PHP's mysqli and PDO, and a line of .pgpass
     r"""(?:localhost|127\.0\.0\.1)[^\s'"]{{0,200}}(?:['"]\s*,\s*['"]|:){login}['":]""",
 )

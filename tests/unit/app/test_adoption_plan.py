@@ -164,6 +164,8 @@ def test_export_names_the_other_databases_of_an_adopted_server():
         ("dump.sh", "mariadb-dump -u wp c", True),
         ("civicrm.settings.php", "'mysql://' . DB_USER; on('wp', 'f'); $user = wp_a();", False),
         ("letter.pdf", "DB_USER=wp", False),
+        ("update.sh", "sudo -u wp git fetch", False),
+        ("sms.py", "'uuid': WP's ID", False),
     ],
 )
 def test_copy_of_the_old_login_needs_consent(tmp_path, name, text, is_listed):
