@@ -1,5 +1,6 @@
 """Probes many VIPs and ports at once, in one thread of the health check worker."""
 
+import errno
 import os
 import selectors
 import socket
@@ -116,7 +117,11 @@ class _Batch:
 
         def connected() -> None:
             error = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if error or not target.must_accept:
+            if error == errno.ECONNRESET and target.must_accept:
+                # The proxy has accepted the connection, and then rejected it by an access rule. It
+                # works, although this node is no client of it. A closed port gives ECONNREFUSED.
+                finish()
+            elif error or not target.must_accept:
                 finish(error)
             else:  # Only a running process reacts to the end of the stream.
                 self._selector.modify(sock, selectors.EVENT_READ, finish)

@@ -1,6 +1,7 @@
 """The probe of a port, against real sockets."""
 
 import socket
+import struct
 import threading
 
 import pytest
@@ -37,3 +38,14 @@ def test_proxy_must_react_to_the_connection():
         threading.Thread(target=serve, daemon=True).start()
         assert not fails(server, must_accept=True)
         assert fails(server, must_accept=True)
+
+
+def test_proxy_may_reject_the_node_before_the_probe_looks(monkeypatch):
+    def connect_and_reject(client, address):
+        client.connect_ex(address)
+        with server.accept()[0] as accepted:
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    monkeypatch.setattr(socket.socket, "connect", connect_and_reject)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        assert not fails(server, must_accept=True)
