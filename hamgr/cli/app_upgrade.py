@@ -105,7 +105,7 @@ def _settings(app: Application, texts: tuple[str, ...]) -> dict[str, Any]:
             valid = ", ".join(f"settings.{each}" for each in app.profile.settings) or "none"
             raise AppError(f"{key} is unknown; the profile's settings: {valid}")
         is_text = isinstance(app.profile.settings[name], str) and not isinstance(value, str)
-        settings[name] = text.partition("=")[2] if is_text else value  # 2.10 is not 2.1.
+        settings[name] = text.partition("=")[2] if is_text else value
     return settings
 
 

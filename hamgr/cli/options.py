@@ -107,8 +107,27 @@ def assignments(_: object, __: object, texts: tuple[str, ...]) -> dict[str, Any]
     for key, separator, value in (text.partition("=") for text in texts):
         if not key or not separator:
             raise click.BadParameter("write KEY=VALUE, such as settings.workers=4")
-        try:
-            values[key] = tomllib.loads(f"value = {value}")["value"]
-        except ValueError:
-            values[key] = value
+        values[key] = _assigned_value(key, value)
     return values
+
+
+def _assigned_value(key: str, text: str) -> object:
+    """Return the TOML value in `text`, or `text` itself if that would lose what was typed.
+
+    For example, TOML reads 1.10 as 1.1 and 0x10 as 16, which an application may treat differently.
+    """
+    try:
+        # Parse an inline table, in which a "#" after the value is an error instead of a comment.
+        [value] = tomllib.loads(f"table = {{ value = {text} }}")["table"].values()
+    except ValueError:
+        return text
+    match value:
+        case str() | bool():
+            return value
+        # The limit excludes inf and nan, and the integers that PHP would round.
+        case int() | float() if str(value) == text and abs(value) < 2**63:
+            return value
+        # An application's option is a scalar, so brackets are part of its text.
+        case list() | dict() if not key.startswith("options."):
+            return value
+    return text

@@ -113,7 +113,7 @@ def merged_ini(text: str, values: Mapping[str, Scalar], default_section: str) ->
         section, key = name.split(".", 1) if "." in name else (default_section, name)
         parser.read_dict({section: {}})
         known = (each for each in parser[section] if each.lower() == key.lower())
-        parser[section][next(known, key)] = str(value)
+        parser[section][next(known, key)] = _plain(value)
     result = io.StringIO()
     parser.write(result)
     return result.getvalue()

@@ -15,6 +15,7 @@ from hamgr.app.edits import with_keys
 from hamgr.app.node.generated import generated_files
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.cli.app_options import OptionChanges
+from hamgr.cli.options import assignments
 from hamgr.config.apps.options import CODE
 from hamgr.config.apps.restrictions import restriction_rules
 from hamgr.config.load import parse
@@ -59,6 +60,21 @@ def test_python_reads_its_variables(monkeypatch):
     found = {"INSTALLED_DJANGO_APPS": [], "ALLOWED_HOSTS": []}
     exec(text.replace("from creme.settings import *", ""), found)  # noqa: S102
     assert (found["PASS"], found["PORT"], found["ADMINS"]) == (AWKWARD, 25, ["a"])
+
+
+def test_values_arrive_as_typed():
+    texts = ["1.10", "007", "1e3", "1_000", "0x10", "+49", "-0", "inf", "nan", "9" * 30, "true"]
+    texts += ["2027-01-01", "2027-01-01T10:00:00Z", "10:00:00", "5 #6", "1,b=2", "[1,2]", "{}", "8"]
+    typed = {f"v{number}": text for number, text in enumerate(texts)}
+    keys = assignments(None, None, tuple(f"options.own.{n}={text}" for n, text in typed.items()))
+    parser = configparser.RawConfigParser()
+    parser.read_string(_file("odoo", "odoo.conf", "a", keys))
+    assert dict(parser["own"]) == typed
+
+
+def test_plain_values_keep_their_types():
+    keys = assignments(None, None, ("a=25", "b=0.5", "c=false", 'd="25"', 'e=["#"]'))
+    assert keys == {"a": 25, "b": 0.5, "c": False, "d": "25", "e": ["#"]}
 
 
 def test_other_profiles_get_variables():
