@@ -1,5 +1,6 @@
 """An application's PostgreSQL server. `LocalServer` describes the methods."""
 
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Self
@@ -47,9 +48,31 @@ SELECT pg_catalog.format(
     'ENCODING %L LC_COLLATE %L LC_CTYPE %L;\n\\c %1$I',
     datname, session_user, pg_catalog.pg_encoding_to_char(encoding), datcollate, datctype)
 FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database();
-SELECT pg_catalog.format('CREATE EXTENSION IF NOT EXISTS %I CASCADE;', extname)
-FROM pg_catalog.pg_extension WHERE extnamespace = pg_catalog.to_regnamespace('public');
+SELECT pg_catalog.format('CREATE SCHEMA IF NOT EXISTS %I AUTHORIZATION %I;', nspname, session_user)
+FROM pg_catalog.pg_namespace
+WHERE nspname !~ '^pg_' AND oid IN (SELECT extnamespace FROM pg_catalog.pg_extension);
+SELECT pg_catalog.format('CREATE EXTENSION IF NOT EXISTS %I SCHEMA %s CASCADE;',
+    extname, extnamespace::pg_catalog.regnamespace)
+FROM pg_catalog.pg_extension ORDER BY oid;
+SELECT pg_catalog.format(
+    'UPDATE pg_proc SET provolatile = %L, proparallel = %L, procost = %L, '
+    'proconfig = coalesce(%L, proconfig) '
+    'WHERE proname = %L AND (pg_identify_object(tableoid, oid, 0)).identity = %L;',
+    provolatile, proparallel, procost, proconfig,
+    proname, (pg_catalog.pg_identify_object(classid, objid, 0)).identity)
+FROM pg_catalog.pg_proc JOIN pg_catalog.pg_depend ON classid = pg_proc.tableoid AND objid = oid
+WHERE deptype = 'e' ORDER BY oid;
 """
+"""Queries whose rows are the superuser's script that creates the database and its extensions.
+
+pg_dump omits changes to an extension's functions, although an index can depend on one, such as
+IMMUTABLE or a search_path. The catalog does not record what was changed, so the script sets the
+attributes of all these functions. Unlike ALTER FUNCTION, UPDATE skips a function that the target's
+version of the extension lacks. No function body is copied: the application can add its own function
+to an extension, and the superuser would become its owner."""
+_KEEP_SCHEMAS = "sed '1,/^CREATE [^S]/ s/^CREATE SCHEMA /&IF NOT EXISTS /'"
+"""A filter that lets a dump load although `_CREATION` has created the schemas of the extensions.
+pg_dump writes the schemas first. The range ends before any function body or row of data."""
 _LOGINS = (
     "SELECT rolname FROM pg_roles WHERE rolcanlogin AND oid >= 16384 AND (rolname = "
     "'{given}' OR '{given}' = '' AND oid = (SELECT datdba FROM pg_database "
@@ -132,7 +155,11 @@ class LocalPostgresql(LocalServer):
         # and tablespaces, and only an extension's owner may set a comment on the extension.
         portable = ("--no-owner", "--no-privileges", "--no-comments", "--no-tablespaces")
         server = f"host={host} port={app.database_port} channel_binding=require"
-        return ["pg_dump", "-w", f"--dbname={server}", *portable]
+        dump = shlex.join(["pg_dump", "-w", f"--dbname={server}", *portable])
+        # An interrupted export signals only the shell. End both programs with it, because they
+        # would otherwise keep their locks and go on writing.
+        child = "setpriv --pdeathsig TERM"
+        return ["bash", "-o", "pipefail", "-c", f"{child} {dump} | {child} {_KEEP_SCHEMAS}"]
 
     @staticmethod
     def creation_script(app: Application, password: str, query: Callable[[str], str]) -> str:

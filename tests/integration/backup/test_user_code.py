@@ -91,6 +91,10 @@ def test_ordinary_uses_of_functions_are_converted_unchanged(machine: Machine):
         m int GENERATED ALWAYS AS (disguised(n)) STORED);
     CREATE INDEX ON t (disguised(n));
     INSERT INTO t VALUES (1);
+    RESET ROLE;
+    CREATE EXTENSION unaccent;
+    ALTER FUNCTION unaccent(text) IMMUTABLE;
+    CREATE INDEX ON t (unaccent(n::text));
     """
     assert not convert(machine, schema)
     machine.data = machine.data.with_suffix(".hamgr-new")

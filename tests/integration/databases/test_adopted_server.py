@@ -21,7 +21,7 @@ from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.app.databases.postgresql import LocalPostgresql
 from hamgr.app.databases.server import repeat_until_accepted
 from hamgr.app.inventory import ItemTopic, lacking_consent
-from hamgr.app.node import data_review, task_runner
+from hamgr.app.node import data_review, export, task_runner
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import RUNNING, StoredAdoption
 from hamgr.config.schema import Config
@@ -29,6 +29,7 @@ from hamgr.databases.mariadb import options
 from hamgr.databases.mariadb.adoption import intended_options
 from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
+from hamgr.model.errors import HamgrError
 from tests.integration.install.nodes import wait_for
 from tests.support.limitations import expect, known_limitation
 from tests.unit.app.adoptions import SINGLE, adopted
@@ -218,6 +219,57 @@ def test_stolen_password_of_a_user_is_revoked(postgresql: LocalServer) -> None:
     revoke_access(postgresql)
     found = postgresql.query("SELECT password FROM creme_core_cremeuser", "pw")
     expect(found != "stolen", "the user's password is replaced")
+
+
+@pytest.mark.nightly
+@known_limitation("L392")
+def test_reporting_login_creates_no_large_object(postgresql: LocalServer) -> None:
+    postgresql.update_reporting("pw", is_open=True)
+    postgresql.sql("\\connect old_db\nSET ROLE old; SELECT lo_create(1);")
+    reader = configured(OLD).application("crm").reporting_user
+    target = f"host={ADMITTED} port={postgresql.settings.port} dbname=old_db user={reader}"
+    psql = ("psql", f"{target} password=pw", "-Xc", "SET default_transaction_read_only = off", "-c")
+    assert "denied" in run(*psql, "SELECT lo_put(1, 0, 'x')")
+    expect("denied" in run(*psql, "SELECT lo_from_bytea(2, 'x')"), "the creation is refused")
+
+
+def export_and_load(server: LocalServer, schema: str, directory: Path) -> None:
+    """Run `schema` as the superuser, and replace the database with its export, as in leave.md."""
+    server.set_owner("pw")
+    server.sql(f"\\connect old_db\n{schema}; GRANT pg_read_all_data TO app_crm;")
+    port = server.settings.port
+    app = Mock(product="postgresql", user="postgres", database_port=port, database_user="app_crm")
+    app.database_name = "old_db"
+    app.variables.return_value = {"database.port": port}
+    with pytest.raises(HamgrError):
+        export.write_database(app, Mock(value=lambda _: "pw"), "/missing", directory)
+    export.write_database(app, Mock(value=lambda _: "pw"), ADMITTED, directory)
+    server.sql("DROP DATABASE old_db; DROP ROLE app_crm;")
+    psql = (*server.script_client.split(), "-h", server.settings.socket_directory, "-p", port)
+    assert not run(*psql, "-U", "postgres", "-f", directory / "create.sql")
+    assert not run(*psql, "-U", "app_crm", "-f", directory / "database.sql", "old_db")
+
+
+def test_export_keeps_altered_extension_functions(postgresql: LocalServer, tmp_path: Path) -> None:
+    schema = """
+    CREATE EXTENSION unaccent;
+    ALTER FUNCTION unaccent(text) IMMUTABLE;
+    CREATE SCHEMA "it's";
+    CREATE EXTENSION earthdistance SCHEMA "it's" CASCADE;
+    ALTER FUNCTION "it's".ll_to_earth SET search_path = "it's";
+    CREATE TABLE "it's".t AS SELECT 'CREATE SCHEMA a;' AS t, 1 AS n;
+    CREATE INDEX ON "it's".t (unaccent(t), "it's".ll_to_earth(n, n))
+    """
+    export_and_load(postgresql, schema, tmp_path)
+    assert postgresql.sql("""\\connect old_db\nTABLE "it's".t;""") == "CREATE SCHEMA a;|1"
+
+
+@pytest.mark.nightly
+@known_limitation("L393")
+def test_export_keeps_replaced_extension_functions(postgresql: LocalServer, tmp_path: Path) -> None:
+    function = "CREATE OR REPLACE FUNCTION unaccent(text) RETURNS text RETURN 'own'"
+    export_and_load(postgresql, f"CREATE EXTENSION unaccent; {function}", tmp_path)
+    expect(postgresql.sql("\\connect old_db\nSELECT unaccent('a');") == "own", "the body is kept")
 
 
 @pytest.fixture
