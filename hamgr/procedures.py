@@ -21,6 +21,7 @@ from hamgr.admin.operations.procedure import Procedure
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.admin.operations.worker import execute
 from hamgr.app.adopt import AdoptApp
+from hamgr.app.configure import ConfigureApp
 from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
@@ -46,6 +47,7 @@ PROCEDURES: tuple[type[Procedure], ...] = (
     StopApp,
     RestartApp,
     InstallApp,
+    ConfigureApp,
     AdoptApp,
     SetReporting,
     RecoverApp,

@@ -36,7 +36,7 @@ from hamgr.cli import (
     screen,
 )
 from hamgr.cli.app_access import STEP_S, app_changes, installed, name_argument, select
-from hamgr.cli.app_differences import changes_options, differences, require_same_options
+from hamgr.cli.app_differences import differences, needs_restart, require_same_options
 from hamgr.cli.app_options import OptionChanges, option_changes
 from hamgr.cli.first_node import ensure_cluster
 from hamgr.cli.operation import (
@@ -464,7 +464,8 @@ def configure(
     the backup keys on this node again, and fits the application to the size of the nodes. Repeat it
     to continue after an interruption.
 
-    --set options.NAME=VALUE sets an option of the application itself, and restarts its servers.
+    --set options.NAME=VALUE sets an option of the application itself, and restarts its servers. If
+    they then fail, the cluster returns to the former settings.
 
     --renew-certificate needs no restart. It reads the files that the options or the [app] table
     name. If there are none, the same authority as before issues a certificate.
@@ -503,7 +504,7 @@ def configure(
         draft = cluster.share_files(draft)
         _have_passphrase_saved(draft, yes)
         problems = cluster.configure(
-            draft, names_backup="backup.repository" in keys, restarts=changes_options(config, draft)
+            draft, names_backup="backup.repository" in keys, restarts=needs_restart(config, draft)
         )
         problems = [*problems, *obtain_certificate(draft.app, run_dir)]
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
@@ -534,7 +535,7 @@ def _confirm_differences(applied: Config, draft: AppDraft, *, yes: bool) -> None
     screen.echo(f"changes to {draft.name} at {applied.application(draft.name).url}:")
     for line in lines:
         screen.echo(f"  {line}")
-    if changes_options(applied, draft):
+    if needs_restart(applied, draft):
         screen.echo("The servers will restart. Requests wait if only one node serves them.")
     if draft.adds_backup:
         screen.echo("The database will restart on one node at a time, which backups need.")

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from hamgr.app.drafts.certificate import expiry
 from hamgr.app.drafts.changes import AppDraft, validated
 from hamgr.app.edits import ALERTS_FILE, with_keys
+from hamgr.app.node.generated import generated_files
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.load import to_tables
@@ -58,13 +59,14 @@ def differences(applied: Config, draft: AppDraft) -> Iterator[str]:
         yield f"size: fitted to {size.cores} cores and {size.memory_mib / 1024:.1f} GiB"
 
 
-def changes_options(applied: Config, draft: AppDraft) -> bool:
-    """Return whether the draft changes the application's own options, which it reads at a start."""
-    before = applied.application(draft.name).table
-    keys = ("options", "secret_options", "apache_directives")
-    if any(getattr(before, key) != getattr(draft.app.table, key) for key in keys):
-        return True
-    return _secrets(applied, draft.name).values != draft.secrets.values
+def needs_restart(applied: Config, draft: AppDraft) -> bool:
+    """Return whether the draft changes a file that the application reads only at its start."""
+    try:
+        before = generated_files(applied.application(draft.name), _secrets(applied, draft.name))
+    except AppError:
+        return True  # The draft supplies a secret that was missing.
+    after = generated_files(draft.app, draft.secrets)
+    return any(file.needs_restart and file != before.get(path) for path, file in after.items())
 
 
 def _secrets(config: Config, name: str) -> AppSecrets:

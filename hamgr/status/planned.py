@@ -189,7 +189,7 @@ def _application_work(operation: Operation, inputs: StatusInputs) -> Iterator[Wo
     assert inputs.agent is not None
     remedy = _RUNNING.format(operation.title)
     app = str(operation.arguments.get("app"))
-    if operation.name == "app restart":
+    if operation.name in ("app restart", "app configure"):
         yield Work(remedy=remedy, warnings=[(Code.APP_SETUP, app)])
     if operation.name in ("app upgrade", "app downgrade"):
         names = [f"{app}{suffix}" for suffix in ("", "-app", "-services", "-jobs")]

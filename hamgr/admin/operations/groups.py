@@ -37,14 +37,14 @@ class StopGroup(Procedure, frozen=True):
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse groups in maintenance."""
-        names = _with_dependents(inputs, self.group)
+        names = with_dependents(inputs, self.group)
         check_stop(inputs, names)
         _require_finished(inputs, self.group)  # The new order would replace the operation's.
         return f"{', '.join(names)} will be stopped on all nodes until `{self._start_command}`."
 
     def run(self, run: OperationAttempt) -> str:
         """Stop the groups."""
-        names = run.remember("groups", lambda: " ".join(_with_dependents(run.inputs(), self.group)))
+        names = run.remember("groups", lambda: " ".join(with_dependents(run.inputs(), self.group)))
         return stop_groups(run, names.split(), scope=self.group)
 
     def undo(self, run: OperationAttempt) -> str:
@@ -97,7 +97,7 @@ class RestartGroup(Procedure, frozen=True):
             return f"{self.group} will be restarted on {', then '.join(nodes)}."
         if self.node and not (spec.clone and self.node in spec.nodes):
             raise OperationError(f"{self.group} is no clone group", "do not name a node")
-        names = _with_dependents(inputs, self.group)
+        names = with_dependents(inputs, self.group)
         check_stop(inputs, names)
         _check_start(inputs, names)
         _check_can_return(inputs, names)
@@ -116,7 +116,7 @@ class RestartGroup(Procedure, frozen=True):
         """Restart the group. However the operation ends, the leader ends its stop orders."""
         if self._is_rolling(run.inputs()):
             return CloneRestart(self.group, self.node).run(run)
-        names = run.remember("groups", lambda: " ".join(_with_dependents(run.inputs(), self.group)))
+        names = run.remember("groups", lambda: " ".join(with_dependents(run.inputs(), self.group)))
         stop_groups(run, names.split(), scope=self.group, temporary=True)
         return start_groups(run, names.split())
 
@@ -260,7 +260,8 @@ def _stop_stages(
         names = [name for name in names if name not in stage]
 
 
-def _with_dependents(inputs: StatusInputs, group: GroupName) -> list[GroupName]:
+def with_dependents(inputs: StatusInputs, group: GroupName) -> list[GroupName]:
+    """Return a group, and the started groups that must stop with it."""
     names = [group]
     for name in names:
         others = cluster_of(inputs).dependents.get(name, ())

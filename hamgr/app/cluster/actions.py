@@ -9,6 +9,7 @@ from hamgr.app.cluster.database import DatabaseActions
 from hamgr.app.cluster.downtime import Downtime
 from hamgr.app.cluster.members import MemberActions
 from hamgr.app.cluster.releases import ReleaseChange
+from hamgr.app.cluster.settings import SettingsChange
 from hamgr.app.cluster.setup import SetupActions
 
 
@@ -26,6 +27,7 @@ class AppCluster:
     downtime: Downtime
     database: DatabaseActions
     releases: ReleaseChange
+    settings: SettingsChange
     nodes: NodeCalls
 
     @classmethod
@@ -38,5 +40,6 @@ class AppCluster:
             downtime=Downtime(run, app),
             database=DatabaseActions(run, app),
             releases=ReleaseChange(run, app),
+            settings=SettingsChange(run, app),
             nodes=NodeCalls(run, app),
         )

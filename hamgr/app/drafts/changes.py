@@ -1,11 +1,12 @@
 """Drafts, checks and stores the configuration of an application, for the `hamgr app` commands.
 
-To install an application, a command calls `store` and then starts an operation. `configure` and
-`remove` need no operation: each changes the configuration in one revision, which the cluster keeps
-or rolls back by itself.
+To install an application, a command calls `store` and then starts an operation. `configure` needs
+an operation only if the application must restart. Otherwise it changes the configuration in one
+revision, like `remove`, which the cluster keeps or rolls back by itself.
 """
 
 import shutil
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,22 +17,22 @@ from typing import Any
 import tomlkit
 from msgspec import structs
 
+from hamgr import programs
 from hamgr.adapters import restic
 from hamgr.adapters.announcements import announced
 from hamgr.admin.changes.apply import ApplyOptions, ConfigDiff, apply_diff, compare, rehearse
 from hamgr.admin.changes.configuration import ChangeRefused, ConfigClient, StateUnknown
-from hamgr.admin.changes.proposal import absence
+from hamgr.admin.changes.proposal import absence, propose
 from hamgr.admin.operations import tracking
 from hamgr.admin.operations.database import RestartDatabase
 from hamgr.admin.provision import files
-from hamgr.app.cluster.checks import running_on
 from hamgr.app.cluster.setup import SETTLE_S, failed_groups, missing_group, problems_of
+from hamgr.app.configure import ConfigureApp
 from hamgr.app.databases import newest_version
 from hamgr.app.drafts.certificate import with_certificate
 from hamgr.app.edits import ALERTS_FILE, with_alerts, with_keys, with_release, with_stage
 from hamgr.app.node import acme
 from hamgr.app.node.repository import AppRepository, database_key, prepare_directory
-from hamgr.app.restart import RestartApp
 from hamgr.app.secrets import (
     PASSPHRASE,
     AppError,
@@ -59,6 +60,7 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.revisions import split_header
 from hamgr.config.schema import Config
+from hamgr.control import text_hash
 from hamgr.model.operation import OperationState
 from hamgr.model.records import Request, operation_in_progress
 from hamgr.model.types import RequestKind
@@ -95,6 +97,8 @@ class AppDraft:
     has_new_repository: bool = False
     """Whether the draft changes backup settings or credentials. If so, the repository may not exist
     yet."""
+    former_revision: int = 0
+    """The revision before the one that `share_files` has stored, or 0 if it has stored none."""
 
     @property
     def app(self) -> Application:
@@ -266,15 +270,19 @@ class AppChanges:
         text, old, revision = self.applied()
         if (former := old.applications.get(draft.name)) is None or revision != draft.revision:
             return draft
-        if (
-            unseal(former.state.secrets, secrets_key(old), draft.name).copies
-            == draft.secrets.copies
-        ):
+        key = secrets_key(old)
+        before = unseal(former.state.secrets, key, draft.name)
+        if before.copies == draft.secrets.copies:
             return draft
-        state = structs.replace(former.state, secrets=draft.app.state.secrets)
+        # Leave out new secret options, because nothing would undo this revision if they are wrong.
+        shared = structs.replace(draft.secrets, values=before.values)
+        is_complete = shared == draft.secrets
+        sealed = draft.app.state.secrets if is_complete else seal(shared, key, draft.name)
+        state = structs.replace(former.state, secrets=sealed)
         stored = structs.replace(old.stored, app=old.stored.app | {draft.name: state})
         self.progress("copying files to all nodes")
-        return replace(draft, revision=self._apply(draft, with_stored(text, stored)).revision)
+        applied = self._apply(draft, with_stored(text, stored))
+        return replace(draft, revision=applied.revision, former_revision=revision)
 
     def check(self, draft: AppDraft) -> None:
         """Fail if a node lacks software, ports or addresses that the application will need."""
@@ -310,7 +318,7 @@ class AppChanges:
 
         `names_backup` means that the operator gave --backup. If the database has a pending restart,
         it is then restarted: an interrupted command may have enabled backups without that restart.
-        With `restarts`, running application servers restart to read their options.
+        With `restarts`, the application restarts, and the change is undone if that fails.
         """
         app = draft.app
         # Announce the change as planned work, so that it raises no alerts. Allow one timeout for
@@ -322,12 +330,11 @@ class AppChanges:
                 # cluster. In the opposite order, an interruption could lose the passphrase, and
                 # nobody could open the repository.
                 AppRepository(app.backup, draft.secrets.copies, app).create()
-            self.progress("updating the nodes")
-            applied = self._apply(draft, draft.text, rollback=True)
-            # Restart the application servers before waiting for the health check. The operator may
-            # be fixing a bad option, and the check fails until the servers have read the fix.
-            if restarts and running_on(self._client().inputs(), app.group("app")):
-                self._restart_servers(app)
+            if restarts:
+                applied = self._apply_with_restart(draft)
+            else:
+                self.progress("updating the nodes")
+                applied = self._apply(draft, draft.text, rollback=True)
             self._await_groups(app)
             restart = RestartDatabase(app.group("db"), pending=not draft.adds_backup)
             if draft.adds_backup or (names_backup and restart.has_pending(self._client().inputs())):
@@ -413,15 +420,42 @@ class AppChanges:
         if cause := self._poll(absent, min(self.timeout_s, NODES_WAIT_S)):
             raise AppError(f"nothing was changed, because {cause}", "bring all nodes online first")
 
-    def _restart_servers(self, app: Application) -> None:
-        self.progress("restarting the servers and the scheduler")
-        operation = RestartApp(app.name).as_operation(self.timeout_s)
-        *_, last = tracking.follow(self.run_dir, tracking.begin(self.run_dir, operation))
-        if last.state is not OperationState.DONE:
-            raise AppError(
-                f"the options are stored, but the restart has failed: {last.reason}",
-                "see `hamgr app logs`, and correct them with `hamgr app configure`",
+    def _apply_with_restart(self, draft: AppDraft) -> AppDraft:
+        """Have the nodes test a draft, and the cluster apply it, even if this process ends."""
+        diff = self._compare(draft.text, draft.revision)
+        if diff.result == "same":
+            return draft
+        if diff.applied.record.trial is not None:
+            raise ChangeRefused(f"revision {draft.revision} is still on trial", "try again later")
+        if diff.rollback_obstacle:
+            raise ChangeRefused(
+                f"a failed restart could not be undone, because {diff.rollback_obstacle}",
+                "make that change with `hamgr config edit`",
             )
+        self.progress("testing the change on all running nodes")
+        client = self._client()
+        record, _ = propose(client, diff.applied.record, diff.document, draft.config.node)
+        former = draft.former_revision or draft.revision
+        procedure = ConfigureApp(draft.name, text_hash(diff.document), draft.revision, former)
+        began = int(time.time())
+        last = first = tracking.begin(self.run_dir, procedure.as_operation(self.timeout_s))
+        shown = 0
+        for last in tracking.follow(self.run_dir, first):
+            for line in last.log[shown:]:
+                self.progress(line)
+                shown += 1
+        if last.state is OperationState.UNKNOWN:
+            raise StateUnknown(last.reason, "run `hamgr operation wait`")
+        if last.state is OperationState.DONE:
+            self.progress(last.reason)
+            return replace(draft, revision=draft.revision + 1)
+        with suppress(ChangeRefused, StateUnknown, AgentRefused):
+            present = client.read_from_agent().record
+            if present.proposal == record.proposal:
+                client.amend(present, proposal=None)
+            for line in _last_output(draft.app, began, present.applied_at + 1):
+                self.progress(f"log: {line}")
+        raise AppError(last.reason, "see `hamgr app logs`, and correct the command")
 
     def _restart_database(self, restart: RestartDatabase) -> None:
         """Restart the database's servers, so that they begin to archive their log for backups.
@@ -492,6 +526,13 @@ class AppChanges:
 
     def _client(self) -> ConfigClient:
         return ConfigClient(self.run_dir, Path(files.CONFIG))
+
+
+def _last_output(app: Application, since: int, until: int) -> list[str]:
+    """Return the last lines that the processes on this node have logged between two Unix times."""
+    argv = ["journalctl", "--quiet", "--output=cat", f"--since=@{since}", f"--until=@{until}"]
+    argv += (f"_SYSTEMD_UNIT={unit}" for unit in app.units.values())
+    return programs.attempt(argv, limit_s=10).stdout.splitlines()[-10:]
 
 
 def _require_secret_options(app: Application, secrets: AppSecrets) -> None:

@@ -31,6 +31,7 @@ from hamgr.app.node.comparison import absent_modules
 from hamgr.app.node.generated import GeneratedFile
 from hamgr.app.node.local_code import changed_entries
 from hamgr.app.node.peer_certificate import peer_files
+from hamgr.app.node.restart_marker import update_marker
 from hamgr.app.secrets import AppError, AppSecrets, cluster_keys, explained, secrets_key, unseal
 from hamgr.config import sizing
 from hamgr.config.apps import prerequisites
@@ -418,11 +419,11 @@ def _set_up_member(
     due = {name: target for name, target in links.items() if name not in cleared}
     problems += (*own.link(due), *own.write(wanted, user.pw_gid))
     if any(wanted[path].needs_restart for path in own.changed):
+        reloaded = {path for path, file in wanted.items() if not file.needs_restart}
+        before = {path: former[path] for path in former.keys() - reloaded}
+        after = {path: own.manifest.hashes.get(path, "") for path in wanted.keys() - reloaded}
         for marker in app.restart_markers:
-            with suppress(FileNotFoundError):
-                # Mark each running unit as needing a restart. A stopped unit has no directory for
-                # the marker, and needs none.
-                write_file(marker, b"", durable=False)
+            update_marker(marker, before, after)
     _replace_units(app, own.manifest.disabled, is_free)
     _finish(own, {*wanted, *links}, may_delete)
     if tls_server.unit_file(app.name) in wanted:

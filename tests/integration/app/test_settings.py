@@ -52,6 +52,19 @@ def test_options_apply_and_uploads_never_execute(app: App) -> None:
     app.cluster.wait_healthy()
 
 
+def test_setting_that_stops_the_server_is_undone(app: App) -> None:
+    node = app.cluster.site["n1"]
+    node.write("/srv/other-secret", "other", 0o600)
+    # Apache does not start if `php_value` has a third argument.
+    options = "--set 'settings.upload_limit=64 MB' --secret-option MAIL_PASSWORD=/srv/other-secret"
+    result = node.attempt(app.configure_command(options), INSTALL_S)
+    assert result.returncode == 1, result
+    assert_customized(app)
+    assert "64 MB" not in node.run("hamgr config show")
+    app.cluster.wait_healthy()
+    assert "php_value" in result.stdout, result
+
+
 def test_data_outside_the_directories_is_reported(app: App) -> None:
     node, file = app.cluster.site["n1"], f"{Wordpress.CONTENT}/orders.csv"
     wait_for(lambda: node.read("/var/lib/hamgr-apps/crm.inspection"), "the first inspection")

@@ -11,6 +11,7 @@ from typing import Any
 from hamgr.admin.operations.execution import OperationError
 from hamgr.admin.operations.restore import RestoreDatabase
 from hamgr.app import tasks
+from hamgr.app.cluster.settings import Baseline
 from hamgr.config.apps.table import (
     ADOPTING,
     COPYING,
@@ -54,6 +55,8 @@ class Site:
     schema: int | None = 1
     """The version that the data needs, 0 for unusable data, or None if any version works."""
     software: int = 1
+    settings: int = 1
+    settings_in_use: int = 1
     origin: int = 1
     has_primary: bool = True
     order: StopOrder | None = None
@@ -267,6 +270,28 @@ class Releases(_Part):
     def await_servers(self, nodes: Sequence[str]) -> None: ...
 
 
+class Settings(_Part):
+    """See `SettingsChange`."""
+
+    def baseline(self, revision: int) -> Baseline:
+        return Baseline(running=("n1",))
+
+    def store(self, wanted: str) -> None:
+        self.site.settings = 2
+
+    def watch(self, before: Baseline) -> None: ...
+
+    def withdraw(self, revision: int) -> None:
+        self.site.late_write = None
+        self.site.settings = revision
+
+    def restart(self, before: Baseline) -> None:
+        self.site.settings_in_use = self.site.settings
+
+    def recover(self, before: Baseline) -> None:
+        self.restart(before)
+
+
 class Nodes(_Part):
     """See `NodeCalls`."""
 
@@ -402,5 +427,6 @@ PARTS = {
     "downtime": Downtime,
     "database": Database,
     "releases": Releases,
+    "settings": Settings,
     "nodes": Nodes,
 }

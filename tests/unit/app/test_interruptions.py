@@ -12,6 +12,7 @@ import pytest
 
 from hamgr.app.adopt import AdoptApp, AdoptSteps
 from hamgr.app.cluster.actions import AppCluster
+from hamgr.app.configure import ConfigureSteps
 from hamgr.app.growth import GrowSteps, ReturnSteps
 from hamgr.app.restore import RestoreSteps
 from hamgr.app.steps import AppProcedure
@@ -70,6 +71,8 @@ def test_procedure_ends_in_the_old_state_or_the_new_one(scenario):
         ("restore", RestoreSteps, "return_files", lambda self: None),
         ("restore", RestoreSteps, "is_replaced", lambda self: False),
         ("restore when stopped", RestoreSteps, "resume", lambda self: self.cluster.downtime.end()),
+        ("configure", ConfigureSteps, "withdraw", lambda self: None),
+        ("configure", ConfigureSteps, "recover", lambda self: None),
         ("grow", GrowSteps, "copy", lambda self: self.cluster.members.add_members("")),
         ("cancel growth", ReturnSteps, "unpin", lambda self: self.cluster.members.pin("")),
         ("upgrade", DowngradeSteps, "withdraw_release", lambda self: None),

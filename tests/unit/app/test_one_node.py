@@ -15,6 +15,7 @@ from tests.unit.config.applications import (
     CLUSTER,
     COMPLETE,
     MINIMAL,
+    ONE_NODE,
     SINGLE_SERVER,
     TABLE,
     stored_text,
@@ -22,8 +23,6 @@ from tests.unit.config.applications import (
 )
 
 pytestmark = pytest.mark.quick
-
-ONE_NODE = CLUSTER.partition("[node.n2]")[0].replace(', "10.0.0.12:2181", "10.0.0.13:2181"', "")
 
 
 def on_one_node(profile, stage=RUNNING, keys=""):

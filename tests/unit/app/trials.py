@@ -13,6 +13,7 @@ from hamgr.admin.operations import worker
 from hamgr.admin.operations.execution import OperationAttempt, OperationError
 from hamgr.app.adopt import AdoptApp
 from hamgr.app.cluster.actions import AppCluster
+from hamgr.app.configure import ConfigureApp
 from hamgr.app.growth import GrowCluster, ReturnToOne
 from hamgr.app.install import InstallApp
 from hamgr.app.recover import RecoverApp
@@ -32,6 +33,7 @@ SCENARIOS = {
     "install": (InstallApp("crm", enables_alerts=True), Site(**EMPTY, acknowledged=set())),
     "adopt": (AdoptApp("crm"), ADOPTED),
     "recover": (RecoverApp("crm", follows_break_in=True), Site(**EMPTY)),
+    "configure": (ConfigureApp("crm", "new", 1, 1), Site()),
     "rotate": (RotateSecrets("crm"), Site()),
     "restore": (RestoreApp("crm", TARGET), Site()),
     "restore when stopped": (RestoreApp("crm", TARGET), Site(order=StopOrder())),
@@ -137,6 +139,8 @@ class Trial:
         former = (before.is_pinned, before.copies, before.voters)
         size = goals.get(type(procedure), former) if is_done else former
         require((site.is_pinned, site.copies, site.voters) == size, "the nodes are half changed")
+        settings = 2 if is_done and isinstance(procedure, ConfigureApp) else 1
+        require(site.settings == site.settings_in_use == settings, "the settings are half changed")
         restores = isinstance(procedure, RestoreApp) or getattr(procedure, "restore_point", 0)
         if is_done:
             software = 2 if isinstance(procedure, UpgradeApp) else 1
@@ -166,11 +170,11 @@ class Trial:
         try:
             self._reach(Moment(f"before {label}", can_fail=name not in QUERIES))
         except OperationError:
-            if name in ("enter_stage", "add"):
+            if name in ("enter_stage", "add", "store"):
                 self.site.late_write = partial(action, *arguments)
             raise
         result = action(*arguments, **keywords)
-        if name in ("enter_stage", "add"):
+        if name in ("enter_stage", "add", "store"):
             self.site.late_write = None
         self._reach(Moment(f"after {label}", can_fail=name not in QUERIES))
         return result

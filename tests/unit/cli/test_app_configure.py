@@ -87,6 +87,7 @@ def empty(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     monkeypatch.setattr(AppChanges, "applied", cluster.applied)
     monkeypatch.setattr(AppChanges, "_compare", cluster.compare)
     monkeypatch.setattr(AppChanges, "_commit", cluster.commit)
+    monkeypatch.setattr(AppChanges, "_apply_with_restart", lambda own, d: own._apply(d, d.text))
     client = Mock()
     client.inputs().records.requests = cluster.requests
     monkeypatch.setattr(AppChanges, "_client", lambda _: client)
@@ -247,3 +248,14 @@ def test_running_operation_is_reported_before_any_question_or_step(cluster, opti
     result = run(f"configure --set settings.workers=8 {option}", 1)
     assert "app restore" in result.stderr
     assert not result.stdout
+
+
+def test_only_a_change_that_the_servers_read_restarts_them(cluster, monkeypatch):
+    restart = Mock()
+    monkeypatch.setattr(AppChanges, "_apply_with_restart", restart)
+    monkeypatch.setattr(AppChanges, "_restart_database", Mock())
+    run("configure --backup /mnt/b --alerts receivers --yes")
+    restart.assert_not_called()
+    Path("notes.toml").write_text('environment.MODE = "new"\n' + MINIMAL)
+    run("configure --yes")
+    restart.assert_called_once()

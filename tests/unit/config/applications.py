@@ -22,6 +22,7 @@ addresses = ["10.0.0.12"]
 [node.n3]
 addresses = ["10.0.0.13"]
 """
+ONE_NODE = CLUSTER.partition("[node.n2]")[0].replace(', "10.0.0.12:2181", "10.0.0.13:2181"', "")
 PATH = "/etc/notes/notes.toml"
 TABLE = f'[app.crm]\nprofile = "{PATH}"\naddress = "10.0.0.100/24"\n'
 MINIMAL = 'health = "/health"\n[server.web]\ncommand = "/bin/serve {{listen}}"\n'
