@@ -21,6 +21,8 @@ def app() -> Iterator[App]:
         app = cluster.app
         app.install(LOCAL_BACKUP)
         cluster.site["n1"].write("/srv/secret", SECRET, 0o600)
+        # The reporting port rejects the node's own probe, which must not roll back any change.
+        cluster.site["n1"].run(f"hamgr app reporting --yes --from {CLIENT_ADDRESS}", INSTALL_S)
         app.configure(
             "--set options.MAIL_HOST=mail --secret-option MAIL_PASSWORD=/srv/secret "
             f"--restrict /xmlrpc.php=192.0.2.0/24 --restrict /wp-admin/={CLIENT_ADDRESS}"
