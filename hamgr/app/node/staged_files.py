@@ -277,8 +277,9 @@ class StagedFiles:
                     comparison.doubt(name)
                 self._stage_doubtful(comparison, point, [], *self._repository.size(point))
             # Reset the directories that have no backups, such as the sessions. Skip this in the
-            # rollback of an upgrade that has changed no file, so that users stay logged in.
-            if not snapshot or any(comparison.changes()):
+            # rollback of an upgrade, so that users stay logged in: nobody has been served since the
+            # snapshot, so the sessions match the restored database.
+            if not snapshot:
                 self._stage_unsaved(comparison)
             self._directory.prepare(comparison.changes())
             # If the application is stopped, this comparison is final, so check that this node's

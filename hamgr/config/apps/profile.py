@@ -155,7 +155,8 @@ class ProfileDirectory(Struct, frozen=True, kw_only=True):
     A directory that a node has there becomes `PATH.shipped`, and a new installation starts with
     its files."""
     backup: bool = True
-    """Whether the files would be needed after a restore. Sessions and caches are not."""
+    """Whether the files would be needed after a restore. Sessions are not, but a failed upgrade
+    keeps them. Declare files that depend on the software's version as a `cache`."""
     code: bool = False
     """The application installs plugins here, so Apache runs the PHP files below `path`. Never set
     this for a directory with uploads."""

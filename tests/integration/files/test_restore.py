@@ -60,7 +60,7 @@ class RestoredVolume:
     def assert_restored(self) -> None:
         for node in self.nodes[:3]:
             assert state(node.brick / "uploads") == self.wanted
-            assert not os.listdir(node.brick / "sessions")
+            assert os.listdir(node.brick / "sessions") == (["one"] if self.snapshot else [])
         assert (self.brick / ".hamgr-restore-1/old/uploads/damaged").read_text() == "DAMAGED\n"
 
 
