@@ -255,6 +255,11 @@ def _launcher(app: Application, process: str) -> Iterator[str]:
         # shared files, which may not have been mounted when the node was set up.
         unpack = f"/opt/hamgr/bin/python3 -I -m hamgr.app.node.modules {app.name}"
         yield from (f"[ -d {app.modules} ] || {unpack} </dev/null", f"[ -d {app.modules} ]")
+    if code := [f"{app.files}/{name}" for name, each in app.profile.directory.items() if each.code]:
+        # Make the writes of new plugins synchronous; their files inherit the attribute (chattr(1)).
+        # On one node, a power cut could otherwise leave empty files of a plugin that the database
+        # has activated. A replicated directory refuses the attribute, and flushes by itself.
+        yield f"{_AS_USER} chattr -f +S {' '.join(code)} || true"
     yield from confinement.preparing_lines(app, _AS_USER)
     yield from launching_lines(app, process, f"{confinement.command_prefix(app)} {_AS_USER}")
 

@@ -175,6 +175,8 @@ def _programs(app: Application) -> Iterator[tuple[str, str]]:
         yield from (("pgbackrest", "pgbackrest"), ("zstd", "zstd"))
     if app.has_replicated_files:
         yield "glusterfs-client", "glusterfs"
+    if any(each.code for each in app.profile.directory.values()):
+        yield "e2fsprogs", "chattr"
     if app.images:
         yield "podman", "podman"
     if _serves_php(app):
