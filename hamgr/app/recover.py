@@ -40,6 +40,9 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
             yield Step("locking other logins and ending the sessions", self.revoke_access)
         yield Step("putting the files into place", restore.replace_files)
         yield Step("starting the servers", install.start_servers)
+        # Scheduled backups skip the files while this operation runs, so request one. Otherwise the
+        # cluster would stay degraded, and new uploads unsaved, until the next interval.
+        yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
         yield Step("verifying the result", install.verify)
 
     def revoke_access(self) -> None:
