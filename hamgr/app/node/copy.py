@@ -348,8 +348,12 @@ class AppCopy:
         common = [*self._mounts, *self.properties]
         # A container needs no further isolation, as it sees only the volumes that it is given.
         if self.app.image(process):
-            name = f"Environment=HAMGR_CONTAINER={self._part(process or 'step')}"
-            return argv, [*common, name, "KillMode=mixed", "TimeoutStopSec=5"]
+            name = self._part(process or "step")
+            # Let Podman end the container. After a kill by systemd, Podman would list it as running
+            # for good, keep its data, and refuse to remove its image.
+            stop = f"ExecStop=-/usr/bin/podman rm --force --ignore --time=0 {name}"
+            own = (f"Environment=HAMGR_CONTAINER={name}", "KillMode=mixed", "TimeoutStopSec=30")
+            return argv, [*common, *own, stop]
         temporary = (f"BindPaths={self.directory}/tmp:{path}" for path in ("/tmp", "/var/tmp"))
         return [*_OWN_PROCESSES, *argv], [*common, *temporary, *_READ_ONLY, *_NO_UNIX_SOCKETS]
 
