@@ -20,8 +20,8 @@ def test_login_outlasts_the_nodes_that_have_served_it(profile: str) -> None:
         app = cluster.app
         app.install()
         if profile == "tryton":  # Its wizard for the first login would hide all other pages.
-            skip = 'DELETE FROM "res_user-ir_action"'
-            cluster.site.nodes[0].run(f"hamgr app run -- psql -c '{skip}'")
+            skip = "UPDATE ir_module_config_wizard_item SET state = 'done'"
+            cluster.site.nodes[0].run(f'hamgr app run -- psql -c "{skip}"')
         with logged_in(app) as user:
             parts = ("db", "address", *(["app"] if app.product.single_server else []))
             for node in {app.holder(part) for part in parts}:
