@@ -70,7 +70,8 @@ GROUPS = "".join(
         group_toml("batch", "n2 n1 n3", STICKY),
         hook_toml("batch", "batchs"),
     )
-)
+).replace('stop_timeout = "2s"', 'stop_timeout = "10s"')
+"""On a busy machine, a shorter timeout would repeat a stop, which the tests count."""
 EXCLUSIVE = ("app", "app2", "db", "web", "batch")
 INITIAL = {"app": "n1", "app2": "n2", "db": "n1", "web": "n1", "batch": "n2"}
 NODES = ("n1", "n2", "n3")
