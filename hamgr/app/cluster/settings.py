@@ -185,8 +185,13 @@ class SettingsChange:
 
     def _restart_node(self, node: NodeName, before: Baseline) -> None:
         clone = CloneRestart(self._servers)
+        # A server that is not up reads the settings at its next attempt to start. If an attempt was
+        # in progress when they changed, it may have read either version, and must start once more.
+        if node not in running_on(self.run.inputs(), self._servers):
+            self._verify([self._servers], [node], before, time.monotonic())
+            if not self._is_outdated(node):
+                return
         inputs = self.run.inputs()
-        # A server that is not up reads the settings at its next attempt to start.
         if node in running_on(inputs, self._servers):
             serving = [each for each in self._app.server_nodes if clone.serves(inputs, each)]
             if not clone.attempt(self.run, node, serving if node in serving else [], node):
@@ -219,11 +224,13 @@ class SettingsChange:
             raise OperationError(error)
 
     def _is_affected(self, group: GroupName, node: NodeName) -> bool:
-        inputs = self.run.inputs()
-        report = reports(inputs, self.name).get(node)
-        if node not in running_on(inputs, group) or (report and report.needs_restart):
+        if node not in running_on(self.run.inputs(), group) or self._is_outdated(node):
             return True
         return group == self._servers and bool(self._health_error(node))
+
+    def _is_outdated(self, node: NodeName) -> bool:
+        report = reports(self.run.inputs(), self.name).get(node)
+        return bool(report and report.needs_restart)
 
     def _health_error(self, node: NodeName) -> str:
         self.run.save()  # Several checks can time out, and the agent kills a silent worker.

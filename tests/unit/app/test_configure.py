@@ -102,6 +102,28 @@ def test_change_stays_only_if_the_application_works(site, broken, is_killed):
         assert not any("n2" in line or "n3" in line for line in report.log)
 
 
+@pytest.mark.parametrize("site", ["rolling"], indirect=True)
+def test_server_that_was_starting_during_the_undo_starts_once_more(site, monkeypatch):
+    running_on = settings.running_on
+    reads = []
+
+    def reports(*_):
+        return {"n1": Mock(needs_restart=True, problems=())}
+
+    def late(inputs, group):
+        # n1 is still starting at the first few looks after the former text has returned.
+        if site.record.revision > first + 1:
+            reads.append(group)
+        return [n for n in running_on(inputs, group) if n != "n1" or not 0 < len(reads) < 5]
+
+    first = site.record.revision
+    monkeypatch.setattr(settings, "reports", reports)
+    monkeypatch.setattr(settings, "running_on", late)
+    report = site.configure("start:crm-app")
+    assert "could not be undone" not in report.reason
+    assert sum("n1: draining" in line for line in report.log) == 2
+
+
 def test_broken_application_can_be_repaired(site):
     before = site.instances()
     site.record = replace(site.record, document=f"# breaks start:crm-app\n{site.text}")
