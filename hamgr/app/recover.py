@@ -18,6 +18,7 @@ from hamgr.app import tasks
 from hamgr.app.install import InstallApp, InstallState, InstallSteps
 from hamgr.app.restore import RestoreApp, RestoreState, RestoreSteps
 from hamgr.app.steps import Step, StepList
+from hamgr.model.operation import SITE_RECOVERY
 
 
 class RecoverSteps(StepList["RecoverApp", RestoreState]):
@@ -40,9 +41,6 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
             yield Step("locking other logins and ending the sessions", self.revoke_access)
         yield Step("putting the files into place", restore.replace_files)
         yield Step("starting the servers", install.start_servers)
-        # Scheduled backups skip the files while this operation runs, so request one. Otherwise the
-        # cluster would stay degraded, and new uploads unsaved, until the next interval.
-        yield Step("beginning a backup", self.cluster.nodes.begin_backup, is_optional=True)
         yield Step("verifying the result", install.verify)
 
     def revoke_access(self) -> None:
@@ -73,7 +71,7 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
 class RecoverApp(InstallApp, frozen=True):
     """The operation that restores an application from backups onto a newly created cluster."""
 
-    name = "app recover"
+    name = SITE_RECOVERY
     step_list = RecoverSteps
     state_type = RestoreState
     accepts_version: bool = False

@@ -8,6 +8,8 @@ from msgspec import Meta, Struct, field
 from hamgr.model.errors import Finding
 from hamgr.model.jobs import Run
 
+SITE_RECOVERY = "app recover"
+"""The name of the operation that recovers an application on a new cluster."""
 GROWTH = "node add"
 RETURN_TO_ONE = "node remove"
 """The names of the operations that lead from one node to three, and back."""

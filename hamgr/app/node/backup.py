@@ -70,6 +70,7 @@ from hamgr.files import is_mount_point, write_file
 from hamgr.model import retention
 from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_FROM, RECOVERABLE_UNTIL
 from hamgr.model.errors import HamgrError
+from hamgr.model.operation import SITE_RECOVERY
 from hamgr.model.retention import ACCEPT_DELETION, FILE_UNIT, ContentCount, Shrinkage
 from hamgr.model.types import SECOND
 from hamgr.options import restore_points
@@ -258,6 +259,9 @@ class AppBackupRun:
         replaced = [*Path(self._app.files).glob(f"{RESTORE_PREFIX}*/old")]
         request = running_operation(self._app.name) if replaced else None
         if request is None:
+            return False
+        # A site's recovery never puts files back, and waits for the first backup before it ends.
+        if request.operation and request.operation.name == SITE_RECOVERY:
             return False
         name = f"{OPERATION_PREFIX}{request.id}"
         return any(os.path.lexists(each.parent / name) for each in replaced)
