@@ -32,20 +32,15 @@ _REFUSE = "counter reject with tcp reset"
 def confined_users(config: Config, local: Collection[Address]) -> dict[int, list[Application]]:
     """Return the applications of the node with the addresses `local`, by user ID.
 
-    Without any address, the node is unknown, and all applications count. One that is being adopted
-    does not count on its old server, because the old installation can have the same user.
+    Without any address, the node is unknown, and all applications count. During an adoption, the
+    rules also restrict an old installation with the same user, which can read the same secrets.
     """
     users: dict[int, list[Application]] = {}
     for app in config.applications.values():
         is_here = not local or not _addresses(app).isdisjoint(local)
-        if is_here and not _has_old_installation(app, local) and (user := _user_id(app)):
+        if is_here and (user := _user_id(app)):
             users.setdefault(user, []).append(app)
     return users
-
-
-def _has_old_installation(app: Application, local: Collection[Address]) -> bool:
-    others = (addresses for node, addresses in app.nodes.items() if node != app.old_server)
-    return app.is_adopting and all({*addresses}.isdisjoint(local) for addresses in others)
 
 
 def without_metadata(users: dict[int, list[Application]]) -> list[int]:

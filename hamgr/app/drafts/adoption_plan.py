@@ -84,6 +84,10 @@ def configured_items(app: Application) -> Iterator[InventoryItem]:
     text = "access to the machine, by a sandbox: read-only code, no sudo, D-Bus or cloud metadata"
     remedy = "if the application needs more, set local_paths or cloud_metadata"
     yield InventoryItem(ItemTopic.UNITS, ItemOutcome.REPLACED, text, remedy)
+    if app.profile.user and not table.cloud_metadata:
+        text = f"cloud metadata for all processes of {app.user}, by a refusal from now on"
+        remedy = "if the old installation uses the machine's role, give --set cloud_metadata=true"
+        yield InventoryItem(ItemTopic.UNITS, ItemOutcome.REPLACED, text, remedy)
     for path, networks in table.restrict.items():
         text = f"the rules for {path}, which admits {', '.join(networks) or 'nobody'}"
         yield InventoryItem(ItemTopic.WEB_SERVER, ItemOutcome.REPLACED, text)

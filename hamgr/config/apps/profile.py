@@ -90,8 +90,8 @@ class ProfileProcess(Struct, frozen=True, kw_only=True):
     command: str = ""
     """A program that stays in the foreground. It is split into words like a shell command."""
     unit: Annotated[str, Pattern(r"[\w.@-]+\.service", "the name of a service unit")] = ""
-    """Instead of `command`: an existing unit. hamgr disables it. It gets the environment and a
-    sandbox only if all its commands run as the profile's `user`."""
+    """Instead of `command`: an existing unit, which needs `allow_unconfined`. hamgr disables it.
+    It gets the environment only if all its commands run as the profile's `user`."""
     image: str = ""
     """A container image other than that of the profile."""
     before: str = ""

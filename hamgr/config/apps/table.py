@@ -191,6 +191,12 @@ class App(Struct, frozen=True, kw_only=True):
     cloud_metadata: bool = False
     """Let the application reach a cloud's metadata service. It then has all rights of the machine's
     role, including those to the backups."""
+    allow_unconfined: bool = False
+    """Accept a profile that has a `unit` or runs as root. An intruder in the application may then
+    control the nodes."""
+    allow_shared_system_user: bool = False
+    """Accept another application on the same nodes if both use MariaDB, or if both use PostgreSQL
+    and one has `--keep-superuser`. An intruder in one may then reach both databases and backups."""
     first_port: Annotated[int, Range(1024, 65536 - PORTS)] = 7500
     """The first of 20 ports for the database, the files and the servers. Only the nodes can reach
     them."""

@@ -76,6 +76,7 @@ def check_application(app: Application, issues: Issues) -> bool:
         _check_table(app, path, issues)
         _check_settings(app, path, issues)
         _check_apache_directives(app, (*path, "apache_directives"), issues)
+        _check_confinement(app, (*path, "profile"), issues)
         check_options(app, issues)
         check_restrictions(app, issues)
     return len(issues.errors) == known
@@ -104,6 +105,7 @@ def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
                     f"{other.name} also runs as {app.user}, so each could read the other's files "
                     "and passwords; give them different nodes, or remove `user` from a profile",
                 )
+            _check_database_separation(app, other, issues)
             is_apart = "" != app.only_address != other.only_address != ""
             if not is_apart and (shared := {*app.public_ports} & {*other.public_ports}):
                 issues.error(
@@ -112,6 +114,43 @@ def check_conflicts(apps: Sequence[Application], issues: Issues) -> bool:
                     "its own address, or its own https_port and http_port",
                 )
     return len(issues.errors) == known
+
+
+def _check_confinement(app: Application, path: KeyPath, issues: Issues) -> None:
+    """Refuse the processes that the launcher cannot confine."""
+    if app.table.allow_unconfined:
+        return
+    risk = "so an intruder in it may control the node"
+    consent = "or accept that with --set allow_unconfined=true"
+    if app.user == "root":
+        issues.refuse(path, f"{app.name} runs as root, {risk}; change `user`, {consent}")
+    for unit in (each.unit for each in app.processes.values() if each.unit):
+        issues.refuse(
+            path, f"hamgr cannot fully confine {unit}, {risk}; write a `command`, {consent}"
+        )
+
+
+def _check_database_separation(app: Application, other: Application, issues: Issues) -> None:
+    """Refuse two database servers with one system user, if an application could act as that user.
+
+    That needs a superuser's rights. In MariaDB, the owner of a schema can gain them (L320).
+    """
+    pair = (app, other)
+    if app.product != other.product or any(each.table.allow_shared_system_user for each in pair):
+        return
+    kept = (each.adoption for each in pair if each.adoption.keeps_privileges)
+    if app.product == MARIADB:
+        cause = "MariaDB lets an application become a superuser"
+    elif any(each.privileges or each.privileged_roles for each in kept):
+        cause = "one was adopted with --keep-superuser"
+    else:
+        return
+    issues.refuse(
+        ("app", app.name, "database"),
+        f"the databases of {other.name} and {app.name} have the same system user, and {cause}, so "
+        "an intruder could reach both and their backups; give them different nodes, or accept "
+        "that with --set allow_shared_system_user=true",
+    )
 
 
 def _check_table(app: Application, path: KeyPath, issues: Issues) -> None:

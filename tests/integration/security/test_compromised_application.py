@@ -74,7 +74,8 @@ def victim(request: pytest.FixtureRequest) -> Iterator[App]:
         node.write("evil.toml", PROFILE.replace('"postgresql", "mariadb"', f'"{product}"'))
         node.run(
             "hamgr app install ./evil.toml --name evil --hostname evil.example.com --yes "
-            "--set first_port=7520 --set https_port=8444 --set http_port=0",
+            "--set first_port=7520 --set https_port=8444 --set http_port=0"
+            + (" --set allow_shared_system_user=true" if product == "mariadb" else ""),
             INSTALL_S,
         )
         yield cluster.app

@@ -14,7 +14,6 @@ from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.stored import with_stored
 from hamgr.config.apps.table import COPYING, StoredAdoption
 from hamgr.config.load import parse
-from tests.support.limitations import expect, known_limitation
 from tests.unit.config.applications import MINIMAL, PATH, TABLE, stored_text
 
 pytestmark = pytest.mark.affected
@@ -112,43 +111,70 @@ def test_metadata_needs_consent(keys: str, users: list[int]):
     assert filter_rules.application_rules(stored_text(TABLE + keys, PROFILE))[1] == users
 
 
-@pytest.mark.parametrize("node", ["n2", pytest.param("n1", marks=known_limitation("L415"))])
+@pytest.mark.parametrize("node", ["n2", "n1"])
 def test_filter_applies_during_an_adoption(node: str):
     text = stored_text(TABLE, PROFILE)
     stored = parse(text).config.stored
     state = replace(stored.app["crm"], stage=COPYING, adoption=StoredAdoption(node="n1"))
     config = parse(with_stored(text, replace(stored, app={"crm": state}))).config
-    expect(33 in app_filter.confined_users(config, config.node[node].addresses), "rules apply")
+    assert 33 in app_filter.confined_users(config, config.node[node].addresses)
+
+
+def is_accepted(text: str) -> bool:
+    parsed = parse(text)
+    assert parsed.config, "an applied configuration must stay valid"
+    return parsed.as_proposal().config is not None
 
 
 @pytest.mark.parametrize(
-    ("unprivileged", "path"),
+    "profile",
     [
-        (["a.service"], "/srv/code"),
-        pytest.param(["a.service"], "/srv/lib", marks=known_limitation("L415")),
-        pytest.param([], "/srv/code", marks=known_limitation("L415")),
+        'health = "/"\nserver.web = { unit = "a.service", port = 8080 }',
+        f'scheduler.cron.unit = "a.service"\n{MINIMAL}',
+        f'user = "root"\n{MINIMAL}',
     ],
+    ids=["server", "scheduler", "root"],
 )
-def test_systemd_protects_the_code_of_an_existing_unit(tmp_path: Path, unprivileged, path: str):
+def test_unconfined_process_needs_consent(profile: str):
+    assert not is_accepted(stored_text(TABLE, profile))
+    assert is_accepted(stored_text(f"{TABLE}allow_unconfined = true\n", profile))
+
+
+def test_systemd_protects_the_code_of_an_existing_unit(tmp_path: Path):
     profile = """health = "/"
         code = ["/srv/code", "/srv/lib*"]
         local_paths = ["/srv/code/var/app.log"]
         server.web = { unit = "a.service", port = 8080 }
     """
     app = parse(stored_text(TABLE, profile)).config.applications["crm"]
-    files = generated_files(app, AppSecrets(), unprivileged)
+    files = generated_files(app, AppSecrets(), ["a.service"])
     unit = tmp_path / "a.service"
     unit.write_text(files[f"{UNITS}/a.service.d/hamgr-app.conf"].text + "ExecStart=/bin/true\n")
     argv = ["env", "SYSTEMD_LOG_LEVEL=debug", "systemd-analyze", "verify", unit]
     lines = subprocess.run(argv, capture_output=True, text=True, check=True).stdout.splitlines()
     loaded = {words[0]: words[1:] for words in map(str.split, lines) if words}
-    expect(f"-{path}" in loaded.get("ReadOnlyPaths:", ()), "the code is read-only")
+    assert "-/srv/code" in loaded["ReadOnlyPaths:"]
     assert loaded["ReadWritePaths:"] == ["-/srv/code/var"]
     assert "-/run/postgresql" in loaded["InaccessiblePaths:"]
 
 
-@known_limitation("L415")
-def test_databases_of_two_applications_have_different_system_users():
-    groups = parse(stored_text(TABLE + SHOP)).config.group
-    crm, shop = (groups[name].service[0].settings.user for name in ("crm-db", "shop-db"))
-    expect(crm != shop, "a superuser of one database cannot read the files of the other")
+@pytest.mark.parametrize(
+    ("first", "second", "is_superuser", "are_separate"),
+    [
+        ("postgresql", "postgresql", False, True),
+        ("postgresql", "postgresql", True, False),
+        ("postgresql", "mariadb", True, True),
+        ("mariadb", "mariadb", False, False),
+    ],
+)
+def test_superuser_beside_another_database_needs_consent(first, second, is_superuser, are_separate):
+    def configured(keys: str) -> str:
+        tables = f'{TABLE}database = "{first}"\n{SHOP}database = "{second}"\n{keys}'
+        text = stored_text(tables, f'database.products = ["postgresql", "mariadb"]\n{MINIMAL}')
+        stored = parse(text).config.stored
+        adoption = StoredAdoption(privileges=("SUPERUSER",), keeps_privileges=is_superuser)
+        states = stored.app | {"crm": replace(stored.app["crm"], adoption=adoption)}
+        return with_stored(text, replace(stored, app=states))
+
+    assert is_accepted(configured("")) == are_separate
+    assert is_accepted(configured("allow_shared_system_user = true\n"))

@@ -31,7 +31,9 @@ DIRECTORY = "/etc/hamgr/apps/crm"
 
 
 def application(profile: str = COMPLETE, keys: str = "") -> Application:
-    text = stored_text(f'{TABLE}files.mount = "/srv/nfs"\n{keys}\n', profile)
+    text = stored_text(
+        f'{TABLE}files.mount = "/srv/nfs"\nallow_unconfined = true\n{keys}\n', profile
+    )
     return valid(text).applications["crm"]
 
 
