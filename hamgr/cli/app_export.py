@@ -45,12 +45,14 @@ def export(name: str, to: Path, live: bool, run_dir: Path) -> None:
         if not live:
             _require_stopped(app, before, before)
         await_mount(app)
-        omitted = [*exporting.omissions(app, databases.managed_server(config, app))]
+        server = databases.managed_server(config, app)
+        omitted = [*exporting.omissions(app, server)]
         directory = to.absolute()
         exporting.create_directory(directory)
         try:
             cluster.progress("dumping the database")
             exporting.write_database(app, secrets, str(app.nodes[primaries[0]][0]), directory)
+            omitted += exporting.write_unexported(app, secrets, server, directory)
             cluster.progress("copying the files")
             exporting.write_files(app, directory, is_live=live)
             cluster.require_no_operation()

@@ -1,14 +1,21 @@
 """An application's PostgreSQL server. `LocalServer` describes the methods."""
 
 import shlex
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
 from msgspec.structs import replace
 
-from hamgr.app.databases import postgresql_inventory
-from hamgr.app.databases.server import REPORTING_CONNECTIONS, REPORTING_IDLE_S, SQL_S, LocalServer
+from hamgr.app.databases import postgresql_extensions, postgresql_inventory
+from hamgr.app.databases.server import (
+    REPORTING_CONNECTIONS,
+    REPORTING_IDLE_S,
+    SQL_S,
+    LocalServer,
+    repeat_until_accepted,
+)
 from hamgr.app.inventory import InventoryItem
 from hamgr.app.secrets import AppError
 from hamgr.config.apps import prerequisites
@@ -127,10 +134,42 @@ SET password_encryption = 'scram-sha-256';
 {verb} ROLE "{role}" LOGIN CONNECTION LIMIT {connections} PASSWORD '{password}';
 ALTER ROLE "{role}" SET default_transaction_read_only = on;
 ALTER ROLE "{role}" SET idle_in_transaction_session_timeout = '{idle_s}s';
+ALTER ROLE "{role}" SET temp_file_limit = '{temporary_mib}MB';
 GRANT CONNECT ON DATABASE "{database}" TO "{role}";
 ALTER DEFAULT PRIVILEGES FOR ROLE "{owner}" GRANT SELECT ON TABLES TO "{role}";
 ALTER DEFAULT PRIVILEGES FOR ROLE "{owner}" GRANT USAGE ON SCHEMAS TO "{role}";
 """
+_WITHHOLD_STORAGE = """
+DO $$ DECLARE privilege text; other record; BEGIN
+    IF to_regrole('hamgr_public') IS NULL THEN CREATE ROLE hamgr_public; END IF;
+    FOR privilege IN
+        SELECT format('%s ON DATABASE %I', kind, current_database())
+        FROM unnest(ARRAY['TEMPORARY', 'CREATE']) AS kind
+        WHERE has_database_privilege('hamgr_public', current_database(), kind)
+        UNION ALL SELECT format('CREATE ON SCHEMA %I', nspname) FROM pg_namespace
+        WHERE nspname !~ '^pg_' AND has_schema_privilege('hamgr_public', oid, 'CREATE')
+        UNION ALL SELECT format('EXECUTE ON FUNCTION %s', oid::regprocedure) FROM pg_proc
+        WHERE proname IN ('lo_creat', 'lo_create', 'lo_from_bytea', 'pg_logical_emit_message')
+            AND oid < 16384 AND has_function_privilege('hamgr_public', oid, 'EXECUTE')
+    LOOP
+        EXECUTE format('GRANT %1$s TO hamgr_public; REVOKE %1$s FROM PUBLIC', privilege);
+        FOR other IN SELECT oid, rolname, rolinherit FROM pg_roles
+            WHERE oid >= 16384 AND rolname <> 'hamgr_public'
+                AND NOT pg_has_role('{role}', oid, 'MEMBER')
+        LOOP
+            EXECUTE format('GRANT %s TO %I',
+                CASE WHEN other.rolinherit THEN 'hamgr_public' ELSE privilege END, other.rolname);
+        END LOOP;
+    END LOOP;
+END $$;
+"""
+"""A script that takes from `role` the rights to store data that it has as a member of PUBLIC.
+
+PostgreSQL cannot deny one role a right. The rights therefore move to the role hamgr_public, which
+all other roles join in the same transaction. Unlike a direct grant, which only a NOINHERIT role
+needs, a membership does not prevent DROP ROLE."""
+_TEMPORARY_MIB_MAX = 1 << 20
+"""A round value below the largest that temp_file_limit accepts."""
 
 
 class LocalPostgresql(LocalServer):
@@ -308,11 +347,36 @@ class LocalPostgresql(LocalServer):
             password=password,
             connections=REPORTING_CONNECTIONS,
             idle_s=REPORTING_IDLE_S,
+            temporary_mib=self._temporary_mib(),
             database=self._name,
             owner=app.adoption.login or app.database_user,
         )
         script += _GRANT_IN_SCHEMAS.format(role=role, on_schemas="USAGE", on_tables="SELECT")
+        script += _WITHHOLD_STORAGE.format(role=role)
         self._sql_in(self._name, script)
+
+    def _temporary_mib(self) -> int:
+        """Return a limit for each process with which reports use at most half the free space."""
+        processes = REPORTING_CONNECTIONS + int(self.sql("SHOW max_worker_processes;"))
+        try:
+            free_mib = shutil.disk_usage(self.sql("SHOW data_directory;")).free >> 20
+        except OSError as error:
+            raise AppError(f"the database's free space is not known: {error}") from None
+        return min(free_mib // (2 * processes), _TEMPORARY_MIB_MAX)
+
+    def unexported_changes(self, query: Callable[[str], str]) -> dict[str, str]:
+        # Do not get this script through `query`: the application could forge that answer, and the
+        # database's Unix user runs it.
+        script = self._sql_in(self._name, f"SET client_encoding = 'UTF8'; {_CREATION}")
+        script += postgresql_extensions.AS_ORDINARY_ROLE + postgresql_extensions.DEFINITIONS
+        binaries = self.sql("SELECT setting FROM pg_config WHERE name = 'BINDIR';")
+        port = self.settings.port
+        with postgresql_extensions.empty_server(binaries, self.settings.user, port) as directory:
+            empty = self.of_copy(directory, port)
+            repeat_until_accepted(empty.has_database)
+            original = empty.sql(script)
+        present = query(postgresql_extensions.DEFINITIONS)
+        return postgresql_extensions.changed_objects(original, present)
 
     def set_lock(self, login: str, *, is_locked: bool) -> None:
         change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'

@@ -119,6 +119,13 @@ class LocalServer(ABC):
         """
         return nullcontext()
 
+    def unexported_changes(self, query: Callable[[str], str]) -> dict[str, str]:
+        """Return the definition of each object that would differ after loading an export, by name.
+
+        `query` is as for `creation_script`. Raises HamgrError and OSError.
+        """
+        return {}
+
     @abstractmethod
     def sql(self, script: str) -> str:
         """Run SQL statements as the superuser, and return their rows.

@@ -70,6 +70,29 @@ def write_database(app: Application, secrets: AppSecrets, primary: str, director
     write_file(directory / "create.sql", script.encode())
 
 
+def write_unexported(
+    app: Application, secrets: AppSecrets, server: databases.LocalServer, directory: Path
+) -> list[str]:
+    """Write the changes that the dump lacks to `extensions.txt`, and return a warning for each.
+
+    They are not added to `create.sql`, because the superuser would then own and run code that the
+    application may have written.
+    """
+    query = partial(query_as_owner, app, secrets.value(DATABASE_PASSWORD))
+    try:
+        changes = server.unexported_changes(query)
+    except (HamgrError, OSError) as error:
+        # Only warn, so that a failed replica on this node does not prevent the export.
+        return [f"changes to extensions are not exported, and cannot be listed: {error}"]
+    file = directory / "extensions.txt"
+    if changes:
+        write_file(file, "".join(f"-- {n}\n{text}\n\n" for n, text in changes.items()).encode())
+    remedy = f"review it in {file.name}, and repeat it at the end of create.sql"
+    return [
+        f"an extension's {name!r} has a change that is not exported; {remedy}" for name in changes
+    ]
+
+
 def write_files(app: Application, directory: Path, *, is_live: bool) -> None:
     """Write the shared directories, without caches, to `files.tar`."""
     argv = ["tar", "--create", "--hard-dereference", "--files-from=/dev/null", "--anchored"]

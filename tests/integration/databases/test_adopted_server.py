@@ -221,20 +221,44 @@ def test_stolen_password_of_a_user_is_revoked(postgresql: LocalServer) -> None:
     expect(found != "stolen", "the user's password is replaced")
 
 
-@pytest.mark.nightly
-@known_limitation("L392")
-def test_reporting_login_creates_no_large_object(postgresql: LocalServer) -> None:
+def test_only_the_reporting_login_cannot_store_data(postgresql: LocalServer) -> None:
+    postgresql.set_owner("pw")
+    # Odoo opens the schema like this.
+    postgresql.sql("\\connect old_db\nGRANT CREATE ON SCHEMA public TO PUBLIC;")
     postgresql.update_reporting("pw", is_open=True)
-    postgresql.sql("\\connect old_db\nSET ROLE old; SELECT lo_create(1);")
+    postgresql.sql("ALTER ROLE old NOSUPERUSER; CREATE ROLE later LOGIN NOINHERIT;")
+    postgresql.update_reporting("pw", is_open=True)
     reader = configured(OLD).application("crm").reporting_user
-    target = f"host={ADMITTED} port={postgresql.settings.port} dbname=old_db user={reader}"
-    psql = ("psql", f"{target} password=pw", "-Xc", "SET default_transaction_read_only = off", "-c")
-    assert "denied" in run(*psql, "SELECT lo_put(1, 0, 'x')")
-    expect("denied" in run(*psql, "SELECT lo_from_bytea(2, 'x')"), "the creation is refused")
+
+    def query(user: str, sql: str) -> str:
+        address = f"host={postgresql.settings.socket_directory} port={postgresql.settings.port}"
+        target = f"{address} dbname=old_db user={user}"
+        return run("psql", target, "-XAtqc", f"BEGIN READ WRITE; {sql}")
+
+    for statement in (
+        "SELECT lo_from_bytea(0, 'x')",
+        "SELECT lo_create(0)",
+        "SELECT lo_creat(-1)",
+        "SELECT pg_logical_emit_message(false, 'a', 'b')",
+        "CREATE TEMP TABLE t ()",
+        "CREATE TABLE public.t ()",
+    ):
+        assert "denied" in query(reader, statement)
+        for user in ("app_crm", "old", "bi", "later"):
+            assert "failed" not in query(user, statement)
+    assert "denied" in query(reader, "SET temp_file_limit = -1")
+    query(reader, "ALTER ROLE CURRENT_USER RESET ALL; COMMIT")
+    limit = int(query(reader, "SELECT pg_size_bytes(current_setting('temp_file_limit'))"))
+    assert 0 < limit < shutil.disk_usage(postgresql.settings.socket_directory).free / 20
+    assert query("app_crm", "SHOW temp_file_limit") == "-1"
+    postgresql.sql("DROP ROLE bi;")
 
 
-def export_and_load(server: LocalServer, schema: str, directory: Path) -> None:
-    """Run `schema` as the superuser, and replace the database with its export, as in leave.md."""
+def export_and_load(server: LocalServer, schema: str, directory: Path) -> list[str]:
+    """Run `schema` as the superuser, and replace the database with its export, as in leave.md.
+
+    Return the export's warnings.
+    """
     server.set_owner("pw")
     server.sql(f"\\connect old_db\n{schema}; GRANT pg_read_all_data TO app_crm;")
     port = server.settings.port
@@ -244,15 +268,20 @@ def export_and_load(server: LocalServer, schema: str, directory: Path) -> None:
     with pytest.raises(HamgrError):
         export.write_database(app, Mock(value=lambda _: "pw"), "/missing", directory)
     export.write_database(app, Mock(value=lambda _: "pw"), ADMITTED, directory)
+    warnings = export.write_unexported(app, Mock(value=lambda _: "pw"), server, directory)
     server.sql("DROP DATABASE old_db; DROP ROLE app_crm;")
     psql = (*server.script_client.split(), "-h", server.settings.socket_directory, "-p", port)
     assert not run(*psql, "-U", "postgres", "-f", directory / "create.sql")
     assert not run(*psql, "-U", "app_crm", "-f", directory / "database.sql", "old_db")
+    return warnings
 
 
 def test_export_keeps_altered_extension_functions(postgresql: LocalServer, tmp_path: Path) -> None:
     schema = """
     CREATE EXTENSION unaccent;
+    CREATE EXTENSION pg_trgm;
+    CREATE EXTENSION citext;
+    CREATE EXTENSION pg_stat_statements;
     ALTER FUNCTION unaccent(text) IMMUTABLE;
     CREATE SCHEMA "it's";
     CREATE EXTENSION earthdistance SCHEMA "it's" CASCADE;
@@ -260,16 +289,25 @@ def test_export_keeps_altered_extension_functions(postgresql: LocalServer, tmp_p
     CREATE TABLE "it's".t AS SELECT 'CREATE SCHEMA a;' AS t, 1 AS n;
     CREATE INDEX ON "it's".t (unaccent(t), "it's".ll_to_earth(n, n))
     """
-    export_and_load(postgresql, schema, tmp_path)
+    assert export_and_load(postgresql, schema, tmp_path) == []
     assert postgresql.sql("""\\connect old_db\nTABLE "it's".t;""") == "CREATE SCHEMA a;|1"
 
 
-@pytest.mark.nightly
-@known_limitation("L393")
-def test_export_keeps_replaced_extension_functions(postgresql: LocalServer, tmp_path: Path) -> None:
-    function = "CREATE OR REPLACE FUNCTION unaccent(text) RETURNS text RETURN 'own'"
-    export_and_load(postgresql, f"CREATE EXTENSION unaccent; {function}", tmp_path)
-    expect(postgresql.sql("\\connect old_db\nSELECT unaccent('a');") == "own", "the body is kept")
+def test_export_names_other_changes_to_extensions(postgresql: LocalServer, tmp_path: Path) -> None:
+    changes = {
+        "unaccent(text)": "CREATE OR REPLACE FUNCTION unaccent(text) RETURNS text RETURN 'own'",
+        "intdict": "ALTER TEXT SEARCH DICTIONARY intdict (MAXLEN = 3)",
+        "table public.restored": "ALTER EXTENSION unaccent ADD TABLE restored",
+        "constraint mine": "ALTER DOMAIN lo ADD CONSTRAINT mine CHECK (VALUE > 0)",
+        "lo_manage": "ALTER EXTENSION lo DROP FUNCTION lo_manage; DROP FUNCTION lo_manage",
+        "dblink_connect_u": "GRANT EXECUTE ON FUNCTION dblink_connect_u(text) TO app_crm",
+        "dblink_pkey_results": "ALTER TYPE dblink_pkey_results ADD ATTRIBUTE more int",
+    }
+    created = (f"CREATE EXTENSION {name}" for name in ("unaccent", "dict_int", "lo", "dblink"))
+    warnings = export_and_load(postgresql, ";".join((*created, *changes.values())), tmp_path)
+    assert all(name in str(warnings) for name in changes), warnings
+    assert all(any(name in each for name in (*changes, "restored")) for each in warnings), warnings
+    assert "'own'" in (tmp_path / "extensions.txt").read_text()
 
 
 @pytest.fixture
