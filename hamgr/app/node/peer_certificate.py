@@ -32,7 +32,7 @@ def issue(secret: bytes, node: NodeName) -> tuple[str, str]:
     certificate.
     """
     authority = certificates.authority(certificates.derive_key(secret), valid_from=_VALID_FROM)
-    own = certificates.issue(authority, node, valid_from=_VALID_FROM)
+    own = certificates.issue(authority, node, (), certificates.NODE_LIFETIME, _VALID_FROM)
     return own.combined, authority.certificate
 
 

@@ -61,16 +61,16 @@ class Identity:
         """Make the files trust the CAs of all `secrets`, with a certificate from the first.
 
         They are replaced when the secrets, the node's addresses or the calendar year change.
-        Returns a version that changes with them. Raises OSError.
+        Returns a version that changes with the files. Raises OSError.
         """
         node = configure.node
         addresses = configure.addresses[configure.node]
         inputs = repr((*secrets, node, *addresses, datetime.now(UTC).year))
-        version = hashlib.sha256(inputs.encode()).hexdigest()[:32]
-        header = f"# Issued by hamgr: {version}\n".encode()  # RFC 7468, section 5.2
+        checksum = hashlib.sha256(inputs.encode()).hexdigest()[:32]
+        header = f"# Issued by hamgr: {checksum}\n".encode()  # RFC 7468, section 5.2
         with suppress(FileNotFoundError):
             if all(file.read_bytes().startswith(header) for file in (self.ca_file, self.pem_file)):
-                return version
+                return self._version()
         from hamgr.adapters import certificates
 
         # A shorter lifetime would protect nothing, because every member can derive the CA's key.
@@ -83,4 +83,7 @@ class Identity:
         make_directory(self.directory)
         write_file(self.ca_file, header + "".join(each.certificate for each in issuers).encode())
         write_file(self.pem_file, header + own.combined.encode())
-        return version
+        return self._version()
+
+    def _version(self) -> str:
+        return hashlib.sha256(self.pem_file.read_bytes()).hexdigest()[:32]

@@ -60,3 +60,11 @@ def test_files_are_private_and_replaced_only_if_needed(tmp_path: Path) -> None:
     file.write_text("")
     files = member(tmp_path, OLD)
     assert trusts(files.ca_file, files) and not file.stat().st_mode & 0o077
+
+
+def test_each_new_certificate_has_a_new_version(tmp_path: Path) -> None:
+    files, configure = Identity(tmp_path), Mock(node="n1", addresses={"n1": ()})
+    loaded = files.renew(configure, [OLD])
+    assert files.renew(configure, [OLD]) == loaded
+    files.pem_file.unlink()
+    assert files.renew(configure, [OLD]) != loaded
