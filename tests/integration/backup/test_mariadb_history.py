@@ -7,6 +7,7 @@ from contextlib import closing, suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from hamgr.databases.mariadb.backup.archive import RESTORED
 from hamgr.databases.mariadb.backup.rows import count_rows, count_table
@@ -16,6 +17,7 @@ from hamgr.databases.mariadb.server import MariadbServer
 from hamgr.databases.mariadb.session import MariadbSession, MariadbStatementError
 from hamgr.databases.promotion.model import Policy
 from hamgr.databases.runtime.messages import Configure
+from hamgr.databases.runtime.system import ServerError
 from hamgr.model.retention import ACCEPT_DELETION
 from tests.integration.backup import mariadb_server
 from tests.integration.backup.mariadb_server import Writer
@@ -41,6 +43,20 @@ def test_restored_data_may_have_fewer_rows(writer: Writer) -> None:
     history = writer.archive.ancestry().history
     writer.query(f"INSERT hamgr.history VALUES ('{history}', '{RESTORED}0a:1')")
     assert not writer.back_up(0)
+
+
+def test_running_old_site_changes_nothing_after_a_takeover(writer: Writer, tmp_path) -> None:
+    archive = writer.archive
+    writer.back_up(0)
+    [own] = asyncio.run(archive.read()).backups
+    (tmp_path / "data").touch()
+    asyncio.run(archive.store(replace(own, id="", history="recovered"), tmp_path))
+    before = asyncio.run(archive.read()).entries
+    with pytest.raises(ServerError):
+        writer.back_up(30)
+    with pytest.raises(ServerError):
+        asyncio.run(archive.store_logs())
+    assert asyncio.run(archive.read()).entries == before
 
 
 @pytest.mark.parametrize("wrong_day", [30, -30])

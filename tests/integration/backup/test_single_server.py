@@ -392,6 +392,46 @@ async def test_returning_old_site_does_not_archive(machine: BackedUp) -> None:
         assert set(machine.repository.rglob("*")) == before
 
 
+@in_event_loop
+async def test_running_old_site_takes_and_expires_no_backup(machine: BackedUp) -> None:
+    machine.backup["archive_interval"] = 3600 * SECOND  # The job precedes the next round.
+    async with machine.backed_up():
+        [backups] = machine.repository.glob("backup/*")
+        (machine.repository / f"hamgr/{backups.name}.site").write_text("1")
+        before = set(backups.rglob("*"))
+        assert not await machine.job("backup", "full")
+        assert set(backups.rglob("*")) == before
+        machine.backup["archive_interval"] = SECOND
+        await machine.act("monitor", 1)
+        await machine.wait(lambda own: BACKUP_ERROR in own.details)
+
+
+@in_event_loop
+async def test_late_wal_of_the_old_site_is_not_restored(machine: BackedUp) -> None:
+    async with machine.backed_up():
+        await machine.result(TaskKind.LIST, target=machine.insert(1))
+        arrived = set(machine.repository.glob("archive/**/*.zst"))
+        machine.insert(2)
+        last = machine.fill_wal(20)[-1]
+        await machine.wait(lambda _: any(machine.repository.rglob(f"{last}-*.zst")))
+    machine.crash()
+    late = set(machine.repository.glob("archive/**/*.zst")) - arrived
+    for path in (*late, *machine.base.glob("main*"), machine.state_file.parent):
+        path.rename(machine.base / f"old-{path.name}")
+    machine.create()
+    machine.backup["site"] = 1
+    async with machine.running():
+        await machine.promote(1)
+        assert await machine.restore(None, is_old_site_down=True) == ""
+        await machine.take_needed_backup()
+        for path in late:
+            (machine.base / f"old-{path.name}").rename(path)
+        machine.insert(3)
+        assert await machine.job("drill")
+        assert await machine.restore(None) == ""
+        assert machine.rows() == [1, 3]
+
+
 def archive_from_a_copy(machine: BackedUp, *options: str) -> None:
     """Restore with pgBackRest alone, and let the copy archive a row of its own."""
     [repository] = machine.repository.glob("archive/*")

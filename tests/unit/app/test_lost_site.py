@@ -235,9 +235,12 @@ def test_another_server_at_the_old_address_is_ignored(served: str) -> None:
     assert not is_refused(new_certificate())
 
 
-@known_limitation("L421")
-def test_unreachable_site_prevents_the_recovery(
-    served: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ssl.create_connection", Mock(side_effect=TimeoutError))
-    expect(is_refused(served), "the running site is noticed")
+def test_unreachable_site_needs_the_operators_statement(monkeypatch: pytest.MonkeyPatch) -> None:
+    lost = site()
+    monkeypatch.setattr(command, "APPLIED", "/nonexistent")
+    monkeypatch.setattr(command, "_credentials", lambda _: (lost.access, lost.texts))
+    monkeypatch.setattr(command.LostSite, "read", lambda *_: lost)
+    monkeypatch.setattr(command, "require_unused", Mock())
+    with pytest.raises(AppError, match="--old-site-down"):
+        command.examine_site({}, command.RecoveryOptions())
+    assert command.examine_site({}, command.RecoveryOptions(old_site_down=True)) == lost

@@ -155,7 +155,6 @@ class Catalog:
         """By `Lineage.key`: True if a primary of hamgr has written the timeline, and False if an
         operator has said that a copy has. `timelines` omits such a copy."""
         self._owners_path = f"hamgr/{repository.stanza}.timelines"
-        self._site_path = f"hamgr/{repository.stanza}.site"
         self._newest_history = 1
         self._damaged: set[str] = set()
         self._deleted: set[str] = set()
@@ -232,11 +231,6 @@ class Catalog:
         await self.repository.write_plain(self._owners_path, json.encode(owners))
         self.owners = owners
 
-    async def read_site(self) -> int:
-        """Return the highest `backup.site` of a cluster that has archived here (rule 28.7)."""
-        text = await self.repository.read_plain(self._site_path)
-        return int(text) if text.isdecimal() else 0
-
     async def take_over(self, own: Lineage) -> None:
         """Record this cluster's `backup.site`, and that `own` is the lineage to restore.
 
@@ -246,8 +240,7 @@ class Catalog:
         for timeline in sorted(self.timelines):
             if timeline > own.timeline:
                 await self.record_owner(await self.lineage(timeline), is_own=False)
-        site = str(self.repository.settings.site)
-        await self.repository.write_plain(self._site_path, site.encode())
+        await self.repository.record_site()
         await self.refresh()
 
     async def stray(self) -> Lineage | None:

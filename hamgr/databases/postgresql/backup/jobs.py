@@ -54,6 +54,9 @@ async def back_up(
     if stanza is None:
         job.require_request(arguments)
         await repository.create_stanza()
+    # The permit can date from before an outage of the repository, during which another site has
+    # taken over. This job would then expire that site's backups.
+    await repository.require_latest_site()
     if not await job.wait((files.directory / PERMIT_FILE).exists):
         raise ServerError("the primary does not archive its WAL", "see `hamgr status`")
     if stanza and DISCARD_FUTURE in arguments:
@@ -76,6 +79,7 @@ async def back_up(
         times = [*(each.timestamp.stop for each in backups), *(each.time for each in counts)]
         start = job.retention_start(repository.settings, times, now)
     label = await _store_backup(files, stanza, arguments, start, progress)
+    await repository.require_latest_site()  # A backup can take longer than a recovery.
     expired = retention.expired_count([each.time for each in counts], start, now)
     await expiry.write_counts(repository, counts[expired:])
     result = await job.finish_backup(files.directory, label, str(gap))

@@ -27,6 +27,7 @@ from hamgr.databases.postgresql.pgbackrest.repository import (
     OTHER_CONTENT,
     PgbackrestError,
     Repository,
+    TakenOverError,
     execute,
 )
 from hamgr.databases.postgresql.pgbackrest.settings import PERMIT_FILE
@@ -36,7 +37,6 @@ from hamgr.databases.postgresql.timelines import Lineage, history_name, timeline
 from hamgr.databases.promotion.model import SyncReplicas
 from hamgr.databases.runtime.system import ServerError
 from hamgr.files import write_file
-from hamgr.options.times import format_time
 
 log = logging.getLogger(__name__)
 
@@ -126,13 +126,11 @@ class BackupMonitor(ArchiveMonitor):
         await self.tablespaces.check(session)
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
-        site = await catalog.read_site()
-        if site > repository.settings.site:
+        try:
+            site = await repository.require_latest_site()
+        except TakenOverError:
             self.forbid_archiving()
-            raise ServerError(
-                f"another cluster took over the repository at {format_time(site)}",
-                f"send all clients there; if it is lost for good, set backup.site = {site + 1}",
-            )
+            raise
         if self._begins_history(catalog, primary):
             # Upgrade the stanza only once commits are possible. Until then, the former version can
             # return, and would need the stanza as it is (rule R15).

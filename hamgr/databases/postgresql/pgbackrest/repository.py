@@ -20,6 +20,7 @@ from hamgr.databases.postgresql.pgbackrest import settings
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.options.backup import BackupSettings
+from hamgr.options.times import format_time
 from hamgr.progress import ProgressEstimator
 
 FILE_BYTES_MAX = 1100 << 20
@@ -53,6 +54,10 @@ class PgbackrestError(ServerError):
         super().__init__(first_error(output))
         self.output = output
         self.status = status
+
+
+class TakenOverError(ServerError):
+    """A cluster that was recovered from the repository owns it now."""
 
 
 execute = partial(programs.execute, error=PgbackrestError)
@@ -296,6 +301,28 @@ class Repository:
     async def write_plain(self, path: str, content: bytes) -> None:
         """Store a file without encryption."""
         await execute(*self.command, "repo-put", "--raw", path, stdin=content)
+
+    async def require_latest_site(self) -> int:
+        """Return the highest `backup.site` of a cluster that has archived here (rule 28.7).
+
+        Raises TakenOverError if that is higher than this cluster's.
+        """
+        text = await self.read_plain(self._site_path)
+        site = int(text) if text.isdecimal() else 0
+        if site > self.settings.site:
+            raise TakenOverError(
+                f"another cluster took over the repository at {format_time(site)}",
+                f"send all clients there; if it is lost for good, set backup.site = {site + 1}",
+            )
+        return site
+
+    async def record_site(self) -> None:
+        """Exclude the clusters with a lower `backup.site`."""
+        await self.write_plain(self._site_path, str(self.settings.site).encode())
+
+    @property
+    def _site_path(self) -> str:
+        return f"hamgr/{self.stanza}.site"
 
     def archive_path(self, stanza: Stanza, path: str) -> str:
         """Return the location in the repository of a path within the WAL archive."""
