@@ -40,12 +40,19 @@ class RecoverSteps(StepList["RecoverApp", RestoreState]):
         if self.request.follows_break_in:
             yield Step("locking other logins and ending the sessions", self.revoke_access)
         yield Step("putting the files into place", restore.replace_files)
+        if self.request.revokes_passwords:
+            # The application's commands can need its modules, which are among the files.
+            yield Step("revoking the users' passwords and API keys", self.revoke_passwords)
         yield Step("starting the servers", install.start_servers)
         yield Step("verifying the result", install.verify)
 
     def revoke_access(self) -> None:
         """Lock the database logins and end the user sessions that an intruder may have stolen."""
         self.cluster.nodes.call(tasks.RevokeAccess())
+
+    def revoke_passwords(self) -> None:
+        """Leave only one user who can log in: an administrator with a new password."""
+        self.cluster.nodes.call(tasks.RevokePasswords())
 
     @property
     def _restore(self) -> RestoreSteps:
@@ -81,6 +88,8 @@ class RecoverApp(InstallApp, frozen=True):
     follows_break_in: bool = False
     """Whether this recovery follows a break-in. If so, the logins and sessions in the restored data
     are revoked, because the intruder may know them."""
+    revokes_passwords: bool = False
+    """Whether the passwords and API keys of the application's users are revoked too."""
     is_rehearsal: bool = False
     """Whether this is only a test of the recovery. The operation then ends after setting up the
     nodes, and the command restores the data into a temporary instance without network access."""

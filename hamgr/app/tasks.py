@@ -149,6 +149,10 @@ class RevokeAccess(NodeTask[None], frozen=True):
     """Locks the database logins that hamgr does not manage, and ends the users' sessions."""
 
 
+class RevokePasswords(NodeTask[None], frozen=True):
+    """Runs the profile's `revoke` commands."""
+
+
 # ---- Upgrade
 
 

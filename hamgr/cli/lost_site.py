@@ -14,6 +14,7 @@ from msgspec import structs
 from hamgr.adapters.rclone import ObjectStore
 from hamgr.admin.provision import host
 from hamgr.admin.provision.files import APPLIED
+from hamgr.app.databases import managed_server
 from hamgr.app.drafts.changes import BACKUP_FILE_KEYS, AppDraft, hosts_of, validated
 from hamgr.app.drafts.lost_site import OLD_CONFIGURATION, AppRecovery, LostSite
 from hamgr.app.drafts.old_repository import (
@@ -38,7 +39,7 @@ from hamgr.cli.app import ask_s3_keys, complete_installation, obtain_certificate
 from hamgr.cli.app_access import app_changes
 from hamgr.cli.operation import await_earlier, complete_operation
 from hamgr.client.agent import RUN_DIR
-from hamgr.config.apps.application import DATABASE_PASSWORD
+from hamgr.config.apps.application import ADMIN_PASSWORD, DATABASE_PASSWORD
 from hamgr.config.apps.table import RUNNING, AppFiles
 from hamgr.files import write_file
 from hamgr.options.times import format_time
@@ -57,6 +58,7 @@ class RecoveryOptions:
 
     old_site_down: bool = False
     accept_version: bool = False
+    keep_passwords: bool = False
     rehearse: bool = False
     backup: str | None = None
     to: float | None = None
@@ -114,6 +116,7 @@ def recover_site(
                 accepts_version=options.accept_version,
                 target=options.to,
                 follows_break_in=bool(lost.next_repository),
+                revokes_passwords=lost.revokes_passwords,
                 is_rehearsal=options.rehearse,
             )
             problems = complete_installation(cluster, draft, procedure)
@@ -137,7 +140,7 @@ def show_restored_data(name: str) -> None:
     if host.local_node(config, None) not in app.nodes:
         screen.echo(f"To list the restored users and code, repeat this on {min(app.nodes)}.")
         return
-    found = review(app, secrets.value(DATABASE_PASSWORD))
+    found = review(app, managed_server(config, app), secrets.value(DATABASE_PASSWORD))
     screen.echo(f"Remove what is not yours from the restored data. {_REVIEW_FILE} lists it all:")
     screen.echo("\n".join(f"  {line}" for line in review_lines(found, _SHOWN_ENTRIES)))
     write_file(_REVIEW_FILE, "".join(f"{line}\n" for line in review_lines(found)).encode())
@@ -168,8 +171,11 @@ def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
         access = access_to(copy.location, access)
     lost = replace(LostSite.read(access, texts, options.to), is_rehearsal=options.rehearse)
     if options.backup and not options.rehearse:
-        lost = replace(lost, next_repository=options.backup)
+        lost = replace(
+            lost, next_repository=options.backup, revokes_passwords=not options.keep_passwords
+        )
         lost.require_new_access()
+        lost.require_revocable()
     name = lost.saved.app
     if name in present and present[name].is_installed and options.backup:
         screen.echo(f"{name} is installed here already, so nothing is restored")
@@ -249,6 +255,8 @@ def _description(lost: LostSite) -> Iterator[str]:
     yield f"  each node needs {application.table.profile} {saved.version}, which ran with:"
     yield from (f"    {name} {version}".rstrip() for name, version in saved.packages.items())
     yield from (f"    the image {image}" for image in application.images)
+    if lost.revokes_passwords:
+        yield "  all users will lose their passwords and API keys; --keep-passwords prevents that"
     yield "  root will apply these settings, run their commands, and write these files:"
     yield from (f"    {line}" for line in carried_items(lost))
 
@@ -256,9 +264,17 @@ def _description(lost: LostSite) -> Iterator[str]:
 def _omissions(lost: LostSite, draft: AppDraft) -> Iterator[str]:
     if lost.next_repository:
         yield "  the passphrase, the keys, the CAs and the database's passwords are new"
-        yield f"  still exposed: {', '.join(lasting_secrets(draft.app))}, and the listed files"
+        exposed = [name for name in lasting_secrets(draft.app) if name != ADMIN_PASSWORD]
+        exposed += ["the listed files", "keys of plugins and of other services in the data"]
+        yield f"  still exposed: {', '.join(exposed)}"
         yield "  other database logins are locked; give each a new password before you unlock it"
-        yield "  the users' passwords and API keys still work; reset them all in the application"
+        # Ask the stored secrets, because a repeated command can have other options.
+        password = draft.secrets.value(ADMIN_PASSWORD)
+        if password == lost.saved.secrets.value(ADMIN_PASSWORD):
+            yield "  the users' passwords and API keys still work; reset them in the application"
+        else:
+            yield "  the users' passwords and API keys are revoked; give each user a new one"
+            yield f"  first login: the oldest active administrator, password {password}"
         yield f"  delete {lost.access['repository']} once `hamgr drill restore` has passed"
     if names := lost.omitted(hosts_of(draft.config)):
         yield f"  not taken over: {', '.join(names)}"

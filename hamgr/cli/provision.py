@@ -32,7 +32,15 @@ from hamgr.model.types import NodeName
 from hamgr.options.secrets import SecretFileError, client_context, expiry_dates, read_password
 from hamgr.options.values import TimeSpan
 
-_RECOVERY_OPTIONS = ("old_site_down", "accept_version", "rehearse", "backup", "to", "as_of")
+_RECOVERY_OPTIONS = (
+    "old_site_down",
+    "accept_version",
+    "keep_passwords",
+    "rehearse",
+    "backup",
+    "to",
+    "as_of",
+)
 _JOIN_TIMEOUT_S = 120
 _SYSTEM_ROOT = Path("/")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -173,6 +181,11 @@ node_options = with_options(
 )
 @click.option("--rehearse", is_flag=True, help="Only start an isolated copy on a spare machine.")
 @click.option("--old-site-down", is_flag=True, help="Confirm that the lost site will stay down.")
+@click.option(
+    "--keep-passwords",
+    is_flag=True,
+    help="With --backup: leave the users' passwords and API keys valid, even if they were stolen.",
+)
 @click.option("--accept-version", is_flag=True, help="Recover with another version installed.")
 @ssh_options
 @bundle_option
@@ -193,8 +206,8 @@ def init(
 
     With --from-backup, it then installs the application that the repository has, with its latest
     data. It needs only the repository's credentials and the passphrase. With --backup, it only
-    reads the old repository, and replaces the secrets; --to then selects the data and the
-    configuration from before a break-in.
+    reads the old repository, and replaces the secrets and the users' passwords; --to then selects
+    the data and the configuration from before a break-in.
 
     The command can be repeated, and never replaces a key or data. Without options on a configured
     node, it updates the ZooKeeper server's files from the configuration.

@@ -124,6 +124,10 @@ _REVIEW = {
     "settings of roles and databases": "SELECT split_part(unnest(setconfig), '=', 1) "
     "FROM pg_catalog.pg_db_role_setting",
 }
+_ALTERED_SETTINGS = (
+    "SELECT name || ' = ' || setting FROM pg_file_settings "
+    "WHERE sourcefile LIKE '%/postgresql.auto.conf';"
+)
 _LOCK_OTHERS = r"""
 ALTER ROLE SESSION_USER PASSWORD NULL;
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
@@ -386,6 +390,9 @@ class LocalPostgresql(LocalServer):
     def lock_other_logins(self) -> None:
         kept = (self._app.database_user, self._app.reporting_user, REPLICATION_USER)
         self.sql(_LOCK_OTHERS.format(kept=", ".join(f"'{name}'" for name in kept)))
+
+    def stored_settings(self) -> list[str]:
+        return self.sql(_ALTERED_SETTINGS).splitlines()
 
     def _local_client(self) -> list[str]:
         return ["psql", "-XAtqw", "--set=ON_ERROR_STOP=1", f"--port={self.settings.port}"]

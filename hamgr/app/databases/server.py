@@ -239,6 +239,10 @@ class LocalServer(ABC):
         through the Unix socket, which identifies them by their system user.
         """
 
+    def stored_settings(self) -> list[str]:
+        """Return "NAME = VALUE" for each setting of the server that a restore brings along."""
+        return []
+
     @abstractmethod
     def _local_client(self) -> list[str]:
         """Return the command of a client that connects to this server, not to the pooler."""

@@ -40,7 +40,7 @@ from hamgr.app.secrets import (
     secrets_key,
     unseal,
 )
-from hamgr.config.apps.application import backup_file, bracketed
+from hamgr.config.apps.application import ADMIN_PASSWORD, backup_file, bracketed
 from hamgr.config.apps.stored import with_stored, without_stored
 from hamgr.config.apps.table import REMOVED, SECOND_PREFIX, StoredAdoption, StoredApp
 from hamgr.config.expansion import generated_names
@@ -75,6 +75,8 @@ class LostSite:
     """After a break-in, the repository for future backups; otherwise "". If it is set, the secrets
     are replaced too, because the intruder may know them."""
     is_rehearsal: bool = False
+    revokes_passwords: bool = False
+    """Whether the recovery runs the profile's `revoke` commands."""
 
     @classmethod
     def read(
@@ -129,6 +131,23 @@ class LostSite:
         app = self.config.application(self.saved.app)
         fresh = rotated(app, self.saved.secrets, keeps_accounts=False)
         return AppSecrets(seed=fresh.seed, values=fresh.values)
+
+    def with_admin_password(self, secrets: AppSecrets) -> AppSecrets:
+        """Return `new_secrets` with the administrator's password that this attempt leaves."""
+        values = {name: value for name, value in secrets.values.items() if name != ADMIN_PASSWORD}
+        if not self.revokes_passwords:
+            values[ADMIN_PASSWORD] = self.saved.secrets.value(ADMIN_PASSWORD)
+        return structs.replace(secrets, values=values)
+
+    def require_revocable(self) -> None:
+        """Raise AppError if the users' passwords should be revoked, and the profile cannot."""
+        profile = self.config.application(self.saved.app).profile
+        if self.revokes_passwords and not profile.commands.revoke:
+            raise AppError(
+                "stolen passwords and API keys of users would still work, because the saved "
+                "profile has no commands.revoke",
+                "add --keep-passwords, and reset them all before the new site can be reached",
+            )
 
     def require_new_access(self) -> None:
         """Raise AppError if new backups would use the lost site's S3 key or passphrase."""
@@ -309,6 +328,7 @@ class AppRecovery(AppChanges):
                 copies[file] = Path(file).read_text()
         copies |= given
         if lost.next_repository:
+            secrets = lost.with_admin_password(secrets)
             passphrase = secrets.value(PASSPHRASE)
             copies[backup_file(name, "encryption_key_file")] = f"{passphrase}\n"
             copies[backup_file(name, "database_key")] = f"{database_key(passphrase)}\n"

@@ -10,7 +10,7 @@ from hamgr.config.apps.application import Application
 from hamgr.model.errors import HamgrError
 
 
-def review(app: Application, password: str) -> dict[str, list[str]]:
+def review(app: Application, server: databases.LocalServer, password: str) -> dict[str, list[str]]:
     """Return lines by title. A list that cannot be read has one line that says why.
 
     `password` is that of the application's database login. An intruder may have chosen the lines.
@@ -19,8 +19,9 @@ def review(app: Application, password: str) -> dict[str, list[str]]:
     def rows(statement: str) -> list[str]:
         return query_as_owner(app, password, statement).splitlines()
 
-    queries = app.profile.database.review | databases.product(app).review_queries
+    queries = app.profile.database.review | server.review_queries
     found = {title: _listed(partial(rows, statement)) for title, statement in queries.items()}
+    found["settings of the database server"] = _listed(server.stored_settings)
     for name, directory in app.profile.directory.items():
         if directory.code:
             found[f"code in {name}"] = _listed(partial(os.listdir, f"{app.files}/{name}"))

@@ -32,6 +32,8 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
             _update_logins(context)
         case tasks.RevokeAccess():
             _revoke_access(context)
+        case tasks.RevokePasswords():
+            _revoke_passwords(context)
         case tasks.SetReportingLogin():
             server = databases.managed_server(context.config, context.app)
             password = context.secrets.value(REPORTING_PASSWORD)
@@ -93,6 +95,13 @@ def _revoke_access(context: TaskContext) -> None:
     databases.managed_server(context.config, app).lock_other_logins()
     if statement := app.profile.database.end_sessions:
         query_as_owner(app, context.password, statement)
+
+
+def _revoke_passwords(context: TaskContext) -> None:
+    from hamgr.app.node.profile_commands import run_step
+
+    for step in context.app.profile.commands.revoke:
+        run_step(context.app, step.run, step.stdin, context.secret_values)
 
 
 def main(name: str, *arguments: str) -> None:

@@ -251,6 +251,10 @@ class ProfileCommands(Struct, frozen=True, kw_only=True):
     migrate: tuple[ProfileStep, ...] = ()
     """Adapt the database to the installed version, once in an
     [upgrade](../how-to/upgrade-application.md). Without steps, one server starts alone first."""
+    revoke: tuple[ProfileStep, ...] = ()
+    """After a [break-in](../how-to/break-in.md), invalidate all users' passwords and API keys, and
+    give the oldest active administrator `{{admin.password}}`. Send only its hash to the
+    database."""
     neutralize: tuple[ProfileStep, ...] = ()
     """Run in a [copy](../how-to/restore.md) before its servers start, for example to replace a
     stored URL. The copy has no network in any case."""

@@ -54,7 +54,16 @@ _RESERVED_FILES = re.compile(
     r"|acme\.thumbprint|peer(-ca)?\.pem|peer-tls\.conf"
 )
 _APACHE_LIMIT = re.compile(r"(?im)^\s*(MaxRequestWorkers|MaxClients|ServerLimit)\b")
-_COMMAND_KEYS = ("command", "before", "run", "version", "initialize", "migrate", "neutralize")
+_COMMAND_KEYS = (
+    "command",
+    "before",
+    "run",
+    "version",
+    "initialize",
+    "migrate",
+    "revoke",
+    "neutralize",
+)
 
 
 def check_application(app: Application, issues: Issues) -> bool:

@@ -95,7 +95,9 @@ def test_configuration_returns_without_the_planted_job(
     assert "canary" in lost_site.examine_site(keys, scratch).saved.document
     assert protected.sizes() == before
 
-    options = RecoveryOptions(to=at, as_of=moment(), backup=f"{protected}-new", old_site_down=True)
+    options = RecoveryOptions(
+        to=at, as_of=moment(), backup=f"{protected}-new", old_site_down=True, keep_passwords=True
+    )
     destroy(protected)
     lost = lost_site.examine_site(keys, options)
     # No node's setup has written the copy of the S3 server's certificate.

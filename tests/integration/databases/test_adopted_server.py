@@ -31,7 +31,6 @@ from hamgr.databases.mariadb.settings import MariadbSettings
 from hamgr.databases.postgresql.settings import PostgresqlSettings
 from hamgr.model.errors import HamgrError
 from tests.integration.install.nodes import wait_for
-from tests.support.limitations import expect, known_limitation
 from tests.unit.app.adoptions import SINGLE, adopted
 from tests.unit.config.applications import TABLE, shipped_app, stored_text, valid
 
@@ -181,16 +180,18 @@ def test_postgresql(postgresql: LocalServer, stack: ExitStack) -> None:
 
     query("app_crm", "CREATE FUNCTION planted() RETURNS int LANGUAGE sql AS 'SELECT 1'")
     columns = "E'\\033[2Jevil' AS username, '' AS email, true AS is_superuser, true AS is_active"
-    query("app_crm", f"CREATE TABLE creme_core_cremeuser AS SELECT {columns}")
-    text = reviewed("creme", lambda sql: query("app_crm", sql))
-    assert all(each in text for each in ("planted", "evil", "lock_timeout"))
+    query("app_crm", f"CREATE TABLE creme_core_cremeuser AS SELECT {columns}, '' AS password")
+    server.sql("ALTER SYSTEM SET archive_cleanup_command = 'backdoor';")
+    text = reviewed("creme", server, lambda sql: query("app_crm", sql))
+    assert all(each in text for each in ("planted", "evil", "lock_timeout", "backdoor"))
     assert "\033" not in text
 
 
-def reviewed(profile: str, query: Callable[[str], str]) -> str:
+def reviewed(profile: str, server: LocalServer, query: Callable[[str], str]) -> str:
     """Return the list that a recovery after a break-in shows."""
     with patch.object(data_review, "query_as_owner", lambda _, __, sql: query(sql)):
-        text = "\n".join(data_review.review_lines(data_review.review(shipped_app(profile, {}), "")))
+        found = data_review.review(shipped_app(profile, {}), server, "")
+    text = "\n".join(data_review.review_lines(found))
     assert "ERROR" not in text
     return text
 
@@ -205,20 +206,6 @@ def revoke_access(server: LocalServer) -> None:
         patch.object(LocalPostgresql, "client_environment", return_value=login),
     ):
         task_runner.execute(tasks.RevokeAccess(), Mock(app=app))
-
-
-@pytest.mark.nightly
-@known_limitation("L420")
-def test_stolen_password_of_a_user_is_revoked(postgresql: LocalServer) -> None:
-    postgresql.set_owner("pw")
-    postgresql.inherit_login("old")
-    postgresql.sql(
-        "\\connect old_db\nCREATE TABLE django_session ();"
-        "CREATE TABLE creme_core_cremeuser AS SELECT 'stolen' AS password;"
-    )
-    revoke_access(postgresql)
-    found = postgresql.query("SELECT password FROM creme_core_cremeuser", "pw")
-    expect(found != "stolen", "the user's password is replaced")
 
 
 def test_only_the_reporting_login_cannot_store_data(postgresql: LocalServer) -> None:
@@ -389,10 +376,11 @@ def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
     assert query("app_crm", "SELECT 1") == server.sql("SELECT 1;") == "1"
 
     server.sql(
-        "USE old_db; CREATE TABLE wp_users SELECT 1 ID, 'evil' user_login, '' user_email;"
+        "USE old_db; CREATE TABLE wp_users SELECT 1 ID, 'evil' user_login, '' user_email, "
+        "'' user_pass;"
         "CREATE TABLE wp_usermeta (user_id int, meta_key text, meta_value text);"
         "CREATE TABLE wp_options (option_name text, option_value text);"
         "CREATE TRIGGER planted BEFORE INSERT ON wp_users FOR EACH ROW SET @a = 1;"
     )
-    text = reviewed("wordpress", lambda sql: query("app_crm", sql))
+    text = reviewed("wordpress", server, lambda sql: query("app_crm", sql))
     assert "evil" in text and "planted" in text

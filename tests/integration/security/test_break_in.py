@@ -1,5 +1,6 @@
 """The runbook docs/how-to/break-in.md, on one node. The tests run in this order."""
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -140,7 +141,9 @@ def test_fresh_machine_serves_the_data_from_before_the_intruder(app: App) -> Non
     site.discard(site["n1"])
     command = prepare_recovery(app, node, authority, stolen[PASSPHRASE])
     times = f"--to {format_time(at)} --as-of {format_time(intact_at)}"
-    node.run(f"{command} {times} --backup s3://locked/new --old-site-down", INSTALL_S)
+    output = node.run(f"{command} {times} --backup s3://locked/new --old-site-down", INSTALL_S)
+    assert app.password not in output
+    [app.password] = re.findall(r"first login: .* password (\S+)", output)
 
     ledger.assert_state(app.log_in(), at)
     assert "canary" not in node.run("hamgr job list")

@@ -113,6 +113,23 @@ def test_users_are_admitted_only_with_new_keys() -> None:
         draft(replace(lost, next_repository=""), found.text)
 
 
+def test_administrator_gets_a_new_password_unless_the_operator_keeps_all() -> None:
+    keeping = replace(site(), next_repository="/next")
+    revoking = replace(keeping, revokes_passwords=True)
+    stolen = keeping.saved.secrets.value("admin.password")
+    first = draft(revoking)
+    unfinished = first.at_stage("initializing")
+    assert first.secrets.value("admin.password") != stolen
+    assert draft(revoking, unfinished).secrets == first.secrets
+    assert draft(keeping, unfinished).secrets.value("admin.password") == stolen
+
+
+def test_profile_that_cannot_revoke_passwords_needs_consent() -> None:
+    site().require_revocable()
+    with pytest.raises(AppError, match="--keep-passwords"):
+        replace(site(), revokes_passwords=True).require_revocable()
+
+
 def test_exposed_s3_key_is_refused() -> None:
     lost = site()
     lost.require_new_access()
@@ -164,7 +181,7 @@ def test_the_key_of_the_secrets_does_not_follow_from_the_backup(monkeypatch) -> 
 def test_passwords_in_the_working_copy_are_replaced(
     place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lost = replace(site(), next_repository=place)
+    lost = replace(site(), next_repository=place, revokes_passwords=bool(place))
     found = draft(lost)
     calls = MagicMock()
     calls.examine_site.return_value = lost
@@ -182,6 +199,7 @@ def test_passwords_in_the_working_copy_are_replaced(
         each.args[-1] for each in calls.method_calls if each[0].startswith("complete_")
     )
     assert recovery.follows_break_in == calls.show_restored_data.called == bool(place)
+    assert recovery.revokes_passwords == bool(place)
     assert later == ([RotateSecrets("crm")] if place else [])
 
 

@@ -32,7 +32,7 @@ ADOPTED = Site(stage=REMOVED, files=set(), old_files={1, 2, 3}, is_old_running=T
 SCENARIOS = {
     "install": (InstallApp("crm", enables_alerts=True), Site(**EMPTY, acknowledged=set())),
     "adopt": (AdoptApp("crm"), ADOPTED),
-    "recover": (RecoverApp("crm", follows_break_in=True), Site(**EMPTY)),
+    "recover": (RecoverApp("crm", follows_break_in=True, revokes_passwords=True), Site(**EMPTY)),
     "configure": (ConfigureApp("crm", "new", 1, 1), Site()),
     "rotate": (RotateSecrets("crm"), Site()),
     "restore": (RestoreApp("crm", TARGET), Site()),
