@@ -22,6 +22,7 @@ NODE_LIFETIME = timedelta(days=1825)
 BACKDATING = timedelta(days=2)
 """A new machine's clock may be wrong, for example by its time zone."""
 _COMMON_NAME_MAX = 64
+_PUBLIC_FORM = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 _PURPOSES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
@@ -103,6 +104,19 @@ def authority(
     return KeyPair(key, _signed(builder, private))
 
 
+def prolonged(issuer: KeyPair) -> str:
+    """Return a CA's certificate again, with a later end. Raises CertificateError."""
+    old = _issuer_certificate(issuer)
+    private = _private(issuer.key)
+    builder = _builder(
+        old.subject, old.subject, private, AUTHORITY_LIFETIME, old.not_valid_before_utc
+    )
+    for extension in old.extensions:
+        if not isinstance(extension.value, x509.SubjectKeyIdentifier):
+            builder = builder.add_extension(extension.value, extension.critical)
+    return _signed(builder, private)
+
+
 def _constraints(addresses: Iterable[str]) -> x509.NameConstraints:
     """A type of name that no constraint mentions would be unrestricted (section 4.2.1.10)."""
     permitted = [*map(_subtree, addresses)]
@@ -175,6 +189,20 @@ def is_issued_for(certificate: str, issuer: KeyPair, addresses: Iterable[str]) -
     except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
         return False
     return set(map(ip_address, addresses)) <= set(names.get_values_for_type(x509.IPAddress))
+
+
+def public_keys(text: str) -> set[bytes]:
+    """Return the public keys (DER) of the certificates in a text. A damaged text has none."""
+    try:
+        parsed = x509.load_pem_x509_certificates(text.encode())
+    except ValueError:
+        return set()
+    return {each.public_key().public_bytes(*_PUBLIC_FORM) for each in parsed}
+
+
+def has_key(text: str, key: str) -> bool:
+    """Return whether a text has a certificate for a private key. Raises CertificateError."""
+    return _private(key).public_key().public_bytes(*_PUBLIC_FORM) in public_keys(text)
 
 
 def _private(key: str) -> ec.EllipticCurvePrivateKey:

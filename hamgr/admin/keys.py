@@ -3,15 +3,19 @@
 Each step edits the local key file and makes the agent reload it. A step is refused if heartbeats
 show that a reachable node has not completed the preceding step, because the two nodes would then
 reject each other's heartbeats. Repeating a step has no effect. Keys are identified by fingerprint.
+
+A step first updates the CAs of a managed ZooKeeper, and restarts the local server.
 """
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from hamgr import systemctl
+from hamgr.admin.provision import files, host
+from hamgr.admin.provision.zookeeper import is_managed, server_id
 from hamgr.client import agent
 from hamgr.client.agent import AgentError
 from hamgr.config.apps import application
@@ -83,7 +87,8 @@ class KeyRotation:
         with _refuse_on_file_error():
             self._config = load(config_file)
             self.file = Path(self._config.cluster.key_file)
-            self.keys: Fingerprints = tuple(map(fingerprint, read_keys(self.file)))
+            self._secrets = read_keys(self.file)
+            self.keys: Fingerprints = tuple(map(fingerprint, self._secrets))
             """The keys that the file contained before the step."""
 
     def add(self, new_key_file: Path) -> str:
@@ -104,6 +109,7 @@ class KeyRotation:
                     f"{self.file} already contains two keys, {' and '.join(self.keys)}",
                     "finish that rotation with `hamgr key use` and `hamgr key drop` first",
                 )
+            self._update_zookeeper((*self._secrets, secret))
             with _refuse_on_file_error():
                 add_key(self.file, secret)
         self._reload_until(lambda keys: key in keys)
@@ -128,6 +134,7 @@ class KeyRotation:
                     "run `hamgr key add` there first",
                 )
             self._confirm_unchecked_nodes(key, confirm)
+            self._update_zookeeper(self._secrets[::-1])
             with _refuse_on_file_error():
                 use_other_key(self.file)
         self._reload_until(lambda keys: keys[0] == key)
@@ -152,9 +159,30 @@ class KeyRotation:
                 )
             self._confirm_unchecked_nodes(key, confirm)
             self._sign_records_again(key)
+            self._update_zookeeper(self._secrets[:1])
             with _refuse_on_file_error():
                 drop_other_key(self.file)
+        else:  # The key may have been removed with an editor, which leaves its CA trusted.
+            self._update_zookeeper(self._secrets)
         self._reload_until(lambda keys: key not in keys)
+
+    def _update_zookeeper(self, keys: Sequence[bytes]) -> None:
+        """Change to the CAs of `keys`. This precedes the key file, which is proof of the step."""
+        if not is_managed(self._config):
+            return
+        from hamgr.admin.provision import authority
+        from hamgr.admin.provision.node import in_use
+
+        node = files.Changes(Path("/"))
+        try:
+            config = in_use(node)
+            name = self.status.node if self.status else host.local_node(config, None)
+            authority.follow_keys(node, name, config, keys)
+            authority.install(node, config, server_id(config, name))
+        except (HamgrError, OSError) as error:
+            raise RotationRefused(
+                f"ZooKeeper's certificates cannot follow the key: {error}"
+            ) from None
 
     def _sign_records_again(self, old: str) -> None:
         from hamgr.client import zookeeper
@@ -173,8 +201,8 @@ class KeyRotation:
             confirm(f"Cannot check the keys of the other nodes: {self.agent_error}.")
         elif unreachable := peers_accepting(self.status, key).unreachable:
             confirm(
-                f"Unreachable: {', '.join(unreachable)}. Repeat the rotation there before starting "
-                "the agent, or the node cannot rejoin."
+                f"Unreachable: {', '.join(unreachable)}. Such a node cannot rejoin until it has "
+                "the new files; see docs/how-to/secrets.md."
             )
 
     def _update_applications(self) -> None:

@@ -1,12 +1,13 @@
-"""Functions that edit an application's tables in the configuration's TOML text. No I/O."""
+"""Functions that edit an application's tables in the configuration's TOML text."""
 
+import os
 from collections.abc import Mapping
 from typing import Any
 
 import tomlkit
 from msgspec.structs import replace
 
-from hamgr.app.secrets import rotated, seal, unseal
+from hamgr.app.secrets import rotated, seal, sealed_key, unseal
 from hamgr.config.apps.application import backup_file
 from hamgr.config.apps.stored import with_stored, without_stored
 from hamgr.config.apps.table import RUNNING, StoredRelease
@@ -70,11 +71,18 @@ def with_stage(text: str, name: str, stage: str) -> str:
     return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
 
 
+def with_sealed_key(text: str, key: bytes) -> str:
+    """Return the configuration with `key` encrypted by the present cluster key. Raises AppError."""
+    config = _parsed(text)
+    return with_stored(text, replace(config.stored, key=sealed_key(config, key)))
+
+
 def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> str:
     """Return the configuration with newly generated secrets for the application `name`.
 
     `operation` is the ID of the calling operation. A second call with the same ID returns the text
-    unchanged. `key` encrypts the secrets. Raises AppError.
+    unchanged. `key` decrypts the secrets. A removed node has it too, so a new key replaces it for
+    all applications. Raises AppError.
     """
     config = _parsed(text)
     app = config.application(name)
@@ -82,8 +90,13 @@ def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> st
     if secrets.rotated_by == operation:
         return text
     secrets = replace(rotated(app, secrets, keeps_accounts=True), rotated_by=operation)
-    state = replace(app.state, secrets=seal(secrets, key, name))
-    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
+    new_key = os.urandom(len(key))
+    states = dict(config.stored.app)
+    for each, state in config.stored.app.items():
+        if state.secrets:
+            plain = secrets if each == name else unseal(state.secrets, key, each)
+            states[each] = replace(state, secrets=seal(plain, new_key, each))
+    return with_stored(text, replace(config.stored, key=sealed_key(config, new_key), app=states))
 
 
 def with_restore(text: str, name: str, operation: str, target: float) -> str:

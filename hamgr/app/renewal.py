@@ -105,6 +105,12 @@ def renew(name: str, *, at_once: bool) -> str:
     cluster = AppChanges(RUN_DIR, _APPLY_S, lambda text: None)
     if after != before and not cluster.store_certificate(app, before, after):
         return "the renewal waits for another change of the cluster"
+    if after.former_authority_end and not app.table.certificate:
+        # Only the operator can update the browsers, so the job fails until that is confirmed.
+        raise AppError(
+            f"browsers need the renewed {app.authority_file} before {after.former_authority_end}",
+            f"install it there, then run `hamgr app configure {name} --renew-certificate`",
+        )
     return f"valid until {certificate.expiry(after):%Y-%m-%d %H:%M} UTC"
 
 

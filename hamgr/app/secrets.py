@@ -55,6 +55,9 @@ class AppSecrets(Struct, frozen=True, kw_only=True):
     authority_key: str = ""
     authority: str = ""
     """The private key and certificate of hamgr's own CA, or "" if hamgr has never needed one."""
+    former_authority_end: str = ""
+    """After a renewal of `authority`, the date on which the browsers' copy of it expires. It is ""
+    once the operator has confirmed that they have the new one."""
     copies: dict[str, str] = {}
     """The text of each file that hamgr copies to all nodes, such as backup credentials, by path."""
     rotated_by: str = ""

@@ -40,7 +40,7 @@ def key() -> None:
     Create a key with `hamgr key new FILE` and copy FILE to all nodes. Then run `add`, `use`
     and `drop`, completing each step on all nodes before the next. A step that would disconnect a
     reachable node is refused, and repeating a step is harmless. Keys are identified by the
-    fingerprints that `hamgr key show` prints.
+    fingerprints that `hamgr key show` prints. Each step restarts the node's ZooKeeper server.
     """
 
 

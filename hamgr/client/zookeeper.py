@@ -58,6 +58,7 @@ from hamgr.status.inputs import ClusterRecords
 from hamgr.status.rejected_records import describe_rejection
 
 POLL_S = 0.2
+_RESTART_LOCK_S = 300.0
 T = TypeVar("T")
 
 
@@ -166,6 +167,29 @@ def sign_again(config: Config) -> None:
 def reconfigure(config: Config, members: Sequence[str], version: int) -> None:
     """Replace the ensemble's members of this `version` with these "server.ID=..." lines."""
     _with_tree(config, lambda tree: tree.reconfigure(",".join(members), version), records=False)
+
+
+def with_restart_lock(config: Config, restart: Callable[[], None]) -> None:
+    """Call `restart` as soon as no other node is in such a call."""
+
+    async def run(tree: Tree) -> None:
+        deadline = time.monotonic() + _RESTART_LOCK_S
+        while not await _try_restart_lock(tree):
+            if time.monotonic() > deadline:
+                raise ZooKeeperUnavailable(
+                    "another node is still restarting its ZooKeeper server", "see `hamgr status`"
+                )
+            await asyncio.sleep(POLL_S)
+        restart()  # This blocks the loop, but kazoo's own thread keeps the session alive.
+
+    _with_tree(config, run, records=False)
+
+
+async def _try_restart_lock(tree: Tree) -> bool:
+    try:
+        return await tree.try_restart_lock()
+    except (NotSent, NotAnswered):  # The lock's owner may be restarting this session's server.
+        return False
 
 
 def _with_tree(

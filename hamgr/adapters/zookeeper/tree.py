@@ -48,6 +48,7 @@ from hamgr.model.types import SECOND, NodeName, Rejection, RequestState
 from hamgr.ports import FenceTestRecord
 
 BASE = "/hamgr"
+_RESTART_LOCK = "/hamgr-server-restart"
 FOLDERS = (MEMBERS, REQUESTS, HISTORY, SESSIONS, ATTRIBUTES, FENCE_TESTS, DRILLS, JOBS)
 _DIGITS_MAX = 18
 """The maximum length of a history entry's numeric name. Longer names are ignored."""
@@ -162,6 +163,14 @@ class Tree:
     async def reconfigure(self, members: str, version: int) -> None:
         """Replace the ensemble's members, provided that their list still has this version."""
         await self._session().submit(methodcaller("reconfig_async", None, None, members, version))
+
+    async def try_restart_lock(self) -> bool:
+        """Return whether this session has the ensemble's restart lock, which ends with it."""
+        session = self._session()
+        with contextlib.suppress(NodeExistsError):
+            await session.submit(methodcaller("create_async", _RESTART_LOCK, ephemeral=True))
+        stat = await session.submit(methodcaller("exists_async", _RESTART_LOCK))
+        return stat is not None and stat.ephemeralOwner == session.id
 
     async def history(self, limit: int) -> list[TimedHistoryEntry]:
         """Return the last `limit` history entries that are not rejected, oldest first."""

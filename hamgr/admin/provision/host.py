@@ -230,7 +230,7 @@ def check_restart_is_safe(config: Config, number: int) -> None:
         raise ProvisionError(
             f"restarting this node's ZooKeeper server would stop the ensemble, because "
             f"{', '.join(map(str, down))} is not serving",
-            "repair that server first",
+            "repair that server first, or remove its node",
         )
 
 
@@ -245,6 +245,11 @@ def restart_server(config: Config, number: int) -> bool:
     timeout_s = max(_RESTART_TIMEOUT_MIN_S, 10 * config.zookeeper.session_timeout / SECOND)
     own = config.cluster.servers[number]
     return wait_until(lambda: _serves(config, own), timeout_s if had_quorum else 0, 0.5)
+
+
+def serving(config: Config) -> set[ZooKeeperAddress]:
+    """Return the servers that are in a quorum, and answer with the TLS files of `config`."""
+    return {server for server in config.cluster.zookeeper if _serves(config, server)}
 
 
 def _serves(config: Config, server: ZooKeeperAddress) -> bool:

@@ -16,10 +16,11 @@ import msgspec
 from hamgr.adapters import certificates
 from hamgr.adapters.recovery_state import GUIDE, RETIRED_FILE
 from hamgr.adapters.store import StoredConfiguration, load_configuration
-from hamgr.admin.provision import files, zookeeper
+from hamgr.admin.provision import authority, files, zookeeper
 from hamgr.admin.provision.bundle import Bundle, required_files, saved_cluster_id, shared_files
 from hamgr.admin.provision.config_text import validated
 from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes, ProvisionError
+from hamgr.config.apps.application import KEY_FILE as APPS_KEY
 from hamgr.config.keys import KEY_BYTES_MIN, parse_keys
 from hamgr.config.load import digest, parse
 from hamgr.config.schema import Config
@@ -107,14 +108,14 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
     key_file = config.cluster.key_file
     offered = _keys(key_file, bundle.files[key_file])
     own = node.read(key_file)
-    authority = bundle.files.get(files.CA_KEY)
-    if authority is not None and node.read(files.CA_KEY) not in (None, authority):
+    ca_key = bundle.files.get(files.CA_KEY)
+    if ca_key is not None and node.read(files.CA_KEY) not in (None, ca_key):
         raise ProvisionError(
             "this machine belongs to another cluster than the bundle, so nothing was changed",
             f"{_START_OVER}",
         )
     # Without a secret to compare, only the cluster ID shows where the node's state belongs.
-    has_secret = own is not None or (authority is not None and node.read(files.CA_KEY) is not None)
+    has_secret = own is not None or (ca_key is not None and node.read(files.CA_KEY) is not None)
     if not has_secret and saved_cluster_id(node) not in ("", bundle.cluster_id):
         raise ProvisionError(
             f"{node.locate(files.APPLIED).parent} has state that may belong to another cluster "
@@ -136,15 +137,26 @@ def join(node: Changes, name: NodeName, bundle: Bundle, config: Config) -> Confi
             "the cluster has dropped that key, move the file away and repeat this command; "
             "otherwise create a current bundle with `hamgr bundle`",
         )
-    for path, mode in shared_files(config).items():
-        if path in bundle.files:
-            node.create(path, bundle.files[path], mode)
+    _add_shared_files(node, bundle, config)
+    if own is None and zookeeper.is_managed(kept):
+        identity = node.read(files.NODE_IDENTITY)
+        if identity and not certificates.is_issued_for(identity, authority.issuer(node, kept), ()):
+            renew(node, name, kept, certificates.NODE_LIFETIME)
     if bundle.admission is not None and bundle.admission.node == name:
         kept = _catch_up(node, bundle.admission.revision, bundle.configuration, config)
         _update_identity(node, name, kept)
     _add_local_files(node, name, kept)
     node.create(files.CONFIG, bundle.configuration, PUBLIC)
     return kept
+
+
+def _add_shared_files(node: Changes, bundle: Bundle, config: Config) -> None:
+    # A node that gets the cluster key again may have missed a rotation, which changes these files.
+    lacks_key = node.read(config.cluster.key_file) is None
+    outdated = (files.CA_CERTIFICATE, APPS_KEY) if lacks_key else ()
+    for path, mode in shared_files(config).items():
+        if path in bundle.files:
+            (node.replace if path in outdated else node.create)(path, bundle.files[path], mode)
 
 
 def _catch_up(node: Changes, revision: int, text: str, config: Config) -> Config:
@@ -168,9 +180,7 @@ def _update_identity(node: Changes, name: NodeName, config: Config) -> None:
     if number := zookeeper.server_id(config, name):
         node.replace(files.MYID, f"{number}\n", PUBLIC)
     if zookeeper.is_managed(config) and (identity := node.read(files.NODE_IDENTITY)):
-        issuer = certificates.KeyPair(
-            node.require(files.CA_KEY), node.require(files.CA_CERTIFICATE)
-        )
+        issuer = authority.issuer(node, config)
         if not certificates.is_issued_for(identity, issuer, _addresses(config, name)):
             renew(node, name, config, certificates.NODE_LIFETIME)
 
@@ -193,10 +203,9 @@ def renew(node: Changes, name: NodeName, config: Config, lifetime: timedelta) ->
             "hamgr did not issue the certificates of this cluster",
             "obtain new ones from their CA, and replace the files that [zookeeper] names",
         )
-    key = node.require(files.CA_KEY)
-    current = certificates.KeyPair(key, node.require(files.CA_CERTIFICATE))
+    current = authority.issuer(node, config)
     identity = certificates.issue(current, name, _addresses(config, name), lifetime)
-    node.replace(files.CA_CERTIFICATE, certificates.authority(key).certificate, PUBLIC)
+    authority.renew(node, config)
     node.replace(files.NODE_IDENTITY, identity.combined, PRIVATE)
 
 
@@ -212,8 +221,8 @@ def _create_secrets(node: Changes, config: Config) -> None:
     if zookeeper.is_managed(config):
         node.create(files.PASSWORD, zookeeper.new_password() + "\n", PRIVATE)
         node.create(files.CA_KEY, certificates.new_key(), PRIVATE)
-        authority = certificates.authority(node.require(files.CA_KEY))
-        node.create(files.CA_CERTIFICATE, authority.certificate, PUBLIC)
+        first = certificates.authority(node.require(files.CA_KEY))
+        node.create(files.CA_CERTIFICATE, first.certificate, PUBLIC)
 
 
 def _add_local_files(node: Changes, name: NodeName, config: Config) -> None:
@@ -225,7 +234,7 @@ def _add_local_files(node: Changes, name: NodeName, config: Config) -> None:
     _keys(config.cluster.key_file, node.require(config.cluster.key_file))
     if not zookeeper.is_managed(config):
         return
-    issuer = certificates.KeyPair(node.require(files.CA_KEY), node.require(files.CA_CERTIFICATE))
+    issuer = authority.issuer(node, config)
     addresses = _addresses(config, name)
     node.create(files.NODE_IDENTITY, certificates.issue(issuer, name, addresses).combined, PRIVATE)
     if not certificates.is_issued_for(node.require(files.NODE_IDENTITY), issuer, addresses):

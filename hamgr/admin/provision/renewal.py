@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from hamgr.adapters import certificates
-from hamgr.admin.provision import files, host, zookeeper
-from hamgr.admin.provision.files import PRIVATE, PUBLIC, Changes
+from hamgr.admin.provision import authority, files, host, zookeeper
+from hamgr.admin.provision.files import PRIVATE, Changes
 from hamgr.admin.provision.node import in_use
 from hamgr.config.schema import Config
 from hamgr.model.errors import HamgrError
@@ -27,7 +27,7 @@ def renew_if_due(node: Changes, name: NodeName, config: Config, lifetime: timede
     certificates that no other node accepts.
     """
     now = datetime.now(UTC)
-    issuer = certificates.KeyPair(node.require(files.CA_KEY), node.require(files.CA_CERTIFICATE))
+    issuer = authority.issuer(node, config)
     own = certificates.validity(node.require(files.NODE_IDENTITY))
     if own.end - now < lifetime / 3:
         addresses = map(str, config.node[name].addresses)
@@ -35,8 +35,7 @@ def renew_if_due(node: Changes, name: NodeName, config: Config, lifetime: timede
         node.replace(files.NODE_IDENTITY, identity.combined, PRIVATE)
     trusted = certificates.validity(issuer.certificate)
     if trusted.end - now < certificates.AUTHORITY_LIFETIME / 3:
-        authority = certificates.authority(issuer.key, valid_from=trusted.start)
-        node.replace(files.CA_CERTIFICATE, authority.certificate, PUBLIC)
+        authority.renew(node, config, trusted.start)
 
 
 def needs_restart(node: Changes, config: Config, number: int, lifetime: timedelta) -> bool:

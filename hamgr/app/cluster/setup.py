@@ -113,6 +113,9 @@ class SetupActions:
             key = secrets_key(valid_config(text))
             return edits.with_rotated_secrets(text, self.name, key, self.run.id)
 
+        # A node overwrites its copy of the secrets' key before it saves the new revision. After a
+        # rotation of the cluster key, a crash in between would leave it unable to read its secrets.
+        self._apply(lambda text: edits.with_sealed_key(text, secrets_key(valid_config(text))))
         self._apply(change)
 
     def revert_local_code(self, target: float) -> None:

@@ -19,6 +19,8 @@ from hamgr.config.apps.application import Application
 LIFETIME = timedelta(days=820)
 """How long a certificate that hamgr issues is valid. Apple's systems reject more than 825 days."""
 _RENEWAL_MARGIN = timedelta(days=30)
+_AUTHORITY_MARGIN = timedelta(days=365)
+"""The time that the operator gets to give a renewed CA's certificate to all browsers."""
 _CLOCK_ERROR = timedelta(minutes=5)
 
 
@@ -34,6 +36,8 @@ def with_certificate(app: Application, secrets: AppSecrets, *, renew: bool) -> A
     """
     host = app.hostname.strip("[]")
     table = app.table
+    if renew:
+        secrets = replace(secrets, former_authority_end="")
     is_usable = bool(secrets.certificate) and not _defect(secrets.certificate, host)
     if app.uses_acme and is_usable:
         return replace(secrets, acme_server="") if renew else secrets
@@ -62,7 +66,8 @@ def is_due(app: Application, text: str, now: datetime) -> bool:
 def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> AppSecrets:
     """Renew the certificate in `secrets` if hamgr has issued it and it expires soon.
 
-    Return the new secrets, or `secrets` itself if nothing was renewed.
+    The CA is renewed too. It keeps its key and subject, so that browsers can verify with either of
+    its certificates. Return the new secrets, or `secrets` itself if nothing was renewed.
     """
     host = app.hostname.strip("[]")
     issuer = certificates.KeyPair(secrets.authority_key, secrets.authority)
@@ -72,6 +77,10 @@ def with_own_renewed(app: Application, secrets: AppSecrets, now: datetime) -> Ap
         return secrets
     if not certificates.is_issued_for(secrets.certificate, issuer, ()):
         return secrets
+    last = certificates.validity(secrets.authority).end
+    if last - now < _AUTHORITY_MARGIN:
+        authority = certificates.prolonged(issuer)
+        secrets = replace(secrets, authority=authority, former_authority_end=f"{last:%Y-%m-%d}")
     start, end = certificates.validity(secrets.certificate)
     lifetime = end - start - certificates.BACKDATING
     if start <= now < end - _margin(lifetime):

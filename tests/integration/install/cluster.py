@@ -77,8 +77,8 @@ class Cluster:
         old = fingerprint(bytes.fromhex(self.site.nodes[0].read("/etc/hamgr/cluster.key")))
         self.site.each(lambda node: node.write("new.key", f"{key.hex()}\n", 0o600))
         for step in ("add new.key", f"use {fingerprint(key)} --yes", f"drop {old} --yes"):
-            command = f"timeout 90 sh -c 'until hamgr key {step}; do sleep 1; done'"
-            self.site.each(lambda node: node.run(command))  # noqa: B023
+            command = f"timeout 300 sh -c 'until hamgr key {step}; do sleep 1; done'"
+            self.site.each(lambda node: node.run(command, 330))  # noqa: B023
 
     def wait_healthy(self, *tolerated: str) -> None:
         """Wait until no node reports a problem, other than those with the `tolerated` codes."""

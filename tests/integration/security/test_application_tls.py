@@ -53,13 +53,13 @@ from pathlib import Path
 from hamgr.adapters import certificates
 from hamgr.app.node import peer_certificate, setup
 certificates.NODE_LIFETIME = timedelta(seconds={LIFETIME_S})
-if Path("/root/renew-now").exists():
+if Path("/srv/renew-now").exists():
     peer_certificate._reusable = lambda path, header: ""
 setup.main(Path("/var/lib/hamgr"))
-Path("/root/renew-now").unlink(missing_ok=True)
+Path("/srv/renew-now").unlink(missing_ok=True)
 """
 SHORT_COMMANDS = {
-    "hamgr-apps": f"{PYTHON} -I /root/short-setup.py",
+    "hamgr-apps": f"{PYTHON} -I /srv/short-setup.py",
     "hamgr-certificate": f"{PYTHON} -I -m hamgr.admin.provision.renewal {LIFETIME_S}",
 }
 SHORTEN_NODE = f"""
@@ -270,8 +270,8 @@ def test_certificates_that_hamgr_issues(app: App) -> None:
     try:
         for node in site.nodes:
             run_python(node, SHORTEN_NODE)
-            node.write("short-setup.py", SHORT_SETUP)
-            node.write("renew-now", "")
+            node.write("/srv/short-setup.py", SHORT_SETUP)
+            node.write("/srv/renew-now", "")
             for unit, command in SHORT_COMMANDS.items():
                 service = f"[Service]\nExecStart=\nExecStart={command}\n"
                 node.write(f"{UNITS}/{unit}.service.d/short.conf", service)

@@ -18,13 +18,13 @@ from hamgr.adapters import certificates
 from hamgr.app.drafts import lost_site
 from hamgr.app.drafts.changes import ALERTS_FILE, validated
 from hamgr.app.drafts.root_access import carried_items
-from hamgr.app.edits import with_rotated_secrets
+from hamgr.app.edits import with_rotated_secrets, with_sealed_key
 from hamgr.app.node.repository import database_key
 from hamgr.app.rotate import RotateSecrets
-from hamgr.app.secrets import AppError, AppSecrets, rotated, secrets_key, unseal
+from hamgr.app.secrets import AppError, AppSecrets, rotated, seal, secrets_key, unseal
 from hamgr.cli import lost_site as command
-from hamgr.config.apps.table import RUNNING
-from tests.support.limitations import expect, known_limitation
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import REMOVED, RUNNING, StoredApp
 from tests.support.lost_sites import PASSPHRASE, ROOT_JOB, draft, site
 from tests.unit.config.applications import shipped_app
 
@@ -154,20 +154,27 @@ def test_rotation_keeps_what_encrypts_data() -> None:
     assert changed == {"secret.queue", "database.password", "reporting.password"}
 
 
-def test_repeated_step_rotates_once() -> None:
-    first = with_rotated_secrets(draft(site()).text, "crm", bytes(32), "one")
-    assert with_rotated_secrets(first, "crm", bytes(32), "one") == first
-    assert with_rotated_secrets(first, "crm", bytes(32), "two") != first
+@pytest.fixture
+def rotate(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("hamgr.app.secrets.cluster_keys", lambda _: (b"n" * 32,))
+    return lambda text, run: with_rotated_secrets(text, "crm", secrets_key(validated(text)), run)
 
 
-@known_limitation("L446")
-def test_removed_node_cannot_read_rotated_secrets() -> None:
-    former_key = bytes(32)
-    config = validated(with_rotated_secrets(draft(site()).text, "crm", former_key, "one"))
-    leaked = None
-    with suppress(AppError):
-        leaked = unseal(config.stored.app["crm"].secrets, former_key, "crm")
-    expect(leaked is None, "the new secrets have a new key")
+def test_repeated_step_rotates_once(rotate) -> None:
+    first = rotate(with_sealed_key(draft(site()).text, bytes(32)), "one")
+    assert with_sealed_key(first, secrets_key(validated(first))) == first
+    assert rotate(first, "one") == first
+    assert rotate(first, "two") != first
+
+
+def test_removed_node_cannot_read_rotated_secrets(rotate) -> None:
+    former_key, other, found = bytes(32), AppSecrets(), draft(site())
+    stored = found.config.stored
+    stored.app["shop"] = StoredApp(stage=REMOVED, secrets=seal(other, former_key, "shop"))
+    config = validated(rotate(with_sealed_key(with_stored(found.text, stored), former_key), "one"))
+    with pytest.raises(AppError):
+        unseal(config.stored.app["crm"].secrets, former_key, "crm")
+    assert unseal(config.stored.app["shop"].secrets, secrets_key(config), "shop") == other
 
 
 def test_the_key_of_the_secrets_does_not_follow_from_the_backup(monkeypatch) -> None:

@@ -1,6 +1,7 @@
 """Which certificates renew themselves, and when."""
 
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -8,8 +9,9 @@ from msgspec.structs import replace
 from hamgr.adapters import certificates
 from hamgr.admin.provision import files, zookeeper
 from hamgr.admin.provision.renewal import needs_restart, renew_if_due
+from hamgr.app import renewal
 from hamgr.app.drafts.certificate import with_certificate, with_own_renewed
-from hamgr.app.secrets import AppSecrets
+from hamgr.app.secrets import AppError, AppSecrets
 from tests.support.named_application import ACME, DAY, HOST, application, parsed
 
 pytestmark = pytest.mark.quick
@@ -22,6 +24,30 @@ def test_own_certificate_is_renewed_by_the_same_authority(days, is_due):
     after = with_own_renewed(app, before, datetime.now(UTC) + days * DAY)
     assert (after != before) == is_due
     assert after.authority == before.authority
+
+
+def test_renewed_authority_is_reported_until_the_operator_confirms(monkeypatch):
+    app = application()
+    old = certificates.authority(certificates.new_key(), 300 * DAY, only_for=[HOST])
+    first = AppSecrets(authority_key=old.key, authority=old.certificate)
+    stored = [with_certificate(app, first, renew=False)]
+
+    def store(app, before, after):
+        stored.append(after)
+        return True
+
+    monkeypatch.setattr(renewal, "read_application", lambda _: (None, app, stored[-1]))
+    monkeypatch.setattr(renewal, "AppChanges", lambda *_: Mock(store_certificate=store))
+    for _ in range(2):
+        with pytest.raises(AppError, match=app.authority_file):
+            renewal.renew("crm", at_once=False)
+    _, after = stored
+    assert certificates.validity(after.authority).end > datetime.now(UTC) + 7000 * DAY
+    assert certificates.is_constrained_to(after.authority, HOST)
+    stored.append(with_certificate(app, after, renew=True))
+    renewal.renew("crm", at_once=False)
+    for trusted in (old, old._replace(certificate=after.authority)):
+        assert all(certificates.is_issued_for(each.certificate, trusted, ()) for each in stored)
 
 
 def test_operators_certificate_is_not_replaced_by_a_private_one():
@@ -50,6 +76,7 @@ def test_node_renews_alone_and_restarts_zookeeper_only_late(tmp_path, days, is_d
     start = datetime(2020, 1, 1, tzinfo=UTC)
     old = certificates.issue(issuer, "n1", ["10.0.0.11"], days * DAY, start).combined
     node = files.Changes(tmp_path)
+    node.replace(config.cluster.key_file, "00" * 32, files.PRIVATE)
     node.replace(files.CA_KEY, issuer.key, files.PRIVATE)
     node.replace(files.CA_CERTIFICATE, issuer.certificate, files.PUBLIC)
     for path in (files.NODE_IDENTITY, zookeeper.KEY_STORE):

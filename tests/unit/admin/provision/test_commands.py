@@ -14,11 +14,13 @@ from click.testing import CliRunner, Result
 from hamgr.adapters import certificates
 from hamgr.adapters.store import DirectoryStore
 from hamgr.admin.nodes.config_editor import NodeEditor
-from hamgr.admin.provision import bundle, config_text, files, initial_members, zookeeper
+from hamgr.admin.provision import authority, bundle, config_text, files, initial_members, zookeeper
 from hamgr.admin.provision.bundle import PendingJoin
 from hamgr.admin.provision.files import Changes
+from hamgr.admin.provision.node import installed
 from hamgr.cli import screen
 from hamgr.cli.main import main
+from hamgr.config.keys import read_keys
 from hamgr.config.load import load, read
 from hamgr.options.secrets import client_context, expiry_dates
 
@@ -463,3 +465,32 @@ def test_check_of_a_joining_node_writes_nothing() -> None:
     run("n2", "join", "--check", "hamgr.bundle")
     run("n3", "join", "--check", "hamgr.bundle", status=1)
     assert snapshot() == before
+
+
+def change_keys(name: str, *keys: bytes) -> None:
+    node = files.Changes(Path(name))
+    authority.follow_keys(node, name, load(at(name, files.CONFIG)), keys)
+    node.replace(files.CLUSTER_KEY, "".join(f"{key.hex()}\n" for key in keys), files.PRIVATE)
+    list(node.write())
+
+
+@pytest.mark.parametrize("steps", ["oa ao a", "oa ao a ab ba b", "oa o ob bo ob bo b"])
+def test_rotation_locks_out_a_node_until_it_joins_again(steps: str) -> None:
+    three_nodes()
+    keys = {"o": read_keys(at("n1", files.CLUSTER_KEY))[0], "a": b"a" * 32, "b": b"b" * 32}
+    for step in steps.split():
+        for name in ("n1", "n2"):
+            change_keys(name, *(keys[letter] for letter in step))
+            handshake("n1", "n2", "10.0.0.12")
+        run("n1", "certificate", "renew")
+    at("n3", files.CA_CERTIFICATE).write_text(
+        "".join(at(name, files.CA_CERTIFICATE).read_text() for name in ("n1", "n3"))
+    )
+    with pytest.raises(ssl.SSLError):
+        handshake("n3", "n1", "10.0.0.11")
+    node = files.Changes(Path("n1"))
+    bundle.save(bundle.collect(node, *installed(node)), Path("hamgr.bundle"))
+    at("n3", files.CLUSTER_KEY).unlink()
+    run("n3", "join", "hamgr.bundle")
+    handshake("n3", "n1", "10.0.0.11")
+    assert at("n3", files.CA_CERTIFICATE).read_text().count("BEGIN") == 1
