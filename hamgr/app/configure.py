@@ -35,17 +35,26 @@ class ConfigureSteps(StepList["ConfigureApp", ConfigureState]):
             },
         )
         # If no server ran, there is nothing to return to, and a repair may take several commands.
-        is_repair = not self.state.before.running
+        is_repair = not self.state.before.running or self._leaves_failing_settings
         yield Step("restarting the servers and the scheduler", self.restart, is_optional=is_repair)
+
+    @property
+    def _leaves_failing_settings(self) -> bool:
+        """Whether the operator undoes settings that fail. No further crash may bring them back."""
+        return self.request.is_undo and self.state.before.is_failing
 
     def note_baseline(self) -> None:
         """Record what works, so that the change is not blamed for an earlier fault."""
-        self.state.before = self.cluster.settings.baseline(self.request.revision)
+        request = self.request
+        self.state.before = self.cluster.settings.baseline(
+            request.revision, is_undo=request.is_undo
+        )
 
     def store(self) -> None:
         """Make the proposal the next revision, and fail if that harms what is running."""
         self.cluster.settings.store(self.request.text_hash)
-        self.cluster.settings.watch(self.state.before)
+        if not self._leaves_failing_settings:
+            self.cluster.settings.watch(self.state.before)
 
     def restart(self) -> None:
         """Have the processes read the new settings, and fail unless they work."""
@@ -84,6 +93,8 @@ class ConfigureApp(AppProcedure, frozen=True):
     """The revision on which the proposal is based."""
     former_revision: int
     """The revision to return to. It precedes `revision` if the command has copied files first."""
+    is_undo: bool = False
+    """Whether the proposal returns to earlier settings."""
 
     def check(self, inputs: StatusInputs) -> str:
         """Refuse unless the application can be stopped."""

@@ -22,7 +22,7 @@ ALERTS_FILE = f"{WEB_DIRECTORY}/alerts"
 def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> str:
     """Set `keys` in the table at the path `table`, and return the configuration's new text.
 
-    A dotted key, such as "backup.repository", is removed if its value is None. The result lacks the
+    A key can be dotted, like "backup.repository". The value None removes it. The result lacks the
     `stored` section, which hamgr maintains; `with_stored` adds it again.
     """
     tree = tomlkit.parse(without_stored(text))
@@ -31,6 +31,9 @@ def with_keys(text: str, table: tuple[str, ...], keys: Mapping[str, object]) -> 
         target = target.setdefault(step, tomlkit.table(is_super_table=step != table[-1]))
     for key, value in keys.items():
         outer, _, inner = key.partition(".")
+        if not inner and value is None:
+            target.pop(outer, None)
+            continue
         if not inner:
             target[outer] = value
             continue

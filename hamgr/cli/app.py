@@ -11,6 +11,7 @@ import click
 
 from hamgr import systemctl
 from hamgr.admin.operations.groups import StartGroup
+from hamgr.admin.operations.revision import applied_record
 from hamgr.admin.provision import host
 from hamgr.admin.provision.remote import remote
 from hamgr.app.adopt import AdoptApp
@@ -18,6 +19,7 @@ from hamgr.app.cluster.checks import require_active_node
 from hamgr.app.drafts.adoption import starting_point
 from hamgr.app.drafts.certificate import expiry
 from hamgr.app.drafts.changes import AppChanges, AppDraft
+from hamgr.app.drafts.undo import undo_draft, with_change_recorded
 from hamgr.app.edits import ALERTS_FILE
 from hamgr.app.install import InstallApp
 from hamgr.app.node.caches import empty_caches
@@ -446,11 +448,13 @@ def _advice(draft: AppDraft, problems: list[str]) -> Iterator[str]:
 @app.command(epilog=EXIT_HELP, short_help="Change backups, alerts, certificate or settings.")
 @name_argument
 @click.option("--renew-certificate", is_flag=True, help="Replace only the users' certificate.")
+@click.option("--undo", is_flag=True, help="Undo the last change that restarted the servers.")
 @option_changes
 @_change_options
 def configure(
     name: str,
     renew_certificate: bool,
+    undo: bool,
     alerts: Any,
     further: dict[str, Any],
     yes: bool,
@@ -465,7 +469,9 @@ def configure(
     to continue after an interruption.
 
     --set options.NAME=VALUE sets an option of the application itself, and restarts its servers. If
-    they then fail, the cluster returns to the former settings.
+    they then fail, the cluster returns to the former settings. If they fail later, use --undo. It
+    keeps the backups, alerts, address, host name and certificate. Each further --undo goes back one
+    more change.
 
     --renew-certificate needs no restart. It reads the files that the options or the [app] table
     name. If there are none, the same authority as before issues a certificate.
@@ -475,11 +481,16 @@ def configure(
     others = (*own.values(), alerts, further, given["address"], given["hostname"], given["backup"])
     if renew_certificate and any(others):
         raise click.UsageError("--renew-certificate changes nothing else; run two commands")
+    if undo and any((renew_certificate, *others, *given.values())):
+        raise click.UsageError("--undo changes nothing else; run two commands")
     with app_changes(run_dir, timeout) as cluster:
         cluster.await_leader()
         cluster.require_no_operation()
         _, config, _ = cluster.applied()
         found = installed(config, name)
+        if undo:
+            _undo_change(cluster, config, found.name, yes=yes)
+            return
         keys, receivers = _answers(config, found.name, given, further, alerts, asks=not yes)
         certificate = keys.get("certificate", found.table.certificate)
         if certificate != found.table.certificate and found.table.certificate_key:
@@ -503,13 +514,24 @@ def configure(
         # Even without a difference, these steps finish what an interrupted command has begun.
         draft = cluster.share_files(draft)
         _have_passphrase_saved(draft, yes)
+        if restarts := needs_restart(config, draft):
+            draft = with_change_recorded(draft)
         problems = cluster.configure(
-            draft, names_backup="backup.repository" in keys, restarts=needs_restart(config, draft)
+            draft, names_backup="backup.repository" in keys, restarts=restarts
         )
         problems = [*problems, *obtain_certificate(draft.app, run_dir)]
     screen.echo(f"{draft.name} is configured at {draft.app.url}")
     for line in _advice(draft, problems):
         screen.echo(line)
+
+
+def _undo_change(cluster: AppChanges, applied: Config, name: str, *, yes: bool) -> None:
+    draft = undo_draft(applied_record(cluster.run_dir), name)
+    _confirm_differences(applied, draft, yes=yes)
+    problems = cluster.configure(draft, restarts=needs_restart(applied, draft))
+    screen.echo(f"revision {applied.stored.app[name].last_change.revision} of {name} is undone")
+    for problem in problems:
+        screen.echo(f"warning: {problem}")
 
 
 def obtain_certificate(application: Application, run_dir: Path) -> list[str]:

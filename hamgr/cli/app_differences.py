@@ -42,6 +42,8 @@ def differences(applied: Config, draft: AppDraft) -> Iterator[str]:
     for name, value in after.values.items():
         if value != before.values.get(name, ""):
             yield f"{name}: a new secret value"
+    for name in sorted(before.values.keys() - after.values.keys()):
+        yield f"{name}: the secret value is removed"
     if after.certificate != before.certificate:
         yield f"certificate: a new one, valid until {expiry(after):%Y-%m-%d}"
     if after.authority != before.authority:
@@ -53,7 +55,8 @@ def differences(applied: Config, draft: AppDraft) -> Iterator[str]:
             yield "alerts: new receivers" if path == ALERTS_FILE else f"{path}: new content"
     for profile, files in draft.config.stored.profile.items():
         if files != applied.stored.profile.get(profile):
-            yield f"profile {profile}: the version on this node"
+            version = "the former version" if draft.is_undo else "the version on this node"
+            yield f"profile {profile}: {version}"
     size = draft.app.state.size
     if size != applied.application(draft.name).state.size:
         yield f"size: fitted to {size.cores} cores and {size.memory_mib / 1024:.1f} GiB"

@@ -121,6 +121,9 @@ def _applications(config: Config) -> Iterator[ExpectedApplication]:
             backup_group="".join(backup),
             backup_job=FILES_JOB,
             backup_interval_s=app.backup.files_interval / SECOND if app.backup else 0,
+            process_groups=tuple(app.process_groups),
+            changed_revision=app.state.last_change.revision,
+            changed_at=app.state.last_change.time,
             has_saved_files=bool(app.saved_directories),
             parts={
                 part: (*subjects, *checks.get(subjects[0], ()))

@@ -111,6 +111,11 @@ class ExpectedApplication(Struct, frozen=True, kw_only=True):
     """They save the configuration and the directories. The group is "" without a `backup` table."""
     backup_interval_s: float = 0.0
     has_saved_files: bool = False
+    process_groups: tuple[GroupName, ...] = ()
+    """The groups that run the application's own code."""
+    changed_revision: int = 0
+    changed_at: int = 0
+    """The last change of the settings that can be undone, and its Unix time; 0 if there is none."""
 
 
 class Expectations(Struct, frozen=True, kw_only=True):

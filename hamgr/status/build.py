@@ -46,6 +46,7 @@ from hamgr.status.model import (
 from hamgr.status.planned import with_planned
 from hamgr.status.probes import answering_hosts
 from hamgr.status.problems import find_notes
+from hamgr.status.recent_changes import with_recent_changes
 from hamgr.status.requirements import evaluate
 from hamgr.status.services import service_rows
 
@@ -68,6 +69,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         groups = tuple(_group(inputs, group, nodes) for group in spec.groups)
     requirements = evaluate(inputs, nodes, groups)
     problems = tuple(each for each in requirements if each.state is not RequirementState.MET)
+    explained = with_recent_changes(with_causes(problems, inputs, groups), inputs)
     source, source_detail = _source(inputs)
     status = ClusterStatus(
         source=source,
@@ -81,7 +83,7 @@ def build_status(inputs: StatusInputs) -> ClusterStatus:
         counters=agent.counters if agent is not None else {},
         last_failover=_last_failover(inputs),
         met=tuple(requirements[len(problems) :]),
-        problems=with_planned(with_causes(problems, inputs, groups), inputs),
+        problems=with_planned(explained, inputs),
         health=overall_health(problems),
     )
     if records is not None:

@@ -45,6 +45,9 @@ class Baseline(Struct, frozen=True, kw_only=True):
     """The nodes on which its servers were up."""
     is_healthy: bool = False
     """Whether one of them passed the health check."""
+    is_failing: bool = False
+    """Whether the servers were down or crashing. They then restart together, because a rolling
+    restart depends on those that still have the faulty settings."""
     stopped: tuple[GroupName, ...] = ()
     """The groups that an operator had stopped. They stay stopped."""
     inactive: tuple[GroupName, ...] = ()
@@ -59,7 +62,7 @@ class SettingsChange:
     run: OperationAttempt
     name: str
 
-    def baseline(self, revision: int) -> Baseline:
+    def baseline(self, revision: int, *, is_undo: bool) -> Baseline:
         """Return what works now. Refuse if `revision` is outdated, or a restart would be unsafe."""
         if applied_record(self.run.run_dir).revision != revision:
             raise OperationError("the configuration has just changed", "repeat this command")
@@ -68,14 +71,19 @@ class SettingsChange:
         names = [spec.name for spec in cluster_of(inputs).groups]
         running = running_on(inputs, self._servers)
         present = (node for node in status.nodes if not absence(inputs.agents.get(node.name)))
+        is_healthy = any(not self._health_error(node) for node in running)
+        crashed = {node for node in inputs.agents if _has_crashed(inputs, self._servers, node)}
+        # With an undo, the operator blames the settings, so the other nodes are expected to follow.
+        is_suspect = is_undo and (bool(crashed) or not is_healthy)
         before = Baseline(
             running=tuple(running),
-            is_healthy=any(not self._health_error(node) for node in running),
+            is_healthy=is_healthy,
+            is_failing=is_suspect or crashed.issuperset(running),
             stopped=tuple(name for name in names if inputs.group_plan(name).stop),
             inactive=tuple(name for name in names if not running_on(inputs, name)),
             trial=new_trial(status, {node.name: node.incarnation or 0 for node in present}),
         )
-        for group in self._groups(before) if before.is_healthy else ():
+        for group in self._groups(before) if is_healthy and not before.is_failing else ():
             if not self._is_rolling(group):
                 RestartGroup(group).check(inputs)
         return before
@@ -145,7 +153,7 @@ class SettingsChange:
         self._clear_failures(groups)
         restarted: list[GroupName] = []
         for group in groups:
-            if self._is_rolling(group):
+            if self._is_rolling(group) and not before.is_failing:
                 self._roll(before, is_return=is_return)
             elif group not in restarted:
                 choose = partial(self._stopping_with, group, is_return=is_return)
@@ -256,6 +264,11 @@ class SettingsChange:
     @property
     def _servers(self) -> GroupName:
         return f"{self.name}-app"
+
+
+def _has_crashed(inputs: StatusInputs, group: GroupName, node: NodeName) -> bool:
+    view = inputs.group_view(group, node)
+    return view is not None and any(service.crashes for service in view.services)
 
 
 def _require_no_error(inputs: StatusInputs, group: GroupName, node: NodeName, age_s: float) -> None:

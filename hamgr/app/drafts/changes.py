@@ -99,6 +99,8 @@ class AppDraft:
     yet."""
     former_revision: int = 0
     """The revision before the one that `share_files` has stored, or 0 if it has stored none."""
+    is_undo: bool = False
+    """Whether the draft returns to earlier settings."""
 
     @property
     def app(self) -> Application:
@@ -436,7 +438,9 @@ class AppChanges:
         client = self._client()
         record, _ = propose(client, diff.applied.record, diff.document, draft.config.node)
         former = draft.former_revision or draft.revision
-        procedure = ConfigureApp(draft.name, text_hash(diff.document), draft.revision, former)
+        procedure = ConfigureApp(
+            draft.name, text_hash(diff.document), draft.revision, former, draft.is_undo
+        )
         began = int(time.time())
         last = first = tracking.begin(self.run_dir, procedure.as_operation(self.timeout_s))
         shown = 0

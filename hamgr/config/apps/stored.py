@@ -112,6 +112,8 @@ def _lines(stored: StoredTables) -> Iterator[str]:
         header = f"stored.app.{_value(name)}"
         adoption = values.pop("adoption")
         releases = values.pop("releases")
+        if not state.last_change.revision:
+            del values["last_change"]
         yield from _table(header, values)
         yield from _table(f"{header}.adoption", adoption) if any(adoption.values()) else ()
         for number in sorted(releases, key=release_order):

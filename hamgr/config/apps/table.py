@@ -246,6 +246,14 @@ class StoredSize(Struct, frozen=True, kw_only=True):
     """The database's `shared_buffers` or `innodb_buffer_pool_size`."""
 
 
+class StoredChange(Struct, frozen=True, kw_only=True):
+    """A run of `hamgr app configure` that has restarted the application. 0 means none."""
+
+    revision: int = 0
+    time: int = 0
+    """The Unix time on the node that ran the command."""
+
+
 class StoredRelease(Struct, frozen=True, kw_only=True):
     """The software that one `hamgr app upgrade` has given to the nodes."""
 
@@ -280,6 +288,7 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     next_repository: str = ""
     """During a recovery with new keys: where the backups go from the stage RUNNING on."""
     size: StoredSize = StoredSize()
+    last_change: StoredChange = StoredChange()
     adoption: StoredAdoption = field(default_factory=StoredAdoption)
     releases: dict[str, StoredRelease] = field(default_factory=dict)
     """By the number of the revision that has added them."""

@@ -273,7 +273,7 @@ class Releases(_Part):
 class Settings(_Part):
     """See `SettingsChange`."""
 
-    def baseline(self, revision: int) -> Baseline:
+    def baseline(self, revision: int, *, is_undo: bool) -> Baseline:
         return Baseline(running=("n1",))
 
     def store(self, wanted: str) -> None:

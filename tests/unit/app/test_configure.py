@@ -17,7 +17,7 @@ from hamgr.config.revisions import pack
 from hamgr.config.specs import group_specs
 from hamgr.control import text_hash
 from hamgr.model.records import Proposal
-from hamgr.model.types import SECOND
+from hamgr.model.types import SECOND, Role
 from tests.unit.admin.operations import conftest
 from tests.unit.app.operated_site import GROUPS, TABLES, OperatedSite
 from tests.unit.config.applications import (
@@ -46,11 +46,13 @@ class Site(OperatedSite):
     def fails(self, name):
         return f"# breaks {name}\n" in self.record.document
 
-    def configure(self, broken):
+    def configure(self, broken, is_undo=False):
         text = f"# breaks {broken}\n{self.text}"
         self.record = replace(self.record, proposal=Proposal(id="p", by="me", packed=pack(text)))
         revision = self.record.revision
-        return self.cluster.operate(ConfigureApp("crm", text_hash(text), revision, revision))
+        return self.cluster.operate(
+            ConfigureApp("crm", text_hash(text), revision, revision, is_undo)
+        )
 
     def instances(self):
         return sorted(group for _, group, _ in self.cluster.running())
@@ -132,6 +134,41 @@ def test_broken_application_can_be_repaired(site):
     report = site.configure("nothing")
     assert report.state == "done", report.reason
     assert site.instances() == before
+
+
+@pytest.mark.parametrize(
+    ("is_undo", "broken"), [(False, "nothing"), (True, "nothing"), (True, "health")]
+)
+def test_servers_that_keep_crashing_do_not_bring_their_settings_back(site, is_undo, broken):
+    cluster = site.cluster
+    before, revision = site.instances(), site.record.revision
+
+    def servers():
+        return {key for key in cluster.running() if key[1] == "crm-app"}
+
+    for _ in range(2):
+        cluster.roles.update(dict.fromkeys(servers(), Role.STOPPED))
+        cluster.advance(3 * SECOND)
+    outdated = servers()
+    assert outdated
+
+    def crash_after_the_change():
+        if site.record.revision > revision and outdated:
+            cluster.roles.update(dict.fromkeys(outdated, Role.STOPPED))
+            outdated.clear()
+
+    cluster.on_save = crash_after_the_change
+    report = site.configure(broken, is_undo)
+    assert report.state == "done", report.reason
+    assert site.record.revision == revision + 1
+    cluster.advance(SECOND)
+    assert site.instances() == before
+
+
+@pytest.mark.parametrize("site", ["rolling"], indirect=True)
+def test_undo_that_breaks_working_servers_is_reversed(site):
+    assert site.configure("start:crm-app", is_undo=True).state == "failed"
+    assert site.record.document == site.text
 
 
 def test_stopped_application_stays_stopped(site):

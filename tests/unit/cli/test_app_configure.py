@@ -20,8 +20,9 @@ from hamgr.cli.main import EX_USAGE, main
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.table import INITIALIZING, RUNNING
 from hamgr.config.keys import new_key
+from hamgr.config.revisions import next_record
 from hamgr.model.operation import Checkpoint, Operation, OperationState
-from hamgr.model.records import Request
+from hamgr.model.records import ConfigRecord, Request
 from hamgr.model.types import RequestKind
 from tests.unit.config.applications import CLUSTER, MINIMAL
 
@@ -259,3 +260,35 @@ def test_only_a_change_that_the_servers_read_restarts_them(cluster, monkeypatch)
     Path("notes.toml").write_text('environment.MODE = "new"\n' + MINIMAL)
     run("configure --yes")
     restart.assert_called_once()
+
+
+def test_undo_reverses_one_change_at_a_time_and_keeps_the_others(empty, monkeypatch):
+    def record(_):
+        found = ConfigRecord(revision=1, document=empty.revisions[0])
+        for text in empty.revisions[1:]:
+            found = next_record(found, text, "", "me")
+        return found
+
+    def settings():
+        files = generated_files(empty.app, empty.secrets)
+        return {path: file for path, file in files.items() if file.needs_restart}
+
+    monkeypatch.setattr(app, "applied_record", record)
+    profile = 'templates.rc = "{{options}}\\n"\noptions = { format = "python", file = "rc" }\n'
+    profile += MINIMAL
+    Path("notes.toml").write_text(profile)
+    Path("code").write_text("WRONG = 1")
+    run(INSTALL)
+    first = settings()
+    run("configure --set options.A=1 --secret-option B --yes", typed="right")
+    second = settings()
+    Path("notes.toml").write_text(f'environment.MODE = "wrong"\n{profile}')
+    run("configure --unset options.A --secret-option B --options-file code --yes", typed="wrong")
+    run("configure --restrict /admin=10.0.0.0/24 --alerts receivers --yes")
+    for expected in (second, first):
+        assert settings() != expected
+        assert "right" not in run("configure --undo --yes").output
+        assert settings() == expected
+        assert empty.app.table.restrict and empty.secrets.copies
+    run("configure --undo --yes", 1)
+    run("configure --undo --set options.A=1", EX_USAGE)

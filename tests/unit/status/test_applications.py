@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.cli import render
-from hamgr.config.apps.table import INITIALIZING, RUNNING
+from hamgr.config.apps.stored import with_stored
+from hamgr.config.apps.table import INITIALIZING, RUNNING, StoredChange
 from hamgr.control import Outage, OutageCause, Timeline
 from hamgr.model.reasons import Code
 from hamgr.model.records import StopOrder
@@ -229,3 +230,20 @@ def test_manual_shows_the_real_output():
     status = observe(SCENES["app-failover"], Timeline(now=31 * SECOND, outages=(move,))).status
     shown = re.search(r"(?s)\$ hamgr status\n(.*?)```", PAGE.read_text())[1]
     assert shown == render.text(status, 100)
+
+
+@pytest.mark.parametrize(
+    ("faults", "age_s", "is_named"),
+    [
+        ({"crashed": {"crm-app": "exit 1"}}, 3600, True),
+        ({"crashed": {"crm-app": "exit 1"}}, 30 * 86400, False),
+        ({"commit_error": "no space"}, 3600, False),
+        ({"down": ("n3",)}, 3600, False),
+    ],
+)
+def test_recent_change_is_named_beside_failing_servers(faults, age_s, is_named):
+    stored = SCENES["app"].config.stored
+    state = replace(stored.app["crm"], last_change=StoredChange(revision=77, time=int(NOW - age_s)))
+    document = with_stored(SCENES["app"].document, replace(stored, app={"crm": state}))
+    text = render.text(observe(document=document, **faults).status)
+    assert ("--undo" in text) == ("77" in text.split()) == is_named, text
