@@ -5,7 +5,6 @@ same extensions in a temporary server.
 """
 
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -134,6 +133,6 @@ def empty_server(binaries: str, user: str, port: int) -> Iterator[Path]:
             user=user,
             environment=environment,
             cwd="/",
-            stderr=subprocess.DEVNULL,
+            stderr=programs.DISCARD,
         ):
             yield Path(name)
