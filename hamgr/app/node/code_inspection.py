@@ -32,6 +32,7 @@ from hamgr import programs, systemctl
 from hamgr.app.node import generated, modules
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.mirror import as_user
+from hamgr.app.node.package_check import VerifiedPackage, verify_libraries
 from hamgr.app.secrets import explained
 from hamgr.config.apps.application import ADOPTED_SUFFIX, SHIPPED_SUFFIX, UNIT, Application
 from hamgr.files import is_mount_point, write_file
@@ -89,7 +90,13 @@ def last_inspection(app: Application, version: str) -> CodeInspection:
 def start_inspection(app: Application, version: str) -> None:
     """Run this module in the background, unless it runs already."""
     argv = (sys.executable, "-I", "-m", "hamgr.app.node.code_inspection", app.name, version)
-    properties = ("Nice=19", "CPUWeight=20", "RuntimeMaxSec=1h", "LogLevelMax=notice")
+    properties = (
+        "Nice=19",
+        "IOSchedulingPriority=7",
+        "CPUWeight=20",
+        "RuntimeMaxSec=1h",
+        "LogLevelMax=notice",
+    )
     options = ("--no-block", f"--unit=hamgr-inspection.{app.name}.service")
     programs.attempt(systemctl.in_unit(argv, *options, properties=properties), limit_s=_LISTING_S)
 
@@ -189,8 +196,19 @@ def _code_roots(app: Application) -> Iterator[str]:
     for server in app.profile.server.values():
         if server.document_root:
             patterns.append(server.document_root)
+    if app.profile.single_server and not app.image():
+        patterns += _virtual_environments(app)
     for pattern in filter(None, patterns):
         yield from map(os.path.realpath, sorted(glob.glob(app.render(pattern))))
+
+
+def _virtual_environments(app: Application) -> Iterator[str]:
+    """Yield a pattern for the libraries of each Python environment from which a process starts."""
+    for process in app.processes.values():
+        for word in shlex.split(app.render(process.command)):
+            top = Path(word).parent.parent
+            if top.is_absolute() and os.path.isfile(top / "pyvenv.cfg"):
+                yield f"{top}/lib/python*/site-packages"
 
 
 def _loaded_code(app: Application) -> Iterator[str]:
@@ -217,6 +235,21 @@ def _loaded_code(app: Application) -> Iterator[str]:
         listed = run(module.stem, "-c", str(settings), "-m", PHP_INI_SCAN_DIR=f"{settings}/conf.d")
         extensions = re.findall(r"(?m)^[\w ]+$", listed.stdout)
         yield from (f"{module.stem} loads {each}\n" for each in extensions)
+
+
+def _damaged_libraries(app: Application) -> Iterator[tuple[str, str]]:
+    """Yield each library that differs from its package, and the package, with `single_server`."""
+    # A cluster of one node does this too, so that its checksum can be compared as soon as it grows.
+    if not app.profile.single_server or app.image():
+        return
+    cache = Path(f"{app.home}.packages")
+    known = {}
+    with suppress(OSError, DecodeError):
+        known = json.decode(cache.read_bytes(), type=dict[str, VerifiedPackage])
+    results = verify_libraries(known)
+    _update(cache, json.encode(results))
+    for package, result in results.items():
+        yield from ((path, package) for path in result.damaged)
 
 
 def _single_files(app: Application) -> Iterator[str]:
@@ -260,6 +293,9 @@ def inspect(app: Application, version: str) -> CodeInspection:
     scan = _Scan(app, dict(known))
     named = [each for each in _single_files(app) if scan.covers(Path(each))]
     lines = [*_loaded_code(app)]
+    for path, package in _damaged_libraries(app):
+        if scan.covers(Path(path)):
+            lines.append(f"{path} is damaged or edited; run `apt-get reinstall {package}`\n")
     strays = set[str]()
     skipped = {*_foreign_mounts(), *app.adoption.directories.values()}
     if app.backup:

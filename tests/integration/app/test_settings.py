@@ -69,7 +69,7 @@ def test_setting_that_stops_the_server_is_undone(app: App) -> None:
 
 def test_data_outside_the_directories_is_reported(app: App) -> None:
     node, file = app.cluster.site["n1"], f"{Wordpress.CONTENT}/orders.csv"
-    wait_for(lambda: node.read("/var/lib/hamgr-apps/crm.inspection"), "the first inspection")
+    wait_for(lambda: node.read("/var/lib/hamgr-apps/crm.inspection"), "the first inspection", 400)
     node.run(f"hamgr app run -- touch {file}; systemctl start hamgr-apps")
     try:
         wait_for(lambda: file in node.attempt("hamgr status --json").stdout, "the report", 400)

@@ -1,5 +1,6 @@
 """The distribution of modules, and the comparison of the nodes' code."""
 
+import hashlib
 import os
 import pwd
 import shlex
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec import json
 
-from hamgr.app.node import code_inspection, generated, modules
+from hamgr.app.node import code_inspection, generated, modules, package_check
 from hamgr.app.node.code_inspection import inspect
 from hamgr.app.secrets import AppError, AppSecrets
 from hamgr.config.apps.application import Application
@@ -21,7 +22,7 @@ from hamgr.drivers.systemd.diagnostics import escape_error
 from hamgr.ports import AppReport
 from hamgr.status.app_setup import _common_problems
 from tests.support.limitations import expect, known_limitation
-from tests.unit.config.applications import MINIMAL, shipped_app, stored_text, valid
+from tests.unit.config.applications import MINIMAL, SINGLE_SERVER, shipped_app, stored_text, valid
 
 pytestmark = pytest.mark.quick
 USER = pwd.getpwuid(os.geteuid() or 65534).pw_name
@@ -34,6 +35,7 @@ def top(monkeypatch):
         for key in ("home", "files", "module_store"):
             monkeypatch.setattr(Application, key, f"{name}/{key}")
         monkeypatch.setattr(code_inspection, "DATA_PLACES", (name,))
+        monkeypatch.setattr(package_check, "DPKG_OPTIONS", (f"--admindir={name}/dpkg",))
         monkeypatch.setattr(Application, "user", USER)
         for key in ("home", "files", "code", "code/own"):
             os.mkdir(f"{name}/{key}")
@@ -138,6 +140,37 @@ def test_data_elsewhere_on_the_node_is_reported(top, place, age_s, is_stray):
     shutil.chown(file, USER)
     os.utime(file, (0, time.time() - age_s))
     assert (str(file.parent) in inspect(_app(top), "1").strays) == is_stray
+
+
+def _install_library(top, text):
+    file = top / "library.py"
+    file.write_text(text)
+    (top / "dpkg/info").mkdir(parents=True, exist_ok=True)
+    (top / "dpkg/status").write_text(
+        "Package: own\nStatus: install ok installed\nSection: python\nVersion: 1\n"
+        "Architecture: all\nMaintainer: me\nDescription: a library\n"
+    )
+    (top / "dpkg/info/own.list").write_text(f"{top}\n{file}\n")
+    checksum = hashlib.md5(text.encode()).hexdigest()
+    (top / "dpkg/info/own.md5sums").write_text(f"{checksum}  {file.relative_to('/')}\n")
+
+
+@pytest.mark.parametrize("damage", ["rm library.py", "printf bad >library.py", "rm v/lib/*/*/a.py"])
+def test_damaged_library_that_nothing_loads_is_reported_but_an_update_is_not(top, damage):
+    own = top / "v/lib/python3/site-packages/a.py"
+    own.parent.mkdir(parents=True)
+    own.touch()
+    (top / "v/pyvenv.cfg").touch()
+    scheduler = f'scheduler.loop.command = "{top}/v/bin/loop"\ndirectory.data = {{}}\n'
+    app = valid(stored_text(profile=SINGLE_SERVER + scheduler + MINIMAL)).application("crm")
+    _install_library(top, "one")
+    intact = inspect(app, "1")
+    subprocess.run(["sh", "-c", damage], cwd=top, check=True)
+    for _ in range(2):
+        assert _is_reported(intact, inspect(app, "1"))
+    own.touch()
+    _install_library(top, "two")
+    assert not _is_reported(intact, inspect(app, "1"))
 
 
 @known_limitation("L395")
