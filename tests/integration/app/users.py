@@ -84,6 +84,8 @@ class Browser:
         """Open a further connection."""
         with netns.open_socket(self._namespace, socket.AF_INET, socket.SOCK_STREAM) as plain:
             plain.settimeout(TIMEOUT_S)
+            # As in browsers. A small body would otherwise wait 40 ms for the headers' delayed ACK.
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # A user who waited for a dead node would send nothing that could be judged.
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
