@@ -3,7 +3,7 @@
 import traceback
 from collections.abc import Callable, Iterator
 
-from tests.bench.app import idle, operations, serving
+from tests.bench.app import encryption, idle, operations, serving
 from tests.bench.app.bench import Bench
 from tests.bench.app.results import Figure, RowResult
 from tests.bench.app.systems import log
@@ -15,6 +15,7 @@ WITHOUT_DATA: dict[str, Row] = {
     "broken-node": serving.broken_node,
     "overload": serving.overload,
     "overload-pages": serving.overload_pages,
+    "encryption": encryption.encryption,  # It leaves the cluster unusable, so it comes last.
 }
 """These share a new installation without backups, whatever the size."""
 WITH_DATA: dict[str, Row] = {

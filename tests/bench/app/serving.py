@@ -47,7 +47,7 @@ def longest_gap_s(times: Sequence[float]) -> float:
 
 def latency(bench: Bench) -> Iterator[Figure]:
     """One user's page, save, upload and download."""
-    actions = {system.column: _actions(system) for system in bench.systems()}
+    actions = {each.column: actions_on(each, _reader(each, "")) for each in bench.systems()}
     durations_ms = defaultdict(list)
     for _ in range(_WARM_UP_ROUNDS + _LATENCY_ROUNDS):
         for column, named in actions.items():
@@ -59,8 +59,8 @@ def latency(bench: Bench) -> Iterator[Figure]:
         yield Figure(column, f"{title}, 95th percentile", percentile_95(warm), "ms")
 
 
-def _actions(system: Server) -> dict[str, Callable[[], object]]:
-    user = _reader(system, cookie="")
+def actions_of(user: User) -> dict[str, Callable[[], object]]:
+    """Return a user's four actions by title. They must run in this order."""
     session = user.session
     uploaded = []
 
@@ -70,12 +70,17 @@ def _actions(system: Server) -> dict[str, Callable[[], object]]:
     def download() -> None:
         assert len(session.download(uploaded[-1])) == _UPLOAD_BYTES, "a download is incomplete"
 
-    actions: dict[str, Callable[[], object]] = {
+    return {
         "Page": user.read_page,
         "Save": lambda: session.write(secrets.token_hex(8)),
         "Upload": upload,
         "Download": download,
     }
+
+
+def actions_on(system: Server, user: User) -> dict[str, Callable[[], object]]:
+    """Return `actions_of`, and those of a second user if the application has cache files."""
+    actions = actions_of(user)
     if system.application.cache_cookie:
         cached = _reader(system, system.application.cache_cookie)
         actions["Page with cache files"] = cached.read_page

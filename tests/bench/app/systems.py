@@ -204,7 +204,7 @@ class Cluster(Server):
         return self.application.shared_files
 
     def start(self) -> None:
-        if not self.facts:
+        if not self.facts or self.facts.get("is_unusable"):
             self.create()
         self.site.heal()
         if "adoption_s" not in self.facts:
