@@ -1,7 +1,7 @@
 """Reads and copies the objects of a backup repository with rclone 1.60 or later.
 
 The objects stay encrypted, so no function needs the passphrase. All block, and raise HamgrError or
-OSError. The keys reach rclone through its environment, which only root can read.
+OSError. The keys reach rclone through its environment, which other users cannot read.
 """
 
 import os
@@ -148,9 +148,11 @@ def _authority_options(stores: list[ObjectStore]) -> Iterator[list[str]]:
         yield [f"--ca-cert={bundle.name}"]
 
 
-def _run(
-    command: str, stores: list[ObjectStore], *options: str, paths: Collection[str] = ()
-) -> ProgramResult:
+@contextmanager
+def invocation(
+    command: str, stores: list[ObjectStore], *options: str
+) -> Iterator[tuple[list[str], dict[str, str]]]:
+    """Yield the arguments and the environment of an rclone command, which run within the block."""
     if shutil.which(PROGRAM, path=programs.PATH) is None:
         raise StorageError("rclone is not installed", "run `apt-get install rclone`")
     environment = {**programs.CLEAN_ENVIRONMENT, "HOME": "/nonexistent"}
@@ -164,8 +166,15 @@ def _run(
             environment[f"RCLONE_CONFIG_STORE{number}_{key}"] = value
     common = ("--config=/dev/null", "--quiet", "--fast-list", "--low-level-retries=4")
     with _authority_options(stores) as authority:
+        yield [PROGRAM, command, *common, *authority, *options, *locations], environment
+
+
+def _run(
+    command: str, stores: list[ObjectStore], *options: str, paths: Collection[str] = ()
+) -> ProgramResult:
+    with invocation(command, stores, *options) as (argv, environment):
         return programs.run(
-            [PROGRAM, command, *common, *authority, *options, *locations],
+            argv,
             limit_s=Unlimited.GROWS_WITH_DATA,
             input="".join(f"{path}\n" for path in paths),
             environment=environment,

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from hamgr.admin.backups import new_task
+from hamgr.databases.postgresql.configuration import ServerFiles
 from hamgr.databases.postgresql.pgbackrest import settings
 from hamgr.databases.runtime.messages import RunTask
 from hamgr.databases.runtime.system import run
@@ -658,6 +659,30 @@ async def test_new_database_leaves_s3_alone_until_it_is_restored(
             assert machine.rows() == [1]
             await machine.take_needed_backup()
             assert await machine.job("drill")
+
+
+@in_event_loop
+async def test_archive_in_a_protected_bucket_is_listed_and_expires(machine: BackedUp) -> None:
+    with s3.s3_server(machine.base / "s3", "localhost", "127.0.0.1") as ca_file:
+        s3.protect("127.0.0.1", (), "locked")
+        machine.secrets |= {"s3_key_file": s3.NODES_KEY, "s3_secret_file": s3.NODES_SECRET}
+        machine.backup |= {key: f"/{key}" for key in machine.secrets} | {
+            "repository": "s3://locked/crm",
+            "s3_endpoint": f"localhost:{s3.PORT}",
+            "ca_file": str(ca_file),
+        }
+        async with machine.backed_up():
+            assert (await machine.result(TaskKind.LIST, target=machine.insert(1))).periods
+            [config] = machine.base.rglob("pgbackrest.conf")
+            repository = ServerFiles.load(config.parent).repository()
+            stanza = await repository.read_stanza()
+            assert stanza and not await repository.incomplete_backups(stanza.backup)
+            assert await repository.archived_at(stanza, "00000002.history")
+            first = stanza.backup[0].archive.start or ""
+            with machine.archiving_blocked():
+                assert first in await repository.list_archive(stanza, recurse=True)
+                await repository.remove_archived(stanza, first[:16])
+                assert first not in await repository.list_archive(stanza, recurse=True)
 
 
 @in_event_loop

@@ -138,8 +138,7 @@ async def thin_out(repository: Repository, start: float, now: float) -> None:
         history = stanza.as_of(own[0])
         paths = sorted(_WAL_PATH.findall(await repository.list_archive(history, recurse=True)))
         for path in _expired_wal(paths, own, kept, {each.label for each in replayed}):
-            location = repository.archive_path(history, path)
-            await execute(*repository.command, "repo-rm", "--recurse", location)
+            await repository.remove_archived(history, path)
     for backup in reversed(expired):
         await execute(*repository.command, "expire", f"--set={backup.label}", timeout_s=None)
 
@@ -177,7 +176,7 @@ async def discard_future(repository: Repository, backups: Sequence[BackupInfo], 
     try:
         # Remove these backups from pgBackRest's history too: it also compares a new backup's time
         # with its records of deleted backups.
-        for path in (await execute(*repository.command, "repo-ls", "--recurse", history)).split():
+        for path in (await repository.list_names(history, recurse=True)).split():
             if PurePosixPath(path).name.partition(".")[0] in labels:
                 await execute(*repository.command, "repo-rm", f"{history}/{path}")
         for label in reversed(labels):

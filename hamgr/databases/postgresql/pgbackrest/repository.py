@@ -17,6 +17,7 @@ from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup import programs
 from hamgr.databases.backup.programs import INFO_TIMEOUT_S, TIMEOUT_S
 from hamgr.databases.postgresql.pgbackrest import settings
+from hamgr.databases.postgresql.pgbackrest.bucket import Bucket
 from hamgr.databases.runtime.backup_tasks import Progress
 from hamgr.databases.runtime.system import ServerError, last_lines
 from hamgr.options.backup import BackupSettings
@@ -44,6 +45,8 @@ _UNREADABLE = 99
 DECOMPRESSORS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lz4": "lz4 -dc", ".bz2": "bzip2 -dc"}
 _CONTROL = re.compile(r"[\x00-\x1f]")
 """With a wrong passphrase, pgBackRest quotes random bytes, and does not escape them in JSON."""
+_ITSELF = "."
+"""How `repo-ls` names its argument. Plain output has that name only if the argument is a file."""
 _QUIET = ("--log-level-console=off", "--log-level-stderr=error")
 
 
@@ -182,14 +185,11 @@ class Stanza(Struct):
 class _File(Struct):
     size: int = 0
     time: int = 0
+    type: str = "file"
 
 
-def _backup_sizes(listing: str) -> dict[str, int]:
-    """Return the bytes of data in each directory that has a manifest. Raises ServerError."""
-    try:
-        files = json.decode(listing, type=dict[str, _File])
-    except DecodeError as error:
-        raise ServerError(f"pgBackRest lists the backups wrongly: {error}") from None
+def _backup_sizes(files: dict[str, _File]) -> dict[str, int]:
+    """Return the bytes of data in each directory that has a manifest."""
     sizes: Counter[str] = Counter()
     labels = set()
     for path, file in files.items():
@@ -209,6 +209,8 @@ class Repository:
         self.directory = directory
         self.stanza = stanza
         self.command = settings.command(directory, stanza)
+        self._is_in_bucket = backup.url.scheme == "s3"
+        self._bucket = Bucket(backup, directory / settings.CONFIG_FILE)
         self._saved_info = directory / f"archive.info-{backup.checksum}"
 
     async def read_stanza(self, label: str = "") -> Stanza | None:
@@ -253,7 +255,7 @@ class Repository:
         """Put the saved archive.info back into a stanza that has lost it. Return whether it had."""
 
         async def has_info(kind: str) -> bool:
-            names = await self._query("repo-ls", f"{kind}/{self.stanza}", timeout_s=INFO_TIMEOUT_S)
+            names = await self.list_names(f"{kind}/{self.stanza}", timeout_s=INFO_TIMEOUT_S)
             return f"{kind}.info" in names
 
         if (
@@ -269,13 +271,46 @@ class Repository:
 
     async def list_archive(self, stanza: Stanza, directory: str = "", *, recurse: bool) -> str:
         """Return the paths in a directory of the WAL archive, one on each line."""
-        path = self.archive_path(stanza, directory)
-        return await self._query("repo-ls", *(["--recurse"] if recurse else []), path)
+        return await self.list_names(self.archive_path(stanza, directory), recurse=recurse)
+
+    async def list_names(
+        self, directory: str, *, recurse: bool = False, timeout_s: float = TIMEOUT_S
+    ) -> str:
+        """Return the paths in a directory of the repository, one on each line."""
+        options = ["--recurse"] if recurse else []
+        text = await self._query("repo-ls", *options, directory, timeout_s=timeout_s)
+        if text.strip() == _ITSELF and self._is_in_bucket:
+            return await self._bucket.names(directory, recurse=recurse)
+        return text
+
+    async def remove_archived(self, stanza: Stanza, path: str) -> None:
+        """Delete a whole directory of the WAL archive, or one file in it."""
+        location = self.archive_path(stanza, path)
+        if self._is_in_bucket and "/" not in path and await self._appears_as_file(location):
+            await self._bucket.empty(location)
+        else:
+            await execute(*self.command, "repo-rm", "--recurse", location)
+
+    async def _appears_as_file(self, directory: str) -> bool:
+        return (await self._query("repo-ls", directory)).strip() == _ITSELF
+
+    async def _list_files(self, directory: str, *, recurse: bool) -> dict[str, _File]:
+        options = ["--recurse"] if recurse else []
+        text = await self._query("repo-ls", "--output=json", *options, directory)
+        try:
+            files = await run_blocking(lambda: json.decode(text, type=dict[str, _File]))
+            appears_as_file = _ITSELF in files and files[_ITSELF].type == "file"
+            if not (appears_as_file and self._is_in_bucket):
+                return files
+            objects = await self._bucket.objects(directory, recurse=recurse)
+        except DecodeError as error:
+            raise ServerError(f"the list of the repository's files is invalid: {error}") from None
+        return {each.path: _File(each.size, int(each.mod_time.timestamp())) for each in objects}
 
     async def incomplete_backups(self, backups: Iterable[BackupInfo]) -> set[str]:
         """Return the labels of the backups that have lost their manifest or any stored byte."""
-        text = await self._query("repo-ls", "--recurse", "--output=json", f"backup/{self.stanza}")
-        sizes = await run_blocking(lambda: _backup_sizes(text))
+        files = await self._list_files(f"backup/{self.stanza}", recurse=True)
+        sizes = await run_blocking(lambda: _backup_sizes(files))
         return {b.label for b in backups if sizes.get(b.label, -1) < b.info.repository.delta}
 
     async def read_history(self, stanza: Stanza, name: str) -> str:
@@ -284,10 +319,8 @@ class Repository:
 
     async def archived_at(self, stanza: Stanza, name: str) -> int:
         """Return the Unix time at which a history file was archived, or 0 if it is unknown."""
-        listing = ("repo-ls", "--output=json", f"--filter=^{name}$", self.archive_path(stanza, ""))
-        with suppress(DecodeError, KeyError):
-            return json.decode(await self._query(*listing), type=dict[str, _File])[name].time
-        return 0
+        files = await self._list_files(self.archive_path(stanza, ""), recurse=False)
+        return files.get(name, _File()).time
 
     async def read_plain(self, path: str) -> str:
         """Return the text of a file that is not encrypted, or "" if it is missing."""
