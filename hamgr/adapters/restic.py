@@ -29,6 +29,8 @@ TIMEOUT_S = 300.0
 LOCK_AGE_MAX_S = 400.0
 """restic renews a lock every five minutes, but itself ignores one only after thirty."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+_STACK_FRAME = re.compile(r"(?m)^.*\n\s+\S+\.(go|s):\d+.*$")
+"""restic appends a stack trace to the errors that it does not expect."""
 _SUPERVISED = ("setpriv", "--pdeathsig", "INT", "--")
 
 
@@ -192,6 +194,7 @@ class Restic:
             return ResticError(f"{where} has damaged data; see `restic check --read-data`")
         if re.search(f"{re.escape(where)}/.*(no space left|quota exceeded)", output):
             return ResticError(f"{where} is full; add some space, or see docs/how-to/backups.md")
+        output = _STACK_FRAME.sub("", output)
         lines = re.findall("Fatal: (.*)", output) or output.strip().splitlines()[-1:] or ["killed"]
         cause = "".join(each if each.isprintable() else " " for each in lines[-1][:400])
         cause = re.sub("^unable to open (config file|repo.* at \\S+): (Stat: )?", "", cause)

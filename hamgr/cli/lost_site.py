@@ -2,6 +2,7 @@
 
 import math
 import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -203,8 +204,15 @@ def with_new_repository(draft: AppDraft) -> AppDraft:
     """Create the repository for a stored draft's new keys, and return the draft that uses it."""
     text = draft.at_stage(RUNNING)
     draft = replace(draft, text=text, config=validated(text))
-    assert draft.app.backup is not None
-    AppRepository(draft.app.backup, draft.secrets.copies, draft.app).create()
+    backup = draft.app.backup
+    assert backup is not None
+    # The nodes write the application's files only when its installation begins, so the certificate
+    # of a private S3 service is not yet at `ca_file`.
+    with tempfile.NamedTemporaryFile(buffering=0) as authority:
+        if backup.ca_file:
+            authority.write(draft.secrets.copies[backup.ca_file].encode())
+            backup = structs.replace(backup, ca_file=authority.name)
+        AppRepository(backup, draft.secrets.copies, draft.app).create()
     return draft
 
 

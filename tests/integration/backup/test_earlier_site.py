@@ -100,9 +100,6 @@ def test_configuration_returns_without_the_planted_job(
     )
     destroy(protected)
     lost = lost_site.examine_site(keys, options)
-    # No node's setup has written the copy of the S3 server's certificate.
-    paths = lost.access_files | {"ca_file": access["ca_file"]}
-    monkeypatch.setattr(drafts.LostSite, "access_files", paths)
     new = lost_site.with_new_repository(draft(lost))
     assert "canary" not in new.text
     backup = new.app.backup
