@@ -198,8 +198,10 @@ class NodeChanges:
     def leave(self) -> None:
         """Move the groups off the local node, then stop and disable its units."""
         config = in_use(Changes(_ROOT))
-        if config.stored.pinned_to and host.local_node(config, None) not in voters(config):
-            # An idle node has nothing to hand over, and the cluster may have removed it already.
+        needed = {*voters(config)} - {*config.stored.copy_only}
+        if config.stored.pinned_to and host.local_node(config, None) not in needed:
+            # A node that is idle or only receives copies has nothing to hand over. The cluster may
+            # have removed it already, and would not answer.
             self.confirm("This node will stay out of the cluster.")
             host.disable_units()
             return

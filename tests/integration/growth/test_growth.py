@@ -136,4 +136,4 @@ def test_growth_is_cancelled_after_the_loss_of_both_new_machines(app: App):
         run(app, RETURN)
     staff.assert_no_failure()
     assert [*configuration(app)["node"]] == ["n1"]
-    site.each(lambda node: node.run("hamgr node leave --yes --force"), site.nodes[1:])
+    site.each(lambda node: node.run("hamgr node leave --yes"), site.nodes[1:])

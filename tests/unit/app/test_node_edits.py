@@ -2,11 +2,14 @@
 
 from functools import partial
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
+from hamgr.admin.nodes import changes
 from hamgr.admin.operations.revision import valid_config
-from hamgr.admin.provision import config_text, zookeeper
+from hamgr.admin.provision import config_text, host, zookeeper
+from hamgr.admin.recovery import configuration
 from hamgr.app import node_edits
 from hamgr.config.apps.stored import (
     with_current_profiles,
@@ -18,6 +21,9 @@ from hamgr.config.apps.table import RUNNING, StoredApp, StoredTables
 from hamgr.config.diff import unsupported_changes
 from hamgr.config.load import parse
 from hamgr.config.specs import complete_group_spec
+from hamgr.model.errors import HamgrError
+from hamgr.model.types import MILLISECOND
+from hamgr.options.values import TimeSpan
 
 pytestmark = pytest.mark.quick
 
@@ -74,3 +80,39 @@ def test_applied_file_cannot_end_the_pin():
     text = node_edits.with_members(node_edits.with_idle_nodes(one_node("tryton"), NEW, 4), "")
     stored = valid_config(text).stored
     assert valid_config(with_state_of(without_stored(text), stored)).stored == stored
+
+
+def copying(text):
+    return node_edits.with_members(node_edits.with_idle_nodes(text, NEW, 4), "")
+
+
+def grown(text):
+    return node_edits.without_pin(node_edits.with_shared_files(copying(text)), "10.0.0.100/24")
+
+
+@pytest.mark.parametrize("profile", ["tryton", "wordpress"])
+def test_survivor_can_grow_again_and_change_its_timing(profile):
+    text = grown(one_node(profile))
+    former = valid_config(text)
+    draft = configuration.draft(text, former, "n1", 7, keeps_ensemble=False)
+    text = grown(configuration.with_state(draft.text, former, 7))
+    assert valid_config(text).group["crm-app"].nodes == former.group["crm-app"].nodes
+    for interval_ms in (1500, 750):
+        old = valid_config(text)
+        text = config_text.with_timing(text, TimeSpan(interval_ms * MILLISECOND))
+        assert not unsupported_changes(old, valid_config(text))
+        assert not parse(text).refusals
+
+
+def test_node_that_has_missed_the_end_of_a_cancelled_growth_can_leave(tmp_path, monkeypatch):
+    text = copying(one_node("tryton"))
+    monkeypatch.setattr(changes, "in_use", lambda _: valid_config(text))
+    monkeypatch.setattr(host, "local_node", lambda *_: "n2")
+    monkeypatch.setattr(host, "is_active", lambda _: True)
+    monkeypatch.setattr(host, "disable_units", Mock())
+    unreachable_cluster = changes.NodeChanges(tmp_path, 0, Mock(), Mock())
+    unreachable_cluster.leave()
+    text = node_edits.with_shared_files(text)
+    with pytest.raises(HamgrError):
+        unreachable_cluster.leave()
+    host.disable_units.assert_called_once()
