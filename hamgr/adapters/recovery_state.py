@@ -1,17 +1,21 @@
 """The files in which a survivor and the former nodes remember `hamgr recover` (rule 28)."""
 
+import fcntl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum, auto
 from pathlib import Path
 
 from msgspec import Struct, json
 
 from hamgr.adapters.store import read_state
-from hamgr.files import write_file
+from hamgr.files import sync_directory, write_file
 from hamgr.model.errors import HamgrError
 from hamgr.model.records import Plan
 from hamgr.model.types import NodeName
 
 SURVIVOR_FILE = "survivor.json"
+PLAN_FILE = "plan.json"
 RETIRED_FILE = "retired"
 """Exists on a node that has received a notice. hamgr-zookeeper.service tests for it too."""
 GUIDE = "docs/how-to/recover-last-node.md"
@@ -81,3 +85,36 @@ def check_start(state_dir: Path) -> None:
             "another node has continued without this one, after `hamgr recover`",
             f"to use this machine again, see {GUIDE}",
         )
+
+
+@contextmanager
+def only_recovery(state_dir: Path) -> Iterator[None]:
+    """Exclude a second recovery, which would choose another cluster ID. Raises HamgrError."""
+    try:
+        lock = (state_dir / "recover.lock").open("w")
+    except OSError as error:
+        raise HamgrError(str(error), "run this command as root on the surviving node") from None
+    with lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise HamgrError(
+                "`hamgr recover` or hamgr-repair.service is running", "wait for it"
+            ) from None
+        yield
+
+
+def load_plan_copy(state_dir: Path) -> Plan | None:
+    """Return the plan from which a single node may be repaired (28.11). Raises StoreError."""
+    return read_state(state_dir / PLAN_FILE, Plan, None)
+
+
+def save_plan_copy(state_dir: Path, plan: Plan) -> None:
+    """Write that plan durably. Raises OSError."""
+    write_file(state_dir / PLAN_FILE, json.encode(plan))
+
+
+def remove_plan_copy(state_dir: Path) -> None:
+    """Remove that plan durably, which needs no free space. Raises OSError."""
+    (state_dir / PLAN_FILE).unlink(missing_ok=True)
+    sync_directory(state_dir)

@@ -14,7 +14,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec import structs
 
@@ -49,7 +49,7 @@ from hamgr.engine.cleanup import max_service_time, may_be_in_place
 from hamgr.engine.engine import Engine
 from hamgr.engine.inspect import explain_group, live_peers, snapshot
 from hamgr.model.effects import BeginNewIncarnation, Effect, Exit
-from hamgr.model.events import Event, NodeAddressFound, StateDiskChanged, StopRequested
+from hamgr.model.events import Event, NodeAddressFound, RecordRead, StateDiskChanged, StopRequested
 from hamgr.model.types import SECOND, Duration, Epoch, GroupName, Instant, NodeName
 from hamgr.placement.model import Explanation
 from hamgr.ports import NodeConfig, Ports, ReloadCode, ReloadNote
@@ -86,6 +86,19 @@ class StepTimeoutError(Exception):
     """A startup step outlasted all of its own timeouts, which indicates a bug."""
 
 
+class SavedPlan(Protocol):
+    """A single node's copy of the plan (rule 28.11)."""
+
+    async def run(self) -> None:
+        """Keep the copy up to date until cancelled."""
+
+    def remove_if_outdated(self) -> None:
+        """Queue the removal if the records have more than a repair would restore."""
+
+    def is_removed(self) -> bool:
+        """Return whether the copy is durably gone, which an operation must wait for."""
+
+
 class Agent:
     """The node's daemon. It runs the decision engine and connects it to the I/O interfaces (ports).
 
@@ -94,7 +107,12 @@ class Agent:
     """
 
     def __init__(
-        self, info: AgentInfo, config: NodeConfig, ports: Ports, attributes: AttributesHandler
+        self,
+        info: AgentInfo,
+        config: NodeConfig,
+        ports: Ports,
+        attributes: AttributesHandler,
+        create_plan_copy: Callable[[Callable[[], Engine | None], DiskWorker], SavedPlan],
     ) -> None:
         """Create the agent with its initial configuration. Requires a running event loop."""
         self._info = info
@@ -140,8 +158,13 @@ class Agent:
             engine=self.current_engine,
             check=lambda request: checked_standby(self._status, self._peer_statuses, request),
         )
+        self.plan_copy = create_plan_copy(self.current_engine, self._disk)
         self._operations = OperationSupervisor(
-            self.current_engine, ports.coordinator, self._calls, ports.procedures
+            self.current_engine,
+            ports.coordinator,
+            self._calls,
+            ports.procedures,
+            may_begin=self.plan_copy.is_removed,
         )
         self._fence_tester = FenceTester(
             self.current_engine, ports.devices, self._calls, ports.fence_tests
@@ -491,6 +514,8 @@ class Agent:
     def _record(self, now: Instant, event: Event, effects: list[Effect]) -> None:
         self._housekeeping.record(now, event, effects)
         self._timeline.observe(now, event, effects)
+        if isinstance(event, RecordRead):
+            self.plan_copy.remove_if_outdated()
 
     def _stalled(self, lateness: Duration) -> None:
         if lateness >= self._config.current.spec.timing.interval:

@@ -38,7 +38,10 @@ class OperationSupervisor:
         coordinator: Coordinator,
         calls: PendingCalls,
         procedures: Procedures,
+        may_begin: Callable[[], bool] = lambda: True,
     ) -> None:
+        """No worker starts until `may_begin` returns true."""
+        self._may_begin = may_begin
         self._engine = engine
         self._coordinator = coordinator
         self._calls = calls
@@ -99,7 +102,7 @@ class OperationSupervisor:
                 continue
             if (request := running_operation(engine)) is None:
                 return
-            if term := leader_term(engine):
+            if (term := leader_term(engine)) and self._may_begin():
                 self._assignment = (request.id, term)
                 await self._execute(request.id)
 

@@ -1,14 +1,11 @@
 """`hamgr recover`: continue on the last surviving node."""
 
-import fcntl
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import click
 from msgspec.structs import replace
 
-from hamgr.adapters.recovery_state import Recovery, RecoveryStage
+from hamgr.adapters.recovery_state import Recovery, RecoveryStage, only_recovery
 from hamgr.cli import screen
 from hamgr.cli.options import EXIT_REFUSED, STATE_DIR, down_option, seconds_option, yes_option
 from hamgr.client.agent import RUN_DIR
@@ -46,7 +43,7 @@ def recover(down: tuple[str, ...], from_file: Path | None, yes: bool, timeout: f
     from hamgr.admin.recovery import conversion, preparation
 
     try:
-        with _only_command():
+        with only_recovery(STATE_DIR):
             recovery = preparation.prepare(_ROOT, down, from_file)
             for note in recovery.notes:
                 screen.echo(note)
@@ -75,18 +72,3 @@ def _start(recovery: Recovery, timeout_s: float) -> None:
         progress("the groups run, and users can work")
         services.take_over_backups(config, RUN_DIR, timeout_s, progress)
     replace(recovery, stage=RecoveryStage.FINISHED).save(STATE_DIR)
-
-
-@contextmanager
-def _only_command() -> Iterator[None]:
-    """Exclude a second command, which would choose another cluster ID."""
-    try:
-        lock = (STATE_DIR / "recover.lock").open("w")
-    except OSError as error:
-        raise HamgrError(str(error), "run this command as root on the surviving node") from None
-    with lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise HamgrError("another `hamgr recover` is running", "wait for it") from None
-        yield

@@ -40,6 +40,7 @@ from hamgr.model.records import (
     UNPLANNED,
     Grant,
     GroupPlan,
+    Plan,
     Request,
     operation_in_progress,
 )
@@ -57,6 +58,7 @@ from hamgr.model.types import (
     NodeName,
     OpKind,
     Phase,
+    RequestState,
     ServiceName,
 )
 from hamgr.placement.explain import explain, headline, why_not
@@ -605,6 +607,18 @@ def leader_term(engine: Engine) -> int:
     leader = engine.view.leader
     is_leading = engine.leadership.is_leader and not engine.view.zk_problem()
     return leader.term if leader is not None and is_leading else 0
+
+
+def self_contained_plan(engine: Engine) -> Plan | None:
+    """Return a single node's plan if its stop orders alone decide what may start (rule 28.11)."""
+    view = engine.view
+    plan = view.plan
+    if plan is None or not view.spec.has_one_node or plan.standby:
+        return None
+    has_peers = {*plan.voters.voting} != {view.node}
+    has_request = any(each.state == RequestState.OPEN for each, _ in view.requests.values())
+    has_maintenance = any(each.maintenance is not Maintenance.OFF for each in plan.groups.values())
+    return None if has_peers or has_request or has_maintenance else plan
 
 
 def request_update(engine: Engine, request: Request) -> tuple[Op, ...]:

@@ -1,60 +1,40 @@
-/* The timeline numbers of last survivors: rule 28.7 of docs/developer/protocol.md.
+/* The timeline numbers of last survivors: rules 28.7 and 28.10 of docs/developer/protocol.md.
 
-   Site 0 is the former cluster. Sites 1 and 2 are nodes that have missed all of its promotions, and
-   are recovered in turn. Every site keeps running. A promotion ends its permission to archive, and
-   a round renews that unless a higher site has taken over the repository.
+   Cluster 0 is the former one. Clusters 1 and 2 are survivors, which are recovered at any time. A
+   survivor begins with any timeline, because the repository may not have answered. Every cluster
+   keeps running. A round can fail, or end in a promotion, at any step.
 
-   The assertion is that no two sites archive the same number. The last two bugs instead remove an
-   assumption, and show limitation L475. */
+   The assertion is that no two clusters archive the same number. */
 
 #ifndef BUG
 #define BUG none
 #endif
 
 #define UNLESS(bug, condition) (BUG == bug || (condition))
-mtype = {
-  none, no_timeline_skipped, repository_not_asked, skip_recorded_early, site_not_tested,
-  recovered_together, gap_exhausted
-};
+mtype = { none, used_number_claimed, sites_equal, claim_not_tested_again, site_not_tested_again };
 
-#define SKIPPED 2
-#define PROMOTIONS 4            /* Of all sites together, without the first of each survivor. */
-#define OTHERS(s) (7 & ~(1 << s))
+#define PROMOTIONS 2            /* Of all clusters together, without the first of each survivor. */
+#define SITE(c) (BUG == sites_equal && c == 2 -> 1 : c)
+#define MAX(a, b) (a < b -> b : a)
+#define IS_FREE UNLESS(used_number_claimed, newest < first)
 
-byte timeline[3] = 1, answer[3];
-bool has_skipped[3], is_primary[3], may_archive[3], has_archived[3];
-byte writers[16];               /* For each number, one bit for each site that has archived it. */
+byte writers[6];                /* For each number, one bit for each cluster that has archived it. */
 byte repository_site, newest = 1, promotions;
 
-/* Whether a number is beyond the gap of a survivor that has yet to take over. */
-#define IS_RESERVED(s, number) (answer[s] && repository_site < s && number > answer[s] + SKIPPED)
-
-active [3] proctype site() {
-  atomic { is_primary[_pid] = !_pid }
+active [3] proctype cluster() {
+  byte first = 1, timeline, step;
+  bool has_claimed = !_pid;
+  atomic { if :: _pid -> first = 2 :: _pid -> first = 3 :: else fi; timeline = first }
   do
-  :: atomic { _pid && !answer[_pid] &&
-       UNLESS(recovered_together, _pid == 1 || has_archived[1]) -> answer[_pid] = newest }
-  /* An attempt is interrupted before the server has chosen its timeline. */
-  :: atomic { answer[_pid] && !is_primary[_pid] -> answer[_pid] = 0;
-       has_skipped[_pid] = BUG == skip_recorded_early }
-  :: atomic { answer[_pid] && !is_primary[_pid] ->
-       if
-       :: has_skipped[_pid] -> timeline[_pid]++
-       :: else -> timeline[_pid] = (BUG == repository_not_asked -> 1 : answer[_pid]) +
-                                   (BUG == no_timeline_skipped -> 0 : SKIPPED) + 1
-       fi;
-       has_skipped[_pid] = true; is_primary[_pid] = true }
-
-  /* Until it is excluded, no site gets further than SKIPPED beyond what a survivor can learn. */
-  :: atomic { is_primary[_pid] && promotions < PROMOTIONS &&
-       UNLESS(gap_exhausted, repository_site > _pid || timeline[_pid] < newest + SKIPPED &&
-         !IS_RESERVED(1, timeline[_pid] + 1) && !IS_RESERVED(2, timeline[_pid] + 1)) ->
-       promotions++; timeline[_pid]++; may_archive[_pid] = false }
-  :: atomic { is_primary[_pid] ->
-       may_archive[_pid] = UNLESS(site_not_tested, repository_site <= _pid);
-       repository_site = (repository_site < _pid -> _pid : repository_site) }
-  :: atomic { may_archive[_pid] -> assert(!(writers[timeline[_pid]] & OTHERS(_pid)));
-       writers[timeline[_pid]] = 1 << _pid; has_archived[_pid] = true;
-       newest = (newest < timeline[_pid] -> timeline[_pid] : newest) }
+  :: step = 0
+  :: atomic { promotions < PROMOTIONS -> promotions++; timeline++; step = 0 }
+  :: atomic { step == 0 && repository_site <= SITE(_pid) -> step = (has_claimed -> 4 : 1) }
+  :: atomic { step == 1 && IS_FREE -> step++ }
+  :: atomic { step == 2 -> repository_site = MAX(repository_site, SITE(_pid)); step++ }
+  :: atomic { step == 3 && UNLESS(claim_not_tested_again, IS_FREE) -> has_claimed = true; step++ }
+  :: atomic { step == 4 -> newest = MAX(newest, timeline); step++ }
+  :: atomic { step == 5 && UNLESS(site_not_tested_again, repository_site <= SITE(_pid)) -> step++ }
+  :: atomic { step == 6 -> assert(!(writers[timeline] & ~(1 << _pid)));
+       writers[timeline] = 1 << _pid }
   od
 }

@@ -25,6 +25,7 @@ STARTED_BY_NAME = frozenset(
         "hamgr.drivers.replicated_directory.growth",
         "hamgr.__main__",
         "hamgr.deadman",
+        "hamgr.admin.recovery.repair",
         "hamgr.admin.provision.initial_members",
         "hamgr.admin.provision.quorum_filter",
         "hamgr.admin.provision.renewal",

@@ -60,13 +60,18 @@ def draft(
     return SurvivorDraft(tomlkit.dumps(tree), tuple(notes))
 
 
-def next_site(config: Config, now: int) -> int:
-    """Return the Unix time `now`, or a higher number if a wrong clock has used that already."""
+def next_site(config: Config, node: NodeName, now: int) -> int:
+    """Return about the Unix time `now`, or a higher number if a wrong clock has used that already.
+
+    No two nodes get the same number, with which neither would exclude the other from the backups.
+    """
     sites = [state.site for state in config.stored.app.values()]
     for group in config.group.values():
         tables = (getattr(service.settings, "backup", None) for service in group.service)
         sites += [table.site for table in tables if table is not None]
-    return max(now, max(sites, default=0) + 1)
+    lowest = max(now, max(sites, default=0) + 1)
+    rank = sorted(config.node).index(node)
+    return lowest + (rank - lowest) % len(config.node)
 
 
 def with_state(text: str, former: Config, site: int) -> str:

@@ -11,7 +11,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from hamgr.adapters.recovery_state import RETIRED_FILE, Recovery, RecoveryStage, RetirementNotice
+from hamgr.adapters.recovery_state import (
+    RETIRED_FILE,
+    Recovery,
+    RecoveryStage,
+    RetirementNotice,
+    remove_plan_copy,
+)
 from hamgr.adapters.store import DirectoryStore, StoredConfiguration
 from hamgr.admin.provision import files, host, zookeeper
 from hamgr.admin.provision.config_text import validated
@@ -59,6 +65,7 @@ def convert(recovery: Recovery, root: Path, progress: Progress) -> Recovery:
     progress("removing the other nodes")
     store = DirectoryStore(state_dir)
     (state_dir / RETIRED_FILE).unlink(missing_ok=True)
+    remove_plan_copy(state_dir)
     for group in store.maintenance():
         store.save_maintenance(group, 0, on=False)
     store.save_configuration(StoredConfiguration(recovery.revision, recovery.document))
@@ -67,7 +74,7 @@ def convert(recovery: Recovery, root: Path, progress: Progress) -> Recovery:
     plan = recovery.plan
     if plan is None:
         former_root, former_plan = _former_records(Changes(root), recovery, config, progress)
-        plan = _first_plan(config, recovery.node, former_plan, store.revision()[1])
+        plan = first_plan(config, recovery.node, former_plan, store.revision()[1])
         stored_ids = (*former_root.follows, former_root.cluster_id) if former_root else ()
         ids = tuple(dict.fromkeys((*recovery.replaced_ids, *stored_ids)))
         notices = (*recovery.notices, *_notices(Changes(root), recovery, ids))
@@ -75,7 +82,7 @@ def convert(recovery: Recovery, root: Path, progress: Progress) -> Recovery:
         recovery = replace(recovery, plan=plan, replaced_ids=ids, notices=notices)
         recovery.save(state_dir)
     # Unlike that of a rebuild, this root follows no earlier one, so no former node can join.
-    _when_serving(partial(records.replace_all, config, Root(cluster_id=recovery.cluster_id), plan))
+    when_serving(partial(records.replace_all, config, Root(cluster_id=recovery.cluster_id), plan))
     store.save_revision(recovery.cluster_id, plan.revision)
     recovery = replace(recovery, stage=RecoveryStage.STARTING)
     recovery.save(state_dir)
@@ -100,7 +107,7 @@ def _former_records(
     machine: Changes, recovery: Recovery, config: Config, progress: Progress
 ) -> tuple[Root | None, Plan | None]:
     """Read the records. The repair of a single node gives up those with which no server starts."""
-    read = partial(_when_serving, partial(records.read_remains, config))
+    read = partial(when_serving, partial(records.read_remains, config))
     if validated(recovery.former_document, None).has_one_node and zookeeper.is_managed(config):
         with suppress(HamgrError):
             return read()
@@ -115,7 +122,7 @@ def _former_records(
     return read()
 
 
-def _first_plan(config: Config, node: NodeName, former: Plan | None, known_revision: int) -> Plan:
+def first_plan(config: Config, node: NodeName, former: Plan | None, known_revision: int) -> Plan:
     """Return a plan without grants, whose epochs exceed those that the former nodes can have used.
 
     The stop orders remain, because one may protect data that an upgrade has migrated in part.
@@ -157,7 +164,8 @@ def _notices(
                 )
 
 
-def _when_serving(call: Callable[[], T]) -> T:
+def when_serving(call: Callable[[], T]) -> T:
+    """Repeat `call` while ZooKeeper starts, and return its result. Raises HamgrError."""
     cause = ""
     for _ in attempts(_SERVER_START_S):
         try:

@@ -67,7 +67,7 @@ def prepare(root: Path, down: Collection[NodeName], given: Path | None = None) -
         node = host.local_node(config, None)
         _check_nodes(config, node, down)
         losses = [*_possible_losses(config, node)]
-    site = configuration.next_site(config, int(time.time()))
+    site = configuration.next_site(config, node, int(time.time()))
     draft = configuration.draft(
         text, config, node, site, keeps_ensemble=_has_ensemble(config), address=address
     )
@@ -148,13 +148,19 @@ def _possible_losses(config: Config, node: NodeName) -> Iterator[str]:
                 )
 
 
-def _has_records(config: Config, state_dir: Path) -> bool:
+def has_current_records(config: Config, state_dir: Path) -> bool:
+    """Return whether ZooKeeper has the plan that this node knows. Raises ZooKeeperUnavailable."""
     seen = load_seen_revision(state_dir)
+    root, plan = read_remains(config)
+    if root is None or plan is None:
+        return False
+    # A damaged log can leave older records, which the agent refuses.
+    return root.cluster_id == seen.cluster_id and plan.revision >= seen.revision
+
+
+def _has_records(config: Config, state_dir: Path) -> bool:
     with suppress(ZooKeeperUnavailable):
-        root, plan = read_remains(config)
-        if root is not None and plan is not None:
-            # A damaged log can leave older records, which the agent refuses.
-            return root.cluster_id == seen.cluster_id and plan.revision >= seen.revision
+        return has_current_records(config, state_dir)
     return False
 
 

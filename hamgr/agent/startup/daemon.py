@@ -6,6 +6,7 @@ import socket
 import sys
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import hamgr
 from hamgr.adapters.ecs_log import add_ecs_handler
@@ -21,6 +22,7 @@ from hamgr.agent.calls import PendingCalls
 from hamgr.agent.cleanup import Cleanup, feed_watchdog_during
 from hamgr.agent.reconfigure.reload import loaded_config
 from hamgr.agent.startup.former_nodes import Retirement, keep_announcing, send_notices
+from hamgr.agent.startup.plan_copy import PlanCopy
 from hamgr.agent.startup.port_filter import maintain_filter
 from hamgr.agent.startup.startup import StartupConfig
 from hamgr.agent.startup.wiring import (
@@ -127,7 +129,13 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
             boot=adapters.boot,
             machine=", ".join((socket.gethostname(), *adapters.transport.source_addresses())),
         )
-        agent = Agent(info, config, adapters.ports(alarm, realtime), adapters.drivers.attributes)
+        agent = Agent(
+            info,
+            config,
+            adapters.ports(alarm, realtime),
+            adapters.drivers.attributes,
+            partial(PlanCopy, startup.state_dir),
+        )
         adapters.connect_engine(agent.current_engine)
         adapters.rehearsals.start()
         tasks = [spawn(adapters.restarts.run(lambda: agent.current_engine() is not None))]
@@ -140,6 +148,7 @@ async def _run_agent(startup: StartupConfig, lock: RunLock, realtime: RealTime) 
             tasks.append(spawn(keep_announcing(adapters.addresses.announce_again)))
         if adapters.notifier.managed:
             tasks.append(spawn(maintain_filter()))
+            tasks.append(spawn(agent.plan_copy.run()))
             adapters.prober.on_stalled_server = lambda: spawn(restart_server())
         with closing(adapters.journal), closing(adapters.rehearsals):
             try:

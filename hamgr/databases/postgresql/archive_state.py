@@ -34,6 +34,10 @@ ARCHIVED = "a"
 """With a timeline: the offset before which its files are archived, or counted as a gap."""
 CONFLICT = "c"
 """With a timeline: the offset before which the archive has files of another promotion."""
+SKIPPED_TO = "s"
+"""With a timeline: 1 if a survivor has chosen it, without knowing that it is unused."""
+CLAIMED = "claimed"
+"""The timeline up to which the repository has confirmed those choices (rule 28.10)."""
 REPOSITORY = "r"
 """With the checksum of a repository's location: 1 if this cluster has used it."""
 # The following describe the sender at present, and are neither merged nor saved.
@@ -78,6 +82,17 @@ class ArchiveState:
     def has_gap(self) -> bool:
         """Whether WAL has been lost since the last base backup began."""
         return self[GAP] > self[CLOSED_GAP]
+
+    @property
+    def unclaimed_timelines(self) -> list[int]:
+        """The timelines of SKIPPED_TO that another cluster may have used too, lowest first."""
+        return sorted(each for each in self.by_timeline(SKIPPED_TO) if each > self[CLAIMED])
+
+    def note_skip(self, timeline: int) -> None:
+        """Record the timeline that a survivor's promotion is about to choose. Blocks."""
+        self.merge({f"{SKIPPED_TO}:{timeline}": 1})
+        with suppress(OSError):  # A full disk must not prevent the promotion. The archiver retries.
+            self.save()
 
     def note_gap(self) -> None:
         """Record a gap. The time keeps members that are not in contact from reusing a number."""

@@ -638,6 +638,8 @@ class PostgresServer:
                 if action.skipped:
                     reserve = partial(timeline_gap.reserve, self._layout.wal, action.skipped)
                     await run_blocking(reserve)
+                    chosen = action.skipped[-1] + 1
+                    await run_blocking(partial(self._archive_state.note_skip, chosen))
                 await self._promote(action.sync_replicas)
             case model.SetSyncReplicas():
                 await self._set_sync_replicas(action.sync_replicas)

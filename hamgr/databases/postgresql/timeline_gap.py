@@ -4,7 +4,7 @@ The former nodes may have been promoted without the survivor's knowledge. If it 
 timeline number, their WAL files would have the names of its own in the backup repository. Its first
 promotion therefore skips the archived numbers, and some more. PostgreSQL chooses the first one for
 which it finds no history file (`findNewestTimeLine`), so each skipped number gets an empty file.
-tests/models/timelines.pml checks this.
+If the number is in use nevertheless, `BackupMonitor` refuses to archive (rule 28.10).
 
 The functions block, and raise OSError.
 """
@@ -68,10 +68,15 @@ class TimelineGap:
         except (ServerError, OSError) as error:
             log.warning(
                 "cannot list the archived timelines, so the promotion may reuse one: %s; repair "
-                "the repository, and then take a full backup",
+                "the repository, and then see `hamgr status`",
                 str(error) or "the repository does not answer",
             )
         return {timeline_of(name) for name in _ARCHIVED.findall(listing)}
+
+
+def is_contested(first: int, used: Iterable[int]) -> bool:
+    """Return whether a survivor that begins with timeline `first` can reach a `used` number."""
+    return any(first <= each < first + _DISTANCE_MAX // 2 for each in used)
 
 
 def reserve(wal: Path, timelines: Iterable[int]) -> None:

@@ -823,3 +823,42 @@ async def test_survivor_shares_no_timeline_with_the_former_nodes(machine: Backed
         machine.insert(5)
         assert not await machine.restore(target)
         assert machine.rows() == [1, 3, 4]
+
+
+@in_event_loop
+async def test_survivor_with_a_used_timeline_archives_nothing(machine: BackedUp) -> None:
+    current = "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+    in_base = partial(subprocess.run, shell=True, cwd=machine.base, check=True)
+    async with machine.backed_up():
+        machine.insert(1)
+        machine.crash()
+    in_base("mkdir survivor; cp -a main* state survivor")
+    machine.backup["site"] = 1
+    async with machine.running():
+        await machine.promote(2)
+        machine.insert(2)
+        used = machine.sql(current)
+        await machine.wait_recoverable()
+        machine.crash()
+    in_base("rm -r main* state; mv survivor/* .")
+    machine.backup["site"] = 2
+    before = set(machine.repository.rglob("*"))
+    unmounted = machine.repository.rename(machine.base / "unmounted")
+    async with machine.running():
+        await machine.promote(2)
+        assert machine.sql(current) == used
+        machine.insert(3)
+        last = machine.fill_wal(12)[-1]
+        unmounted.rename(machine.repository)
+        await machine.wait(
+            lambda own: (
+                "timeline" in own.details.get(BACKUP_ERROR, "")
+                or set(machine.repository.rglob("*")) != before
+            )
+        )
+        assert set(machine.repository.rglob("*")) == before
+        assert await machine.restore(None), "the operator must confirm another cluster's data"
+        assert not await machine.restore(None, is_old_site_down=True)
+        assert machine.rows() == [1, 2]
+        await machine.take_needed_backup()
+        assert not any(machine.repository.rglob(f"{last}-*"))

@@ -23,6 +23,7 @@ STALL_S = 15
 """Longer than a ZooKeeper session, any lease, and the agent's usual watchdog."""
 AGENT, ZOOKEEPER = "hamgr agent --config", "QuorumPeerMain"
 DATABASE = r"^\S*bin/(postgres|mariadbd) "
+PLAN_COPY = "/var/lib/hamgr/plan.json"
 only_notes = pytest.mark.parametrize("installed", [INSTALLED], indirect=True)
 
 
@@ -153,12 +154,51 @@ def test_maintenance_keeps_the_database_through_a_restart_of_the_agent(app: App,
     assert {*database} & {*node.processes(DATABASE)}
 
 
-@only_notes
-def test_one_command_repairs_damaged_zookeeper_data(app: App, node: Node):
-    app.log_in().write("before-damage")
+def reboot_with_damaged_zookeeper(node: Node, program: str) -> None:
     node.run("systemctl stop hamgr-zookeeper")
-    node.run("find /var/lib/hamgr-zookeeper/version-2 -maxdepth 1 -type f -exec shred {} +")
+    node.run(f"find /var/lib/hamgr-zookeeper/version-2 -maxdepth 1 -type f -exec {program} {{}} +")
     node.reboot()
+
+
+@only_notes
+@pytest.mark.parametrize("program", ["shred", "rm"])
+def test_damaged_zookeeper_data_needs_no_command(app: App, node: Node, program: str):
+    app.log_in().write(f"before-{program}")
+    wait_for(lambda: node.read(PLAN_COPY), "the copy of the plan")
+    reboot_with_damaged_zookeeper(node, program)
+    app.cluster.wait_healthy()
+    assert f"before-{program}" in app.log_in().records()
+
+
+@only_notes
+def test_late_address_needs_no_command(app: App, node: Node):
+    unit = "/etc/systemd/system/late-address.service"
+    address = f"{node.address}/24 dev eth0"
+    node.write(
+        unit,
+        "[Unit]\nBefore=network-online.target\n[Install]\nWantedBy=network-online.target\n"
+        f"[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=ip address del {address}\n",
+    )
+    node.run("systemctl enable late-address")
+    wait_for(lambda: node.read(PLAN_COPY), "the copy of the plan")
+    set_aside = "find /var/lib/hamgr-zookeeper/ -name 'damaged-*'"
+    before = node.run(set_aside)
+    try:
+        node.reboot()
+        wait_for(lambda: node.address in node.journal("-t", "hamgr-repair"), "a refused repair")
+    finally:
+        node.run(f"systemctl disable late-address; rm {unit}; ip address replace {address}")
+    app.cluster.wait_healthy()
+    app.log_in().write("late-address")
+    assert node.run(set_aside) == before
+
+
+@only_notes
+def test_one_command_repairs_damaged_zookeeper_data_in_maintenance(app: App, node: Node):
+    app.log_in().write("before-damage")
+    node.run("hamgr maintenance on --yes")
+    assert not node.read(PLAN_COPY)
+    reboot_with_damaged_zookeeper(node, "shred")
     node.run("hamgr recover --yes", INSTALL_S)
     app.cluster.wait_healthy()
     assert "before-damage" in app.log_in().records()

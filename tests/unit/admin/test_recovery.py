@@ -80,7 +80,8 @@ def test_application_keeps_its_groups_and_takes_over_its_backups(profile: str) -
     text, _ = with_current_profiles(with_stored(text, stored))
     text = config_text.with_timing(text, PRESETS["bare-metal"])
     former = validated(text, None)
-    site = configuration.next_site(former, now=7)
+    assert len({configuration.next_site(former, each, now=7) for each in former.node}) == 3
+    site = configuration.next_site(former, "n2", now=7)
     draft = configuration.draft(text, former, "n2", site, keeps_ensemble=False)
     config = validated(configuration.with_state(draft.text, former, site), None)
     assert config.group.keys() == former.group.keys()

@@ -34,7 +34,7 @@ def cluster(monkeypatch):
     return cluster
 
 
-def supervise(cluster, run):
+def supervise(cluster, run, **options):
     async def write(coordinator, *ops):
         assert all(cluster.tree[op.path][1] == op.version for op in ops)
         cluster.tree[PATH] = ops[-1].record, ops[-1].version + 1
@@ -43,10 +43,27 @@ def supervise(cluster, run):
         return Outcome.DONE
 
     supervisor = OperationSupervisor(
-        lambda: cluster.engines["n1"], None, SimpleNamespace(write=write), SimpleNamespace(run=run)
+        lambda: cluster.engines["n1"],
+        None,
+        SimpleNamespace(write=write),
+        SimpleNamespace(run=run),
+        **options,
     )
     supervisor.observe(RecordRead(path=PATH, record=REQUEST, version=0))
     return supervisor
+
+
+def test_no_worker_starts_before_it_may(cluster):
+    refusals = [False] * 3
+
+    async def run(name):
+        assert not refusals
+        return "exit status 1"
+
+    async def scenario():
+        await supervise(cluster, run, may_begin=lambda: not refusals or refusals.pop())._task
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("duration_s", [0, 1000], ids=["crash", "hang"])

@@ -196,6 +196,12 @@ class Catalog:
         """The highest timeline of any archived file."""
         return max(self._newest_history, timeline_of(max(self.segments, default="1")))
 
+    @property
+    def used_timelines(self) -> set[int]:
+        """The timelines that any server has archived, or has announced in `owners`."""
+        announced = (int(key.partition("@")[0]) for key in self.owners)
+        return {*self.timelines, *announced, *map(timeline_of, self.segments)}
+
     async def refresh(self, since: str = "") -> None:
         """List the repository: all of it, or only the WAL files from the one named `since`."""
         repository = self.repository

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from hamgr.adapters.process.worker_server import run_blocking
 from hamgr.databases.backup.monitor import DISAPPEARED, NO_BACKUP, ArchiveMonitor, describe_foreign
 from hamgr.databases.postgresql import archive_state as keys
-from hamgr.databases.postgresql import segments
+from hamgr.databases.postgresql import segments, timeline_gap
 from hamgr.databases.postgresql.archive import Archiver
 from hamgr.databases.postgresql.backup.catalog import Catalog, Chain, ignore_advice, merge_periods
 from hamgr.databases.postgresql.backup.commit_order import CommitOrder
@@ -47,6 +47,10 @@ REPLICA_WAIT_S = 20.0
 RECORD_ORDER_S = 5.0
 """How long a round reads commit times. The next rounds read the remaining files."""
 _POLL_S = 0.1
+_SHARED_TIMELINE = (
+    "nothing is archived, because another cluster has reached this one's timeline in the "
+    "repository, and may have newer data; send all clients there, or set another backup.repository"
+)
 _HAS_DATA = (
     f"SELECT 1 FROM pg_database WHERE oid >= {FIRST_USER_OID} UNION ALL "
     f"SELECT 1 FROM pg_class WHERE oid >= {FIRST_USER_OID} LIMIT 1"
@@ -126,11 +130,7 @@ class BackupMonitor(ArchiveMonitor):
         await self.tablespaces.check(session)
         self._step = f"waits for an answer from {repository.settings.repository}"
         catalog = await self._read_catalog(repository)
-        try:
-            site = await repository.require_latest_site()
-        except TakenOverError:
-            self.forbid_archiving()
-            raise
+        site = await self._require_latest_site(repository)
         if self._begins_history(catalog, primary):
             # Upgrade the stanza only once commits are possible. Until then, the former version can
             # return, and would need the stanza as it is (rule R15).
@@ -144,9 +144,12 @@ class BackupMonitor(ArchiveMonitor):
             raise ServerError(await self._describe_foreign(session, catalog, primary))
         if site < repository.settings.site:
             await catalog.take_over(primary.lineage)
+        await self._claim_timelines(catalog, primary.lineage)
         self._step = "archives its latest commits"
         if primary.lineage.key not in catalog.owners:
             await catalog.record_owner(primary.lineage, is_own=True)
+            # A survivor that has taken over since the last test has not seen this timeline.
+            await self._require_latest_site(repository)
         self._state.merge({f"{keys.REPOSITORY}:{repository.settings.checksum}": 1})
         if await session.query("SHOW archive_mode") != [("on",)]:
             raise ServerError(
@@ -179,6 +182,40 @@ class BackupMonitor(ArchiveMonitor):
                 await self._record_order(catalog, chain)
                 break  # The oldest chain has the files of the others.
 
+    async def _require_latest_site(self, repository: Repository) -> int:
+        try:
+            return await repository.require_latest_site()
+        except TakenOverError:
+            self.forbid_archiving()
+            raise
+
+    def _shares_timeline(self, catalog: Catalog, own: Lineage) -> bool:
+        """Return whether this survivor's WAL files could get the names of another cluster's."""
+        return any(
+            timeline_gap.is_contested(first, catalog.used_timelines)
+            for first in self._state.unclaimed_timelines
+            if first in own.timelines and first > own.last_restore
+        )
+
+    async def _claim_timelines(self, catalog: Catalog, own: Lineage) -> None:
+        """Confirm a survivor's timeline, now that the other clusters are excluded (rule 28.10)."""
+        unclaimed = self._state.unclaimed_timelines
+        if not unclaimed:
+            return
+        if self._shares_timeline(catalog, own):
+            raise ServerError(_SHARED_TIMELINE)
+
+        def claim() -> None:
+            # A restore has replaced the data of these files. They would seem to continue the other
+            # cluster's timeline.
+            for file in self._spool.files():
+                if unclaimed[0] <= timeline_of(file.name) < own.last_restore:
+                    self._spool.remove(file.name)
+            self._state.merge({keys.CLAIMED: own.timeline})
+            self._state.save()
+
+        await run_blocking(claim)
+
     async def _record_order(self, catalog: Catalog, chain: Chain) -> None:
         if self._order is None or self._order.catalog is not catalog:
             self._order = CommitOrder(catalog, self._layout.wal)
@@ -194,6 +231,8 @@ class BackupMonitor(ArchiveMonitor):
     async def _describe_foreign(
         self, session: PostgresqlSession, catalog: Catalog, primary: Primary
     ) -> str:
+        if self._shares_timeline(catalog, primary.lineage):
+            return _SHARED_TIMELINE
         newest = await catalog.lineage(max(catalog.timelines))
         has_used = self.has_used(catalog.repository)
         is_same_system = catalog.stanza.db[-1].system == primary.system
@@ -294,6 +333,8 @@ class BackupMonitor(ArchiveMonitor):
         if catalog.stanza.db[-1].system != primary.system:
             return not self._begins_history(catalog, primary)
         own = primary.lineage
+        if self._shares_timeline(catalog, own):
+            return True
         archived = await catalog.lineage(max(catalog.timelines))
         if catalog.owners.get(own.key) is False:
             return True  # The first site has kept the repository.

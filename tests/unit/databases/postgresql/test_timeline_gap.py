@@ -1,4 +1,4 @@
-"""The counterexamples of tests/models/timelines.pml, with the real code and its mutants."""
+"""The choice of a survivor's first timeline, with the real code and its mutants."""
 
 import asyncio
 from unittest.mock import AsyncMock, MagicMock
@@ -7,7 +7,6 @@ import pytest
 
 from hamgr.databases.postgresql import timeline_gap
 from hamgr.databases.runtime.system import ServerError
-from tests.support.limitations import expect, known_limitation
 from tests.support.mutation import mutated
 
 pytestmark = pytest.mark.quick
@@ -60,9 +59,11 @@ def test_hung_repository_does_not_prevent_the_promotion(monkeypatch):
     assert first_timeline(timeline_gap, [], asyncio.Event().wait) > KNOWN + 50
 
 
-@known_limitation("L475")
 @pytest.mark.parametrize("is_reachable", [False, True])
-def test_survivors_differ_although_the_repository_does_not_show_the_first(is_reachable):
+def test_reuse_is_found_if_the_repository_has_not_shown_the_first_survivor(is_reachable):
     read_stanza = AsyncMock(side_effect=None if is_reachable else ServerError("no route"))
     first = first_timeline(timeline_gap, [KNOWN])
-    expect(first_timeline(timeline_gap, [KNOWN], read_stanza) != first, "the numbers differ")
+    second = first_timeline(timeline_gap, [KNOWN], read_stanza)
+    assert timeline_gap.is_contested(second, [KNOWN, first])
+    assert timeline_gap.is_contested(second, [KNOWN, first + 100])
+    assert not timeline_gap.is_contested(second, [KNOWN, first - 1, 0xFFFFFF00])
