@@ -73,7 +73,7 @@ def after_break_in(directory: Path, bucket: ObjectStore, new: Path) -> str:
 
 
 def test_configuration_returns_without_the_planted_job(
-    protected: ObjectStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    protected: ObjectStore, tmp_path: Path
 ) -> None:
     names = ("repository", "s3_endpoint", "ca_file")
     access = {name: getattr(protected.settings, name) for name in names}
@@ -104,6 +104,7 @@ def test_configuration_returns_without_the_planted_job(
     assert "canary" not in new.text
     backup = new.app.backup
     assert backup and backup.repository == options.backup
+    backup = structs.replace(backup, ca_file=access["ca_file"])
     assert AppRepository(backup, new.secrets.copies).snapshots == []
     stolen = new.secrets.copies | {backup.encryption_key_file: PASSPHRASE}
     with pytest.raises(ResticError):
@@ -113,6 +114,8 @@ def test_configuration_returns_without_the_planted_job(
 
 
 def test_repository_of_a_running_site_is_refused(protected: ObjectStore) -> None:
+    # SeaweedFS allocates a bucket's volumes during the first write, which can outlast the watch.
+    assert request(protected, "PUT", "crm/database/first", body=b"log").ok
     with ThreadPoolExecutor() as pool:
         watch = pool.submit(require_unused, protected, 10)
         while not watch.done():
