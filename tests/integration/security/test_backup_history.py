@@ -22,6 +22,11 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 
 LIMIT_S = 900
 SECOND_REPOSITORY = f"{STORAGE}/second"
+WAL_OF_A_DAY = (
+    "for i in $(seq 12); do echo 'SELECT txid_current(); SELECT pg_switch_wal();'; done"
+    " | runuser -u postgres -- psql -Xq -p 7500"
+)
+"""A point keeps a margin of WAL files. A real day has far more, but a shortened day would not."""
 SHORT_DAYS = {
     "model/retention.py": "DAY_S = 20",
     "app/node/repository.py": "_THINNED_MAX_S = 12",
@@ -114,6 +119,8 @@ def test_oldest_point_restores_also_as_a_copy_after_an_upgrade(app: App) -> None
         return [each for each in listing(node)["points"] if each["time"] > written]
 
     def has_left_the_retention() -> bool:
+        if app.product is PRODUCTS["notes"]:
+            node.run(WAL_OF_A_DAY)
         node.run("hamgr app backup", LIMIT_S)
         listed = listing(node)
         return all(listed[part][-1]["start"] > at for part in ("database", "files"))
