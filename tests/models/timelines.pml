@@ -4,14 +4,16 @@
    survivor begins with any timeline, because the repository may not have answered. Every cluster
    keeps running. A round can fail, or end in a promotion, at any step.
 
-   The assertion is that no two clusters archive the same number. */
+   The assertions are that no two clusters archive the same number, and that the latest backup of
+   the files is from a cluster whose database is in the repository. */
 
 #ifndef BUG
 #define BUG none
 #endif
 
 #define UNLESS(bug, condition) (BUG == bug || (condition))
-mtype = { none, used_number_claimed, sites_equal, claim_not_tested_again, site_not_tested_again };
+mtype = { none, used_number_claimed, sites_equal, claim_not_tested_again, site_not_tested_again,
+        files_before_database };
 
 #define PROMOTIONS 2            /* Of all clusters together, without the first of each survivor. */
 #define SITE(c) (BUG == sites_equal && c == 2 -> 1 : c)
@@ -19,7 +21,8 @@ mtype = { none, used_number_claimed, sites_equal, claim_not_tested_again, site_n
 #define IS_FREE UNLESS(used_number_claimed, newest < first)
 
 byte writers[6];                /* For each number, one bit for each cluster that has archived it. */
-byte repository_site, newest = 1, promotions;
+byte archivers;                 /* One bit for each cluster that has archived any. */
+byte files_site, repository_site, newest = 1, promotions;
 
 active [3] proctype cluster() {
   byte first = 1, timeline, step;
@@ -35,6 +38,8 @@ active [3] proctype cluster() {
   :: atomic { step == 4 -> newest = MAX(newest, timeline); step++ }
   :: atomic { step == 5 && UNLESS(site_not_tested_again, repository_site <= SITE(_pid)) -> step++ }
   :: atomic { step == 6 -> assert(!(writers[timeline] & ~(1 << _pid)));
-       writers[timeline] = 1 << _pid }
+       writers[timeline] = 1 << _pid; archivers = archivers | 1 << _pid; step++ }
+  :: atomic { files_site < SITE(_pid) && UNLESS(files_before_database, step == 7) ->
+       files_site = SITE(_pid); assert(archivers & 1 << _pid) }
   od
 }
