@@ -2,7 +2,7 @@
 
 import os
 import pwd
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -14,6 +14,8 @@ from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.profile import MAIN_FILE
 from hamgr.config.apps.table import App, AppFiles, StoredApp
+from hamgr.model.database.backups import RECOVERABLE_UNTIL
+from hamgr.model.database.state import State
 from hamgr.model.retention import SHRINKAGE
 
 USER = pwd.getpwnam("nobody")
@@ -42,6 +44,8 @@ class SavedApplication:
     profile: str = _PROFILE
     point_retention: str = "0d"
     """With points, what expires would depend on the day of the week."""
+    archive: dict[str, str] = field(default_factory=lambda: {RECOVERABLE_UNTIL: "now"})
+    """The details that the database's primary reports."""
     secrets = AppSecrets(copies={"/key": os.urandom(16).hex()})
 
     @property
@@ -78,8 +82,10 @@ class SavedApplication:
             version=self.version,
             packages={},
         )
+        primary = Mock(state=State.PRIMARY, details=self.archive)
+        status = Mock(snapshot=None, databases={"crm-db": {"database": Mock(members=[primary])}})
         with (
             patch("hamgr.app.node.repository.require_mounted"),
-            patch("hamgr.client.agent.status", return_value=Mock(snapshot=None)),
+            patch("hamgr.client.agent.status", return_value=status),
         ):
             return list(self.job().run(saved, BackupOptions.parse(arguments)))

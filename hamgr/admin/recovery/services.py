@@ -40,6 +40,8 @@ def start(
 
 def take_over_backups(config: Config, run_dir: Path, timeout_s: float, progress: Progress) -> None:
     """Wait until each repository has an entry of this node, which excludes the former nodes."""
+    # The files can follow only a database that the repository has accepted (rule 28.10).
+    _wait(partial(_backup_obstacles, config, run_dir), timeout_s, progress)
     stopped = _stopped_groups(agent.status(run_dir))
     for app in config.applications.values():
         group = app.group("backup")
@@ -50,7 +52,6 @@ def take_over_backups(config: Config, run_dir: Path, timeout_s: float, progress:
                 raise HamgrError(
                     f"the backup has failed: {run.message}", "correct that, and repeat this command"
                 )
-    _wait(partial(_backup_obstacles, config, run_dir), timeout_s, progress)
 
 
 def _wait(obstacles: Callable[[], Iterator[str]], timeout_s: float, progress: Progress) -> None:

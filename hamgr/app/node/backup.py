@@ -58,6 +58,7 @@ from hamgr.app.node.repository import (
     SavedConfiguration,
 )
 from hamgr.app.node.snapshot_cache import SnapshotCache
+from hamgr.app.node.takeover import require_archiving
 from hamgr.app.secrets import AppError, AppSecrets, secrets_key, unseal
 from hamgr.app.tasks import ORDER_OPTION, BackUpFiles
 from hamgr.config.apps import prerequisites
@@ -249,6 +250,8 @@ class AppBackupRun:
             raise AppError(
                 str(error), "mount it, or run `hamgr app backup` to begin anew"
             ) from None
+        if self._repository.snapshots and self._repository.site < self._app.state.site:
+            require_archiving(self._app)
 
     def _may_be_returned(self) -> bool:
         """Return whether a restore has replaced the shared files, and can still be undone.

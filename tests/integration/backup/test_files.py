@@ -19,7 +19,7 @@ from hamgr.app.node.file_changes import EntryChange
 from hamgr.app.node.restore_directory import PlanHeader, RestoreDirectory
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import ALLOW_EMPTY
-from hamgr.model.database.backups import FILES_INTERVAL_S, RECOVERABLE_UNTIL
+from hamgr.model.database.backups import BACKUP_ERROR, FILES_INTERVAL_S, RECOVERABLE_UNTIL
 from hamgr.model.operation import StepProgress
 from hamgr.model.retention import ACCEPT_DELETION, DAY_S
 from tests.integration.backup import saved_files
@@ -329,3 +329,17 @@ def test_late_backup_of_a_former_node_is_not_the_latest(
     with suppress(AppError):
         own.back_up(CREATE)
     assert restored(own, None) == {"file": "survivor"}
+
+
+def test_survivor_whose_database_is_refused_leaves_the_files_to_the_other_site(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hamgr.app.node.takeover.ARCHIVE_S", 0)
+    write(own, file="other site")
+    own.back_up(CREATE)
+    write(own, file="survivor")
+    survivor = SavedApplication(own.mount, own.storage, site=2, archive={BACKUP_ERROR: "refused"})
+    with pytest.raises(AppError, match="refused"):
+        survivor.back_up()
+    assert restored(own, None) == {"file": "other site"}
+    own.repository().require_owner(own.app, own.secrets)

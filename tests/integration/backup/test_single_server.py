@@ -857,6 +857,10 @@ async def test_survivor_with_a_used_timeline_archives_nothing(machine: BackedUp)
             )
         )
         assert set(machine.repository.rglob("*")) == before
+        # Either of these would let an application's files take the repository over.
+        await machine.wait(
+            lambda own: not any(map(own.details.get, (RECOVERABLE_UNTIL, BACKUP_NEEDED)))
+        )
         assert await machine.restore(None), "the operator must confirm another cluster's data"
         assert not await machine.restore(None, is_old_site_down=True)
         assert machine.rows() == [1, 2]
