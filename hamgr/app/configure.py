@@ -35,12 +35,15 @@ class ConfigureSteps(StepList["ConfigureApp", ConfigureState]):
             },
         )
         # If no server ran, there is nothing to return to, and a repair may take several commands.
-        is_repair = not self.state.before.running or self._leaves_failing_settings
+        # Settings with which a server answered between its crashes are still better than an undo
+        # that does not work.
+        before = self.state.before
+        is_repair = not before.running or (self._leaves_failing_settings and not before.is_healthy)
         yield Step("restarting the servers and the scheduler", self.restart, is_optional=is_repair)
 
     @property
     def _leaves_failing_settings(self) -> bool:
-        """Whether the operator undoes settings that fail. No further crash may bring them back."""
+        """Whether the operator undoes settings that fail. Their further crashes prove nothing."""
         return self.request.is_undo and self.state.before.is_failing
 
     def note_baseline(self) -> None:

@@ -54,7 +54,15 @@ def undo_draft(record: ConfigRecord, name: str) -> AppDraft:
     if len(states) != len(numbers) or states[1].last_change != change:
         raise AppError(f"the settings before revision {change.revision} are not kept", _REMEDY)
     key = secrets_key(present)
-    secrets = [unseal(each.secrets, key, name) for each in states]
+    try:
+        # Each revision has its own copy of the key, which `hamgr app rotate-secrets` replaces.
+        secrets = [
+            unseal(each.stored.app[name].secrets, secrets_key(each), name) for each in configs
+        ]
+    except AppError:
+        raise AppError(
+            f"the keys of revision {change.revision} have been replaced", _REMEDY
+        ) from None
     restored = replace(secrets[-1], values=_reverted(*(each.values for each in secrets)))
     state = replace(
         states[-1], secrets=seal(restored, key, name), last_change=states[0].last_change

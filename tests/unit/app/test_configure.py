@@ -142,6 +142,7 @@ def test_broken_application_can_be_repaired(site):
 def test_servers_that_keep_crashing_do_not_bring_their_settings_back(site, is_undo, broken):
     cluster = site.cluster
     before, revision = site.instances(), site.record.revision
+    site.record = replace(site.record, document=f"# breaks {broken}\n# former\n{site.text}")
 
     def servers():
         return {key for key in cluster.running() if key[1] == "crm-app"}
@@ -169,6 +170,17 @@ def test_servers_that_keep_crashing_do_not_bring_their_settings_back(site, is_un
 def test_undo_that_breaks_working_servers_is_reversed(site):
     assert site.configure("start:crm-app", is_undo=True).state == "failed"
     assert site.record.document == site.text
+
+
+@pytest.mark.parametrize("broken", ["start:crm-app", "health"])
+def test_undo_that_breaks_serving_servers_is_reversed_after_a_crash(site, broken):
+    cluster = site.cluster
+    before = site.instances()
+    cluster.roles[min(key for key in cluster.running() if key[1] == "crm-app")] = Role.STOPPED
+    cluster.advance(3 * SECOND)
+    assert site.configure(broken, is_undo=True).state == "failed"
+    assert site.record.document == site.text
+    assert site.instances() == before
 
 
 def test_stopped_application_stays_stopped(site):

@@ -285,6 +285,10 @@ def test_undo_reverses_one_change_at_a_time_and_keeps_the_others(empty, monkeypa
     Path("notes.toml").write_text(f'environment.MODE = "wrong"\n{profile}')
     run("configure --unset options.A --secret-option B --options-file code --yes", typed="wrong")
     run("configure --restrict /admin=10.0.0.0/24 --alerts receivers --yes")
+    text, config, _ = empty.applied()
+    with monkeypatch.context() as patch:  # Replace only the key, so that the files can be compared.
+        patch.setattr(edits, "rotated", lambda app, secrets, **_: secrets)
+        empty.revisions.append(edits.with_rotated_secrets(text, "crm", secrets_key(config), "id"))
     for expected in (second, first):
         assert settings() != expected
         assert "right" not in run("configure --undo --yes").output
