@@ -9,7 +9,7 @@ A step first updates the CAs of a managed ZooKeeper, and restarts the local serv
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -109,8 +109,7 @@ class KeyRotation:
                     f"{self.file} already contains two keys, {' and '.join(self.keys)}",
                     "finish that rotation with `hamgr key use` and `hamgr key drop` first",
                 )
-            self._update_zookeeper((*self._secrets, secret))
-            with _refuse_on_file_error():
+            with self._step((*self._secrets, secret)):
                 add_key(self.file, secret)
         self._reload_until(lambda keys: key in keys)
         return key
@@ -134,8 +133,7 @@ class KeyRotation:
                     "run `hamgr key add` there first",
                 )
             self._confirm_unchecked_nodes(key, confirm)
-            self._update_zookeeper(self._secrets[::-1])
-            with _refuse_on_file_error():
+            with self._step(self._secrets[::-1]):
                 use_other_key(self.file)
         self._reload_until(lambda keys: keys[0] == key)
 
@@ -159,14 +157,21 @@ class KeyRotation:
                 )
             self._confirm_unchecked_nodes(key, confirm)
             self._sign_records_again(key)
-            self._update_zookeeper(self._secrets[:1])
-            with _refuse_on_file_error():
+            with self._step(self._secrets[:1]):
                 drop_other_key(self.file)
         else:  # The key may have been removed with an editor, which leaves its CA trusted.
-            self._update_zookeeper(self._secrets)
+            with ExitStack() as locks:
+                self._update_zookeeper(self._secrets, locks)
         self._reload_until(lambda keys: key not in keys)
 
-    def _update_zookeeper(self, keys: Sequence[bytes]) -> None:
+    @contextmanager
+    def _step(self, keys: Sequence[bytes]) -> Iterator[None]:
+        """Surround the change of the key file to `keys`. No certificate is renewed meanwhile."""
+        with ExitStack() as locks, _refuse_on_file_error():
+            self._update_zookeeper(keys, locks)
+            yield
+
+    def _update_zookeeper(self, keys: Sequence[bytes], locks: ExitStack) -> None:
         """Change to the CAs of `keys`. This precedes the key file, which is proof of the step."""
         if not is_managed(self._config):
             return
@@ -177,8 +182,9 @@ class KeyRotation:
         try:
             config = in_use(node)
             name = self.status.node if self.status else host.local_node(config, None)
+            locks.enter_context(authority.locked(node, config))
             authority.follow_keys(node, name, config, keys)
-            authority.install(node, config, server_id(config, name))
+            authority.install(node, config, server_id(config, name), keys)
         except (HamgrError, OSError) as error:
             raise RotationRefused(
                 f"ZooKeeper's certificates cannot follow the key: {error}"

@@ -441,6 +441,7 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
 
     Exit status: 0 renewed; 1 refused or failed; 3 renewed, but the server is not serving yet.
     """
+    from hamgr.admin.provision import authority
     from hamgr.admin.provision import node as setup
 
     changes = Changes(root)
@@ -449,12 +450,13 @@ def renew(days: int, no_restart: bool, wanted: str | None, root: Path) -> None:
         local = host.local_node(config, wanted)
         if root == _SYSTEM_ROOT:
             host.check_addresses(config, local)
-        setup.renew(changes, local, config, timedelta(days=days))
         server = None if no_restart or root != _SYSTEM_ROOT else zookeeper.server_id(config, local)
-        if server:
-            host.check_restart_is_safe(config, server)
-        for location in changes.write():
-            screen.echo(f"wrote {location}")
+        with authority.locked(changes, config):
+            setup.renew(changes, local, config, timedelta(days=days))
+            if server:
+                host.check_restart_is_safe(config, server)
+            for location in changes.write():
+                screen.echo(f"wrote {location}")
         (expiry,) = expiry_dates(str(changes.locate(files.NODE_IDENTITY)))
         screen.echo(f"the certificate of {local} is valid until {expiry:%Y-%m-%d}")
         if root == _SYSTEM_ROOT:

@@ -7,9 +7,11 @@ requires a certificate, so a complete rotation locks out whoever has only the fo
 29.8). The functions raise HamgrError.
 """
 
+import fcntl
 import hmac
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
 
@@ -25,6 +27,22 @@ from hamgr.options.values import ZooKeeperAddress
 from hamgr.waiting import wait_until
 
 _REJOIN_S = 60.0
+
+
+@contextmanager
+def locked(node: Changes, config: Config) -> Iterator[None]:
+    """Exclude other changes of the node's TLS files.
+
+    A renewal that has read them before a step of a rotation would write the former CAs back.
+    """
+    if not zookeeper.is_managed(config):
+        yield
+        return
+    node.require(files.CA_KEY)
+    file = node.locate(files.CA_KEY)  # Only root can open it, and a rotation does not replace it.
+    with file.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def issuer(node: Changes, config: Config) -> certificates.KeyPair:
@@ -59,13 +77,13 @@ def follow_keys(node: Changes, name: NodeName, config: Config, keys: Sequence[by
     own = certificates.issue(
         signer, name, addresses, valid_from=certificates.validity(identity).start
     )
-    # Each change replaces the node's certificate, and does so first. After an interruption, the
-    # server's copy of that file thus shows whether the server still has to restart.
+    # Each change replaces the node's certificate, and does so first, because only that file has a
+    # copy from which `install` can tell that the server is outdated.
     node.replace(files.NODE_IDENTITY, own.combined, PRIVATE)
     node.replace(files.CA_CERTIFICATE, text, PUBLIC)
 
 
-def install(node: Changes, config: Config, server: int | None) -> None:
+def install(node: Changes, config: Config, server: int | None, keys: Sequence[bytes]) -> None:
     """Write the files of `follow_keys`, and restart the node's server, if it has a running one.
 
     The restart also ends the connections that a former CA has authenticated. Nothing is written
@@ -84,10 +102,21 @@ def install(node: Changes, config: Config, server: int | None) -> None:
         # The next node would refuse its restart until all servers follow the new leader.
         wait_until(lambda: serving <= host.serving(config), _REJOIN_S, 0.5)
 
-    if not (server and host.is_active(zookeeper.UNIT)):
+    was_active = bool(server) and host.is_active(zookeeper.UNIT)
+    if not was_active:
         _write_if_accepted(node, config)
-    elif files.read_text(node.locate(zookeeper.KEY_STORE)) != node.require(files.NODE_IDENTITY):
+    # Ask again, because systemd may have started the server with the former files meanwhile.
+    is_active = was_active or (server and host.is_active(zookeeper.UNIT))
+    if server and is_active and _may_be_outdated(node, config, keys):
         with_restart_lock(config, lambda: restart(server))
+
+
+def _may_be_outdated(node: Changes, config: Config, keys: Sequence[bytes]) -> bool:
+    # A server that has started between the two writes has the new certificate and the former CAs.
+    # Only the key file, which is written last, proves that a restart has followed both.
+    if tuple(keys) != _cluster_keys(node, config):
+        return True
+    return files.read_text(node.locate(zookeeper.KEY_STORE)) != node.require(files.NODE_IDENTITY)
 
 
 def _write_if_accepted(node: Changes, config: Config) -> set[ZooKeeperAddress]:

@@ -55,6 +55,27 @@ def needs_restart(node: Changes, config: Config, number: int, lifetime: timedelt
     return certificates.validity(loaded).end - datetime.now(UTC) < margin
 
 
+def restart_if_due(node: Changes, config: Config, number: int, lifetime: timedelta) -> None:
+    """Restart server `number` if `needs_restart` says so (rule 29.8). Raises HamgrError."""
+
+    def is_due() -> bool:
+        return needs_restart(node, config, number, lifetime) and host.is_active(zookeeper.UNIT)
+
+    def restart() -> None:
+        if is_due():
+            sys.stdout.write(f"restarting {zookeeper.UNIT}, whose certificate is about to expire\n")
+            host.restart_server(config, number)
+
+    if not is_due():
+        return
+    from hamgr.client.zookeeper import ZooKeeperUnavailable, with_restart_lock
+
+    try:
+        with_restart_lock(config, restart)
+    except ZooKeeperUnavailable:  # After an expiry, only restarts bring the ensemble back.
+        restart()
+
+
 def main(lifetime: timedelta) -> None:
     """Do what is due. Raises HamgrError and OSError."""
     node = Changes(Path("/"))
@@ -62,13 +83,12 @@ def main(lifetime: timedelta) -> None:
     if not zookeeper.is_managed(config):
         return
     name = host.local_node(config, None)
-    renew_if_due(node, name, config, lifetime)
-    for location in node.write():
-        sys.stdout.write(f"renewed {location}\n")
-    number = zookeeper.server_id(config, name)
-    if number and needs_restart(node, config, number, lifetime) and host.is_active(zookeeper.UNIT):
-        sys.stdout.write(f"restarting {zookeeper.UNIT}, whose certificate is about to expire\n")
-        host.restart_server(config, number)
+    with authority.locked(node, config):
+        renew_if_due(node, name, config, lifetime)
+        for location in node.write():
+            sys.stdout.write(f"renewed {location}\n")
+        if number := zookeeper.server_id(config, name):
+            restart_if_due(node, config, number, lifetime)
 
 
 if __name__ == "__main__":

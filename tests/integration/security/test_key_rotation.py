@@ -51,7 +51,7 @@ class Server:
     def follow(self, *keys: bytes) -> None:
         node = files.Changes(self.root)
         authority.follow_keys(node, self.root.name, self.config, keys)
-        authority.install(node, self.config, self.number)
+        authority.install(node, self.config, self.number, keys)
         self.key_file.write_text("".join(f"{key.hex()}\n" for key in keys))
 
 

@@ -8,10 +8,11 @@ from msgspec.structs import replace
 
 from hamgr.adapters import certificates
 from hamgr.admin.provision import files, zookeeper
-from hamgr.admin.provision.renewal import needs_restart, renew_if_due
+from hamgr.admin.provision.renewal import needs_restart, renew_if_due, restart_if_due
 from hamgr.app import renewal
 from hamgr.app.drafts.certificate import with_certificate, with_own_renewed
 from hamgr.app.secrets import AppError, AppSecrets
+from hamgr.client.zookeeper import ZooKeeperUnavailable
 from tests.support.named_application import ACME, DAY, HOST, application, parsed
 
 pytestmark = pytest.mark.quick
@@ -91,3 +92,20 @@ def test_node_renews_alone_and_restarts_zookeeper_only_late(tmp_path, days, is_d
     assert renewed != issuer
     assert certificates.is_issued_for(old, renewed, ["10.0.0.11"])
     assert [n for n in (1, 2, 3) if needs_restart(node, config, n, lifetime)] == restarting
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_timer_restarts_under_the_lock_if_there_is_one(has_quorum, monkeypatch):
+    def with_lock(config, restart):
+        if not has_quorum:
+            raise ZooKeeperUnavailable("no quorum")
+        events.append("lock")
+        restart()
+
+    events = []
+    host = Mock(restart_server=lambda *_: events.append("restart"))
+    monkeypatch.setattr("hamgr.admin.provision.renewal.host", host)
+    monkeypatch.setattr("hamgr.admin.provision.renewal.needs_restart", lambda *_: True)
+    monkeypatch.setattr("hamgr.client.zookeeper.with_restart_lock", with_lock)
+    restart_if_due(Mock(), parsed().config, 1, DAY)
+    assert events == (["lock", "restart"] if has_quorum else ["restart"])

@@ -4,9 +4,11 @@ import json
 import os
 import ssl
 import stat
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -494,3 +496,29 @@ def test_rotation_locks_out_a_node_until_it_joins_again(steps: str) -> None:
     run("n3", "join", "hamgr.bundle")
     handshake("n3", "n1", "10.0.0.11")
     assert at("n3", files.CA_CERTIFICATE).read_text().count("BEGIN") == 1
+
+
+@pytest.mark.parametrize("is_active", [[True], [False, True]], ids=["repeated", "late start"])
+def test_server_that_has_started_during_a_step_restarts(is_active, monkeypatch) -> None:
+    three_nodes()
+    config = load(at("n1", files.CONFIG))
+    keys = (*read_keys(at("n1", files.CLUSTER_KEY)), b"a" * 32)
+    node = files.Changes(Path("n1"))
+    authority.follow_keys(node, "n1", config, keys)
+    node.replace(zookeeper.KEY_STORE, node.require(files.NODE_IDENTITY), files.PRIVATE)
+    list(node.write())
+    host = Mock(is_active=Mock(side_effect=is_active), serving=lambda _: set())
+    monkeypatch.setattr(authority, "host", host)
+    monkeypatch.setattr("hamgr.client.zookeeper.with_restart_lock", lambda _, restart: restart())
+    authority.install(files.Changes(Path("n1")), config, 1, keys)
+    host.restart_server.assert_called_once()
+
+
+def test_renewal_waits_for_a_step_of_a_rotation() -> None:
+    three_nodes()
+    with ThreadPoolExecutor() as pool:
+        with authority.locked(files.Changes(Path("n1")), load(at("n1", files.CONFIG))):
+            renewal = pool.submit(run, "n1", "certificate", "renew")
+            with pytest.raises(TimeoutError):
+                renewal.result(0.5)
+        renewal.result()
