@@ -1,6 +1,5 @@
 """Two members, and an arbitrator on the witness."""
 
-import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -118,19 +117,7 @@ def test_writer_with_a_hung_disk_is_replaced(cluster: Arbitrated):
 
 def test_member_and_arbitrator_rejoin_after_a_rotation_of_the_cluster_key(cluster: Arbitrated):
     first = cluster.nodes[0]
-
-    def fingerprints() -> set[str]:
-        return set(re.findall(r"\b[0-9a-f]{8}\b", first.run("hamgr key show")))
-
-    [old] = fingerprints()
-    first.run("hamgr key new /etc/hamgr/new.key")
-    key = first.read("/etc/hamgr/new.key")
-    cluster.site.each(lambda node: node.write("/etc/hamgr/new.key", key, 0o600))
-    cluster.site.each(lambda node: node.run("hamgr key add /etc/hamgr/new.key"))
-    [new] = fingerprints() - {old}
-    for command in (f"use {new}", f"drop {old}"):
-        for node in cluster.nodes:
-            wait_for(lambda: not node.attempt(f"hamgr key {command}").returncode, command)  # noqa: B023
+    cluster.rotate_key()
     cluster.wait_healthy()
     first.run(f"hamgr group restart crm --database --node {cluster.replicas()[0]} --yes")
 

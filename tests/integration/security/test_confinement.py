@@ -123,6 +123,7 @@ def test_filter_applies_during_an_adoption(node: str):
 def is_accepted(text: str) -> bool:
     parsed = parse(text)
     assert parsed.config, "an applied configuration must stay valid"
+    assert parse(f"# changed\n{text}").as_proposal(parsed).config, "and it must stay changeable"
     return parsed.as_proposal().config is not None
 
 
