@@ -306,3 +306,23 @@ def test_certificate_from_an_acme_server(app: App, tmp_path: Path) -> None:
     wait_for(lambda: "job_failed" in problem_codes(first), "the problem")
     assert first.read(USERS_FILE) == kept
     app.log_in()
+
+
+def test_key_rotation_fails_no_request_and_revokes_a_node_s_disk(app: App) -> None:
+    first, second, _ = app.cluster.site.nodes
+
+    def opens_zookeeper(directory: str) -> bool:
+        client = f"openssl s_client -quiet -connect {second.address}:{zookeeper.CLIENT_PORT}"
+        query = f"echo srvr | timeout 20 {client} -cert {directory}/tls/node.pem"
+        return "Mode" in first.attempt(query).stdout
+
+    first.run("rm -rf stolen; cp -a /etc/hamgr stolen")
+    with app.judged() as staff:
+        app.cluster.rotate_key()
+    staff.assert_no_failure()
+    assert opens_zookeeper("/etc/hamgr")
+    assert not opens_zookeeper("stolen")
+    insist(first, "hamgr app rotate-secrets --yes")
+    assert first.attempt("cmp stolen/apps/secrets.key /etc/hamgr/apps/secrets.key").returncode == 1
+    app.log_in().write("rotated")
+    app.cluster.wait_healthy()
