@@ -197,6 +197,9 @@ def _is_admitted(source: str, node: Node, port: int, certificate: str) -> bool:
         context.load_cert_chain(certificate)
     with suppress(OSError), context.wrap_socket(_socket(source, node)) as client:
         client.connect((node.address, port))
+        # GlusterFS completes a handshake without a certificate, and then closes the connection.
+        with suppress(TimeoutError):
+            return bool(client.recv(1))
         return True
     return False
 
