@@ -110,6 +110,8 @@ class RestorePoint:
     deleted before the scan for `base` reached them."""
     newer: ResticSnapshot | None = None
     warning: str = ""
+    code_warning: str = ""
+    """The result of `AppRepository.code_warning`, which is too slow for a list of points."""
 
     @property
     def saved_at(self) -> float:
@@ -216,6 +218,7 @@ class AppRepository:
         cache = CACHE / app.name / "restic" if app else None
         self.restic = Restic(backup, secrets, SUBDIRECTORY, cache)
         self.app = app
+        self._code_changes: dict[str, dict[str, float]] = {}
 
     @classmethod
     def open(cls, config: Config, app: Application) -> "AppRepository":
@@ -390,6 +393,62 @@ class AppRepository:
             warning = "a clock was set back, so that time has occurred twice; check the files"
         return RestorePoint(at, base, older, newer, warning)
 
+    def code_warning(self, point: RestorePoint) -> str:
+        """Return which directories of code may not be as they were at `point.target`, or ""."""
+        if point.base is None or point.target == math.inf:
+            return ""
+        notes = []
+        for name in self._code_directories:
+            if point.newer and self._changed_at(point.newer, name) <= point.target:
+                continue
+            source = self._code_source(point, name)
+            if point.target < self._changed_at(source, name) < math.inf:
+                notes.append(f"the only backup of {name} has code from after that time; check it")
+            elif point.newer or source is not point.base:
+                notes.append(
+                    f"{name} has changed after that time, so it returns to its backup of "
+                    f"{format_time(int(source.began))}; install again what it lacks"
+                )
+        return "; ".join(notes)
+
+    @property
+    def _code_directories(self) -> list[str]:
+        assert self.app is not None
+        directories = self.app.profile.directory
+        return [name for name in self.app.saved_directories if directories[name].code]
+
+    def _code_source(self, point: RestorePoint, name: str) -> ResticSnapshot:
+        """Return the one snapshot that supplies the directory of code `name`.
+
+        It is the latest in which nothing there has changed after the target time, or else `base`.
+        A merge would run an intruder's later files, or mix two versions of a plugin.
+        """
+        assert point.base is not None
+        if point.target == math.inf:
+            return point.base
+        if point.newer and (changed := self._changed_at(point.newer, name)) <= point.target:
+            return point.base if changed < point.base.began else point.newer
+        # The scan for `base` may have reached the directory after the target time.
+        if point.older and self._changed_at(point.base, name) > point.target:
+            is_earlier = self._changed_at(point.older, name) <= point.target
+            return point.older if is_earlier else point.base
+        return point.base
+
+    def _changed_at(self, snapshot: ResticSnapshot, name: str) -> float:
+        """Return the latest ctime in a directory of code, or infinity if the snapshot lacks it.
+
+        Unlike an mtime, the application cannot set it. That of a directory also shows a deletion,
+        and the arrival of older files by a rename.
+        """
+        if snapshot.id not in self._code_changes:
+            latest: dict[str, float] = {}
+            for entry in self.entries(snapshot.id, *(f"/{d}" for d in self._code_directories)):
+                top = entry.path.split("/")[1]
+                changed = entry.ctime.timestamp() if entry.ctime else math.inf
+                latest[top] = max(changed, latest.get(top, 0))
+            self._code_changes[snapshot.id] = latest
+        return self._code_changes[snapshot.id].get(name, math.inf)
+
     def size(self, point: RestorePoint) -> tuple[int, int]:
         """Return about how many files and bytes a restore writes."""
         if point.base is None:
@@ -434,7 +493,7 @@ class AppRepository:
         The result belongs to the application's user. That user cannot redirect root's writes, even
         if it owns the parent of `target`. The snapshots just before and after `point` are merged,
         so the result includes files deleted shortly before the point or created shortly after it.
-        After a failure, the caller must remove `target`.
+        Directories of code are never merged. After a failure, the caller must remove `target`.
 
         `progress` is told how many of the expected `size` bytes have been written. `paths`, a
         result of `covering_paths`, limits the restore to those paths.
@@ -451,6 +510,9 @@ class AppRepository:
                 with meter.polling(lambda: (_written_by_child(thread), size)):
                     self._add(point, point.base, own, [*map(_pattern, paths)])
                 for snapshot, patterns in zip(others, differences, strict=True):
+                    for name in () if paths else self._code_directories:
+                        if self._code_source(point, name) is snapshot:
+                            patterns.append(_pattern(name))
                     if patterns:
                         self._add(point, snapshot, own, patterns)
             for name in self.app.saved_directories:
@@ -487,6 +549,9 @@ class AppRepository:
         command = ("restore", "--no-lock", "--quiet", f"--target={fresh}", *options, snapshot.id)
         self.restic.run(*command, timeout_s=None)
         hard_links.separate(self.restic, snapshot.id, fresh)
+        for name in {*self._code_directories}.intersection(os.listdir(fresh)):
+            if self._code_source(point, name) is not snapshot:
+                _remove(fresh / name)
         _merge(fresh, target, is_better)
         shutil.rmtree(fresh)
 
@@ -630,8 +695,12 @@ def _merge(source: Path, target: Path, is_better: Callable[[float, float], bool]
         if stat.S_ISDIR(new.st_mode) and stat.S_ISDIR(present.st_mode):
             _merge(source / name, target / name, is_better)
         elif is_better(new.st_mtime, present.st_mtime):
-            (shutil.rmtree if stat.S_ISDIR(present.st_mode) else os.unlink)(target / name)
+            _remove(target / name)
             os.rename(source / name, target / name)
+
+
+def _remove(path: Path) -> None:
+    (shutil.rmtree if stat.S_ISDIR(path.lstat().st_mode) else os.unlink)(path)
 
 
 def _raise(error: OSError) -> None:

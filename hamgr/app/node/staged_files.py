@@ -10,6 +10,7 @@ Each task can be repeated after an interruption, also on another node, and none 
 The functions raise HamgrError or OSError.
 """
 
+import dataclasses
 import fcntl
 import math
 import os
@@ -77,7 +78,7 @@ def choose_point(
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
             point = repository.point(target)
-    return repository, point
+    return repository, dataclasses.replace(point, code_warning=repository.code_warning(point))
 
 
 def _require_version(app: Application, saved: str) -> None:
@@ -98,9 +99,10 @@ def other_version(saved: str, present: str) -> AppError:
 
 def caveat(point: RestorePoint) -> str:
     """Return a warning about the files that a restore to `point` may lack, or ""."""
+    warning = point.warning
     if not point.is_enclosed and point.saved_at < point.target:
-        return f"files uploaded after {format_time(int(point.saved_at))} can be missing"
-    return point.warning
+        warning = f"files uploaded after {format_time(int(point.saved_at))} can be missing"
+    return "; ".join(filter(None, (warning, point.code_warning)))
 
 
 def restore_files(

@@ -48,6 +48,38 @@ def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplica
         own.repository().point(at - 3600)
 
 
+def test_a_restore_has_no_code_from_after_its_time(own: SavedApplication) -> None:
+    def moment() -> tuple[float, Any]:
+        at = time.time()
+        time.sleep(1)
+        return at, contents(own.uploads)
+
+    def is_warned(at: float) -> bool:
+        source = own.repository()
+        return bool(source.code_warning(source.point(at)))
+
+    own.profile = own.profile.replace("uploads = {}", 'uploads = { path = "/a", code = true }')
+    write(own, kept="old", removed="old")
+    own.back_up(CREATE)
+    write(own, plugin="installed")
+    (own.uploads / "removed").unlink()
+    installed, expected = moment()
+    own.back_up()
+    at, _ = moment()
+    write(own, kept="planted", shell="planted")
+    for name in ("kept", "shell"):
+        os.utime(own.uploads / name, (at - 0.1, at - 0.1))
+    own.back_up()
+    assert restored(own, at) == expected and is_warned(at)
+    assert restored(own, installed) == expected and not is_warned(installed)
+    # The last backup stands for one that began before the time, and reached the code after it.
+    source = own.repository()
+    *_, older, slow = source.part("files")
+    source.restore(repository.RestorePoint(at, slow, older), own.mount / "slow")
+    assert contents(own.mount / "slow/uploads") == expected
+    assert source.code_warning(repository.RestorePoint(at, slow))
+
+
 def test_a_restore_ends_the_period_of_the_files_that_it_replaces(own: SavedApplication) -> None:
     own.back_up(CREATE)
     time.sleep(1)

@@ -146,3 +146,21 @@ def test_oldest_point_restores_also_as_a_copy_after_an_upgrade(app: App) -> None
         copied.write("migrated")
     finally:
         node.run("hamgr app restore --remove-copy")
+
+
+def test_restore_removes_code_that_was_planted_after_its_time(app: App) -> None:
+    if app.product is not PRODUCTS["wordpress"]:
+        pytest.skip("the application has no directory of code")
+    [node] = app.cluster.site.nodes
+    content = "/var/lib/wordpress/wp-content"
+    installed, planted = f"{content}/plugins/installed.php", f"{content}/mu-plugins/planted.php"
+    session = app.log_in()
+    node.run("hamgr app backup", LIMIT_S)
+    node.run(f"runuser -u www-data -- touch {installed}; sleep 2")
+    at = int(time.time())
+    node.run(f"sleep 2; runuser -u www-data -- touch -d yesterday {planted}")
+    session.write("later")
+    node.run("hamgr app backup", LIMIT_S)
+    node.run(restore_command(at), LIMIT_S)
+    assert node.attempt(f"ls {installed} {planted}").stdout.split() == [installed]
+    app.cluster.wait_healthy()
