@@ -51,7 +51,11 @@ _MAINTENANCE_PAGE = (
 _DROP_FORGED_HEADERS = (
     "http-request del-header ^(x.real.ip|x.forwarded.port|forwarded|proxy)$ -m reg"
 )
-_DROP_FORGED_ADDRESS = "http-request del-header ^x.forwarded.for$ -m reg"
+DROP_FORGED_ADDRESS = (
+    "http-request del-header ^((.*[^a-z])?(client.?ip|connecting.ip(v6)?|forwarded.for)"
+    "|x.(forwarded|originating.ip|remote.ip|remote.addr|proxyuser.ip|envoy.external.address))$"
+    " -m reg"
+)
 """Many applications believe the first address, which the client could choose. Some read "_" as
 "-". This follows a profile's directives, which may take the address from a trusted proxy."""
 _FINAL_HBA_RULES = (
@@ -443,7 +447,7 @@ def _proxy(app: Application) -> Table:
             _DROP_FORGED_HEADERS,
             *map(app.render, proxy.directives),
             *restriction_rules(app),
-            _DROP_FORGED_ADDRESS,
+            DROP_FORGED_ADDRESS,
         ],
     }
 
@@ -531,7 +535,7 @@ def _add(
     if not isinstance(tables, dict):
         return
     origin: KeyPath = ("app", app.name)
-    late_entries = (_DROP_FORGED_ADDRESS, *_FINAL_HBA_RULES)
+    late_entries = (DROP_FORGED_ADDRESS, *_FINAL_HBA_RULES)
     overrides = Overrides(issues=issues, origin=origin, late_entries=late_entries)
     for name, table in generated.items():
         own = tables.get(name)

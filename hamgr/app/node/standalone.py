@@ -11,6 +11,7 @@ from hamgr.app.node.generated import UNITS, GeneratedFile
 from hamgr.app.secrets import AppSecrets
 from hamgr.config.apps.application import Application
 from hamgr.config.apps.restrictions import restriction_rules
+from hamgr.config.expansion import DROP_FORGED_ADDRESS
 from hamgr.model.types import SECOND
 from hamgr.options.values import Scalar
 
@@ -137,6 +138,7 @@ def _proxy_lines(app: StandaloneApp) -> Iterator[str]:
     yield from map(app.render, app.profile.proxy.directives)
     yield from restriction_rules(app)
     yield "http-request del-header ^(x.real.ip|x.forwarded.*|forwarded|proxy)$ -m reg"
+    yield DROP_FORGED_ADDRESS
     yield "http-request set-header X-Forwarded-For %[src]"
     yield "http-request set-header X-Forwarded-Proto https"
     yield "http-request set-header X-Forwarded-Host %[req.fhdr(host)]"

@@ -206,7 +206,8 @@ def test_client_of_an_application_cannot_forge_its_address(balancer, listen, key
     [proxy] = valid(stored_text()).group["crm-proxy"].service
     balancer.start(f"{keys}directives = {json.dumps(proxy.settings.directives)}")
     forged = ("X-Forwarded-For", "X_Forwarded_For", "X-Real-IP", "Forwarded", "Proxy")
-    get(listen, **dict.fromkeys(forged, "forged"))
+    others = ("Client-IP", "Client_IP", "True-Client-IP", "CF-Connecting-IP", "Forwarded-For")
+    get(listen, **dict.fromkeys((*forged, *others, "X-Forwarded", "X-Remote-Addr"), "forged"))
     assert seen[0][2]["x-forwarded-for"] == [VIP] and "forged" not in str(seen[0][2])
 
 
