@@ -7,6 +7,9 @@ from hamgr.ports import AppReport
 from hamgr.status.inputs import StatusInputs
 from hamgr.status.model import ProblemCode, Requirement, degraded, failed, met
 
+_CODE = "code"
+_DATA = "data"
+
 
 def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
     """Yield a finding for each application on each node, and for the differences between nodes."""
@@ -16,15 +19,14 @@ def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
             apps.setdefault(name, {})[node] = report
     for name, reports in apps.items():
         for node, report in reports.items():
-            if report.problems:
-                first = report.problems[0]
-                more = f" (and {count} more)" if (count := len(report.problems) - 1) else ""
-                text = f"{name} on {node}: {first.cause}{more}"
-                yield degraded(ProblemCode.APP_SETUP, f"{name}/{node}", text, first.remedy)
-            else:
+            for number, problem in enumerate(report.problems, 1):
+                subject = f"{name}/{node}" if number == 1 else f"{name}/{number}/{node}"
+                text = f"{name} on {node}: {problem.cause}"
+                yield degraded(ProblemCode.APP_SETUP, subject, text, problem.remedy)
+            if not report.problems:
                 yield met(ProblemCode.APP_SETUP, f"{name}/{node}")
-        if found := next(_common_problems(inputs, name, reports), None):
-            yield degraded(ProblemCode.APP_SETUP, name, *found)
+        for subject, text, remedy in _common_problems(inputs, name, reports):
+            yield degraded(ProblemCode.APP_SETUP, subject, text, remedy)
     for app in inputs.expected.applications:
         own = apps.get(app.name, {}).get(app.returning_to, AppReport())
         if app.returning_to and not own.is_returned:
@@ -38,41 +40,54 @@ def app_setup_findings(inputs: StatusInputs) -> Iterator[Requirement]:
             )
 
 
+def is_about_files(problem: Requirement) -> bool:
+    """Return whether a problem reports stray data, or code that differs between the nodes."""
+    about = problem.about
+    is_code = problem.subject == f"{about.group}/{_CODE}"
+    return problem.code is ProblemCode.APP_SETUP and (is_code or about.service == _DATA)
+
+
 def _common_problems(
     inputs: StatusInputs, name: str, reports: dict[NodeName, AppReport]
-) -> Iterator[tuple[str, str]]:
-    """Yield the text and the remedy of each problem, the most important first."""
+) -> Iterator[tuple[str, str, str]]:
+    """Yield the subject, text and remedy of each problem. Each subject gets its own alert."""
     if any(each.is_unfinished for each in reports.values()):
-        yield f"the installation of {name} is not finished", _unfinished_remedy(inputs, name)
+        yield name, f"the installation of {name} is not finished", _unfinished_remedy(inputs, name)
     if listed := _differences({node: each.user_id for node, each in reports.items()}):
         remedy = "give it the same ID on all nodes with `usermod --uid`"
-        yield f"the user of {name} has different IDs: {listed}", remedy
+        yield f"{name}/user", f"the user of {name} has different IDs: {listed}", remedy
     if listed := _differences({node: each.version for node, each in reports.items()}):
         remedy = "install the same version on all nodes, and run `systemctl start hamgr-apps` there"
-        yield f"the nodes have different versions of {name}: {listed}", remedy
+        yield f"{name}/version", f"the nodes have different versions of {name}: {listed}", remedy
     if outdated := [node for node, each in reports.items() if each.needs_restart]:
         text = f"{name} runs with its former settings on {', '.join(outdated)}"
-        yield text, f"run `hamgr app restart {name}`"
+        yield f"{name}/settings", text, f"run `hamgr app restart {name}`"
     yield from _file_problems(name, reports)
 
 
-def _file_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[tuple[str, str]]:
+def _file_problems(name: str, reports: dict[NodeName, AppReport]) -> Iterator[tuple[str, str, str]]:
     for node, report in reports.items():
         if failure := report.inspection_failure:
             remedy = "remove the cause, and run `systemctl start hamgr-apps` there"
-            yield f"{name} on {node}: {failure.cause}", failure.remedy or remedy
+            text = f"{name} on {node}: {failure.cause}"
+            yield f"{name}/inspection/{node}", text, failure.remedy or remedy
         if places := ", ".join(report.stray_data):
             remedy = (
                 "move it to a [directory] of the profile, or list dispensable files in "
                 "`local_paths` of the [app] table"
             )
-            yield f"{name} has data that is only on {node}, and in no backup: {places}", remedy
-    if listed := _differences({node: each.code_checksum for node, each in reports.items()}):
+            text = f"{name} has data that is only on {node}, and in no backup: {places}"
+            yield f"{name}/{_DATA}/{node}", text, remedy
+    # Different versions have different code, and are a problem of their own.
+    by_version: dict[str, dict[NodeName, str]] = {}
+    for node, report in reports.items():
+        by_version.setdefault(report.version, {})[node] = report.code_checksum
+    if listed := ", ".join(filter(None, map(_differences, by_version.values()))):
         remedy = (
             f"compare the nodes' lists /var/lib/hamgr-apps/{name}.code, make the files equal, and "
             "run `systemctl start hamgr-apps` there"
         )
-        yield f"the code of {name} differs between the nodes: {listed}", remedy
+        yield f"{name}/{_CODE}", f"the code of {name} differs between the nodes: {listed}", remedy
 
 
 def _unfinished_remedy(inputs: StatusInputs, name: str) -> str:

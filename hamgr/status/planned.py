@@ -17,6 +17,7 @@ from hamgr.model.operation import GROWTH, RETURN_TO_ONE, Operation, OperationSta
 from hamgr.model.probes import ProbeKind
 from hamgr.model.restarts import AGENT, OPERATION, TARGET_STEP, WEB, ZOOKEEPER
 from hamgr.model.types import SECOND, GroupName, InstanceState, MemberState, NodeName
+from hamgr.status.app_setup import is_about_files
 from hamgr.status.causes import groups_of
 from hamgr.status.codes import ProblemCode as Code
 from hamgr.status.codes import Trait
@@ -68,6 +69,8 @@ class Work:
     """The groups that may have an outage."""
     warnings: Collection[tuple[Code, str]] = ()
     """Further expected warnings, each with the first part of its subject."""
+    installs_code: bool = False
+    """Only such work explains differences between the nodes' own files."""
     is_downtime: bool = False
     """The work replaces the data of `stopped`, so their services may even fail."""
 
@@ -193,7 +196,8 @@ def _application_work(operation: Operation, inputs: StatusInputs) -> Iterator[Wo
         yield Work(remedy=remedy, warnings=[(Code.APP_SETUP, app)])
     if operation.name in ("app upgrade", "app downgrade"):
         names = [f"{app}{suffix}" for suffix in ("", "-app", "-services", "-jobs")]
-        yield Work(remedy=remedy, warnings=[(code, n) for code in _OF_UPGRADES for n in names])
+        warnings = [(code, name) for code in _OF_UPGRADES for name in names]
+        yield Work(remedy=remedy, warnings=warnings, installs_code=True)
     until = operation.checkpoint.planned_until
     groups = _application_groups(inputs, app) or [str(operation.arguments.get("group"))]
     if until or operation.name == "database restore":
@@ -247,7 +251,7 @@ def _is_expected(problem: Problem, work: Work, inputs: StatusInputs) -> bool:
         return False
     if is_stopped and (code.has(Trait.OUTAGE) or code in (*_OF_INSTANCES, *_NO_SPARE)):
         return True
-    if not is_warning:
+    if not is_warning or (is_about_files(problem) and not work.installs_code):
         return False
     return (code, problem.about.group) in work.warnings or _is_interrupted(problem, work, inputs)
 

@@ -164,3 +164,9 @@ def test_command_is_advised_only_after_its_operation(changes, is_advised):
     problems = build_status(StatusInputs.from_agent(with_adoption(agent, **changes))).problems
     [remedy] = [each.remedy for each in problems if each.key == "app_setup/crm"]
     assert ("hamgr app adopt" in remedy) == is_advised
+
+
+def test_configuring_does_not_explain_stray_data():
+    agent = replace(agent_with(), apps={"crm": AppReport(stray_data=("/a",), needs_restart=True)})
+    configuring = replace(agent, announcements=(AnnouncedWork(app="crm"),))
+    assert unplanned(configuring) == {f"app_setup/crm/data/{agent.node}"}
