@@ -102,6 +102,13 @@ def with_rotated_secrets(text: str, name: str, key: bytes, operation: str) -> st
     return with_stored(text, replace(config.stored, key=sealed_key(config, new_key), app=states))
 
 
+def with_changed_passwords(text: str, name: str, operation: str) -> str:
+    """Return the configuration with the record that the database has got rotated passwords."""
+    config = _parsed(text)
+    state = replace(config.stored.app[name], passwords_changed_by=operation)
+    return with_stored(text, replace(config.stored, app=config.stored.app | {name: state}))
+
+
 def with_restore(text: str, name: str, operation: str, target: float) -> str:
     """Return the configuration with the record that an operation has restored a Unix time."""
     config = _parsed(text)

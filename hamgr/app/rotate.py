@@ -33,6 +33,7 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         )
         yield Step("storing new secrets", self.cluster.setup.rotate_secrets, commit=at_once)
         yield Step("changing the database's passwords", self.set_password)
+        yield Step("ending the former database sessions", self.cluster.setup.end_database_sessions)
         yield Step("starting the application, unless it was stopped", self.finish)
 
     def note_stop_order(self) -> None:
@@ -58,7 +59,7 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
 
     def set_password(self) -> None:
         """Change the passwords of the database's logins to the newly stored ones."""
-        self.cluster.nodes.call(tasks.SetPassword())
+        self.cluster.nodes.call(tasks.SetPassword(ends_sessions=True))
 
     def finish(self) -> None:
         """Start the application, unless the operator had stopped it before the rotation.

@@ -144,6 +144,9 @@ class DiscardStagedFiles(NodeTask[None], frozen=True):
 class SetPassword(NodeTask[None], frozen=True):
     """Sets the database login's password from the application's secrets, and tests the login."""
 
+    ends_sessions: bool = False
+    """First end the sessions on the primary, which could set a password of their own afterwards."""
+
 
 class RevokeAccess(NodeTask[None], frozen=True):
     """Locks the database logins that hamgr does not manage, and ends the users' sessions."""

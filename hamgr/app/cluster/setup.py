@@ -118,6 +118,10 @@ class SetupActions:
         self._apply(lambda text: edits.with_sealed_key(text, secrets_key(valid_config(text))))
         self._apply(change)
 
+    def end_database_sessions(self) -> None:
+        """Have each member of the database end the sessions of the logins that hamgr manages."""
+        self._apply(lambda text: edits.with_changed_passwords(text, self.name, self.run.id))
+
     def revert_local_code(self, target: float) -> None:
         """Have each node set aside what `writable_code` has gained since a Unix time."""
         if self._application().profile.writable_code:

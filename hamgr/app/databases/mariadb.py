@@ -191,7 +191,8 @@ class LocalMariadb(LocalServer):
         account = f"'{user}'@'%'"
         login = "IDENTIFIED BY '" + quoted.replace("\\", "\\\\") + "'"
         script = (
-            f"CREATE USER IF NOT EXISTS {account} {login}; ALTER USER {account} {login}; "
+            f"CREATE USER IF NOT EXISTS {account} {login}; "
+            f"ALTER USER {account} {login} ACCOUNT UNLOCK; "
             f"GRANT ALL ON {self._tables} TO {account};"
         )
         # Retry, because Galera refuses these statements while a backup holds its lock.
@@ -258,7 +259,7 @@ class LocalMariadb(LocalServer):
             f"SELECT CONCAT('ALTER USER ', QUOTE(user), '@', QUOTE(host), ' ACCOUNT {verb};') "
             f"FROM mysql.user WHERE user = '{login}';"
         )
-        end = f"KILL USER '{login}';"
+        end = self._termination(login)
         repeat_until_accepted(lambda: self.sql(f"{change}\n{end if is_locked else ''}"))
 
     def lock_other_logins(self) -> None:
@@ -271,6 +272,19 @@ class LocalMariadb(LocalServer):
         # backslashes, and the mode NO_BACKSLASH_ESCAPES would make the server misread them.
         script = "\n".join(("SET NAMES utf8mb4, sql_mode = '';", *changes))
         repeat_until_accepted(lambda: self.sql(script))
+
+    def _socket_file(self) -> str:
+        return str(self.settings.socket)
+
+    def _has_password(self, password: str) -> bool:
+        query = (
+            f"SELECT 1 FROM mysql.user WHERE user = '{self._app.database_user}' AND host = '%' "
+            f"AND BINARY authentication_string = PASSWORD(X'{password.encode().hex()}');"
+        )
+        return bool(self.sql(query))
+
+    def _termination(self, login: str) -> str:
+        return f"KILL USER '{login}';"
 
     def _local_client(self) -> list[str]:
         server = f"--socket={self.settings.socket}"

@@ -1,5 +1,9 @@
 """An application's PostgreSQL server. `LocalServer` describes the methods."""
 
+import base64
+import hashlib
+import hmac
+import re
 import shlex
 import shutil
 from collections.abc import Callable
@@ -384,7 +388,7 @@ class LocalPostgresql(LocalServer):
 
     def set_lock(self, login: str, *, is_locked: bool) -> None:
         change = f'ALTER ROLE "{login}" {"NOLOGIN" if is_locked else "LOGIN"};'
-        end = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{login}';"
+        end = self._termination(login)
         self.sql(f"{change}\n{end if is_locked else ''}")
 
     def lock_other_logins(self) -> None:
@@ -393,6 +397,22 @@ class LocalPostgresql(LocalServer):
 
     def stored_settings(self) -> list[str]:
         return self.sql(_ALTERED_SETTINGS).splitlines()
+
+    def _socket_file(self) -> str:
+        return f"{self.settings.socket_directory}/.s.PGSQL.{self.settings.port}"
+
+    def _has_password(self, password: str) -> bool:
+        # Compare the ServerKey of RFC 5802, section 3, in the format of RFC 5803.
+        query = f"SELECT rolpassword FROM pg_authid WHERE rolname = '{self._app.database_user}';"
+        stored = re.fullmatch(r"SCRAM-SHA-256\$([1-9]\d{0,6}):(.+)\$.+:(.+)", self.sql(query))
+        if stored is None:
+            return False
+        salt, key = map(base64.b64decode, stored.group(2, 3))
+        salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, int(stored[1]))
+        return hmac.digest(salted, b"Server Key", "sha256") == key
+
+    def _termination(self, login: str) -> str:
+        return f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{login}';"
 
     def _local_client(self) -> list[str]:
         return ["psql", "-XAtqw", "--set=ON_ERROR_STOP=1", f"--port={self.settings.port}"]

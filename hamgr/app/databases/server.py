@@ -1,5 +1,6 @@
 """The interface to an application's database server on this node."""
 
+import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -16,6 +17,7 @@ from hamgr.waiting import wait_while
 SQL_S = 600.0
 """The time limit of an SQL script. It is long, because a profile's query may read a large table."""
 REPEAT_S = 120.0
+_REPLICATION_S = 5.0
 REPORTING_CONNECTIONS = 10
 """The connection limit of the read-only login for reporting tools. It is half of the connections
 that `config.sizing` reserves for hamgr, backups and administrators."""
@@ -199,7 +201,7 @@ class LocalServer(ABC):
 
     @abstractmethod
     def set_owner(self, password: str) -> None:
-        """Create the application's role or account if necessary, and set its password."""
+        """Create the application's login if necessary, unlock it, and set its password."""
 
     @abstractmethod
     def create_database(self) -> None:
@@ -230,6 +232,47 @@ class LocalServer(ABC):
     @abstractmethod
     def set_lock(self, login: str, *, is_locked: bool) -> None:
         """Lock a login and end its sessions, or unlock it if `is_locked` is False."""
+
+    def lock_own_logins(self) -> None:
+        """Lock the logins whose passwords hamgr sets, until it sets them. End their sessions."""
+        for login in filter(self.has_role, self._own_logins):
+            self.set_lock(login, is_locked=True)
+
+    def end_former_sessions(self, password: str) -> bool:
+        """End the sessions of the application's and the reporting login on this member.
+
+        First wait until replication has brought the application's new `password`, because a client
+        could otherwise log in again with the former one. Return False if the server does not run.
+        """
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(_REPLICATION_S)
+            try:
+                probe.connect(self._socket_file())
+            except (FileNotFoundError, ConnectionRefusedError):
+                return False
+        if wait_while(lambda: not self._has_password(password), _REPLICATION_S):
+            raise AppError(
+                "this member of the database lacks the new password",
+                "see `hamgr database status`, and then run `systemctl start hamgr-apps` there",
+            )
+        self.sql("\n".join(map(self._termination, self._own_logins)))
+        return True
+
+    @property
+    def _own_logins(self) -> tuple[str, str]:
+        return self._app.database_user, self._app.reporting_user
+
+    @abstractmethod
+    def _socket_file(self) -> str:
+        """Return the path of the server's Unix socket."""
+
+    @abstractmethod
+    def _has_password(self, password: str) -> bool:
+        """Return whether the application's login has this ASCII password on this member."""
+
+    @abstractmethod
+    def _termination(self, login: str) -> str:
+        """Return the statement that ends a login's sessions on this member."""
 
     @abstractmethod
     def lock_other_logins(self) -> None:

@@ -38,6 +38,7 @@ from hamgr.config.apps import prerequisites
 from hamgr.config.apps.application import (
     ADOPTED_SUFFIX,
     COPIES,
+    DATABASE_PASSWORD,
     KEY_FILE,
     REPORT,
     ROOT,
@@ -76,6 +77,8 @@ class Manifest(Struct, kw_only=True):
     enabled if the operator enables it again."""
     restores: list[str] = []
     """The keys of `StoredApp.restores` that this node has followed."""
+    passwords_changed_by: str = ""
+    """The value in `StoredApp` for which this node has ended the database's sessions."""
 
 
 class NodeFiles:
@@ -389,6 +392,7 @@ def _set_up_member(
     _create_database_directories(config, app)
     own = NodeFiles(app.name)
     problems += _follow_restores(own, app, user.pw_uid)
+    problems += _follow_passwords(own.manifest, config, app, secrets)
     units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
@@ -457,6 +461,21 @@ def _follow_restores(own: NodeFiles, app: Application, user_id: int) -> Iterator
         own.follow_restores(app, user_id)
     except (HamgrError, OSError) as error:
         yield explained("code that is newer than its restored data cannot be set aside", error)
+
+
+def _follow_passwords(
+    manifest: Manifest, config: Config, app: Application, secrets: AppSecrets
+) -> Iterator[Finding]:
+    """End this member's database sessions once after each rotation. A new node has none."""
+    operation = app.state.passwords_changed_by
+    if operation in ("", manifest.passwords_changed_by):
+        return
+    server = databases.managed_server(config, app)
+    try:
+        if not manifest.hashes or server.end_former_sessions(secrets.value(DATABASE_PASSWORD)):
+            manifest.passwords_changed_by = operation
+    except (HamgrError, OSError) as error:
+        yield explained("database sessions with a former password cannot be ended", error)
 
 
 def _missing_modules(app: Application) -> tuple[str, ...]:

@@ -29,7 +29,7 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
             if context.app.backup:
                 AppRepository.open(context.config, context.app).create()
         case tasks.SetPassword():
-            _update_logins(context)
+            _update_logins(context, ends_sessions=request.ends_sessions)
         case tasks.RevokeAccess():
             _revoke_access(context)
         case tasks.RevokePasswords():
@@ -70,12 +70,14 @@ def execute(request: tasks.NodeTask[Any], context: TaskContext) -> object:
     return None
 
 
-def _update_logins(context: TaskContext) -> None:
+def _update_logins(context: TaskContext, *, ends_sessions: bool = False) -> None:
     """Replace a restored database's passwords and privileges with the current ones."""
     from hamgr.app.node.database_client import await_pooler
 
     app = context.app
     server = databases.managed_server(context.config, app)
+    if ends_sessions:
+        server.lock_own_logins()
     server.set_owner(context.password)
     server.set_privileges(are_withdrawn=True)
     password = context.secrets.value(REPORTING_PASSWORD)

@@ -294,6 +294,8 @@ class StoredApp(Struct, frozen=True, kw_only=True):
     """By the number of the revision that has added them."""
     restores: dict[str, int] = field(default_factory=dict)
     """With `writable_code`: the Unix time to which each restore has returned, by operation."""
+    passwords_changed_by: str = ""
+    """The last operation that has set rotated passwords in the database."""
 
 
 class StoredTables(Struct, frozen=True, kw_only=True):

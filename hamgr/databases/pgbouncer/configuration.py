@@ -23,6 +23,7 @@ from hamgr.files import write_file
 
 PREPARED_STATEMENTS_SINCE = (1, 21)
 _HOST = re.compile(r" = host=(\S+) ")
+_AUTH_FILE = re.compile(r"^auth_file = (.+)$", re.MULTILINE)
 _DEFAULTS = {
     "ignore_startup_parameters": "extra_float_digits",
     "log_connections": 0,
@@ -89,6 +90,13 @@ def tls_values(settings: PgbouncerSettings, store: Callable[[bytes], Path]) -> d
     except ssl.SSLError as error:
         raise OSError(f"{name} or its key is not valid: {error}; replace it") from None
     return values
+
+
+def revoked_roles(former: str, present: str) -> set[str]:
+    """Return the roles that lose their password between two configurations. Raises OSError."""
+    files = (Path(_AUTH_FILE.findall(text)[0]) for text in (former, present))
+    before, after = ({*file.read_text().split("\n")} for file in files)
+    return {line.split('"')[1] for line in before - after if line.startswith('"')}
 
 
 def _parameters(settings: PgbouncerSettings) -> dict[str, str]:

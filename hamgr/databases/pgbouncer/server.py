@@ -21,6 +21,7 @@ from hamgr.databases.pgbouncer.configuration import (
     find_program,
     installed_version,
     parse_version,
+    revoked_roles,
 )
 from hamgr.databases.pgbouncer.settings import ADMIN
 from hamgr.drivers.units import jobs
@@ -101,6 +102,9 @@ class PoolerServer:
         files.install(text)
         await self._await_logins()
         await self.command("RELOAD")
+        # PgBouncer would log in with the new password for a client that only knew the former one.
+        if roles := revoked_roles(loaded, text):
+            _disconnect([row for row in await self.command("SHOW CLIENTS") if row["user"] in roles])
         files.confirm(text)
 
     async def follow(self) -> None:
@@ -115,13 +119,7 @@ class PoolerServer:
     async def close_former(self) -> None:
         """Close the connections to former primaries. A dead node sends no reset."""
         host = self.configuration.server_host
-        rows = [row for row in await self.command("SHOW SERVERS") if row["addr"] != host]
-        with closing(SocketDestroyer()) as sockets:
-            for row in rows:
-                with suppress(ValueError):  # It is a Unix socket, or has no address yet.
-                    sockets.destroy_connection(
-                        (row["local_addr"], int(row["local_port"])), (row["addr"], int(row["port"]))
-                    )
+        _disconnect([row for row in await self.command("SHOW SERVERS") if row["addr"] != host])
 
     async def pause(self, limit_s: float, *, awaits_logins: bool) -> None:
         """Make new transactions wait. Another unit ends that after `limit_s`, without hamgr."""
@@ -215,6 +213,16 @@ class PoolerServer:
             prepare_threshold=None,
             row_factory=dict_row,
         )
+
+
+def _disconnect(rows: list[Row]) -> None:
+    """Reset the TCP connections in rows of SHOW CLIENTS or SHOW SERVERS."""
+    with closing(SocketDestroyer()) as sockets:
+        for row in rows:
+            with suppress(ValueError):  # It is a Unix socket, or has no address yet.
+                sockets.destroy_connection(
+                    (row["local_addr"], int(row["local_port"])), (row["addr"], int(row["port"]))
+                )
 
 
 async def _limited(function: Callable[[], T]) -> T:

@@ -21,7 +21,7 @@ from hamgr.app.databases.mariadb import LocalMariadb
 from hamgr.app.databases.postgresql import LocalPostgresql
 from hamgr.app.databases.server import repeat_until_accepted
 from hamgr.app.inventory import ItemTopic, lacking_consent
-from hamgr.app.node import data_review, export, task_runner
+from hamgr.app.node import data_review, export, setup, task_runner
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.table import RUNNING, StoredAdoption
 from hamgr.config.schema import Config
@@ -384,3 +384,53 @@ def test_mariadb(mariadb: LocalServer, stack: ExitStack) -> None:
     )
     text = reviewed("wordpress", server, lambda sql: query("app_crm", sql))
     assert "evil" in text and "planted" in text
+
+
+@pytest.mark.parametrize("product", ["postgresql", "mariadb"])
+def test_rotation_ends_sessions(
+    product: str, request: pytest.FixtureRequest, stack: ExitStack
+) -> None:
+    server = request.getfixturevalue(product)
+    app, port = configured(OLD).application("crm"), server.settings.port
+
+    def sessions() -> int:
+        if product == "postgresql":
+            rows = "pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%'"
+        else:
+            rows = "information_schema.processlist WHERE info LIKE 'SELECT sleep%'"
+        return int(server.sql(f"SELECT count(*) FROM {rows};"))
+
+    def log_in(password: str) -> None:
+        server.set_owner(password)
+        server.open_reporting(password)
+        for user in (app.database_user, app.reporting_user):
+            if product == "postgresql":
+                url = f"postgresql://{user}:{password}@{ADMITTED}:{port}/old_db"
+                start(stack, "psql", url, "-c", "SELECT pg_sleep(300)")
+            else:
+                login = (f"-h{ADMITTED}", f"-P{port}", f"-u{user}", f"-p{password}", "--ssl")
+                start(stack, "mariadb", "--no-defaults", *login, "-e", "SELECT sleep(300)")
+        wait_for(lambda: sessions() == 2, "the sessions")
+
+    def problems_of_setup(password: str) -> list[object]:
+        rotated = Mock(state=Mock(passwords_changed_by="1"))
+        secrets = Mock(value=lambda _: password)
+        return [*setup._follow_passwords(manifest, Mock(), rotated, secrets)]
+
+    manifest = setup.Manifest(hashes={"/file": ""})
+    stack.enter_context(patch("hamgr.app.databases.managed_server", return_value=server))
+    stack.enter_context(patch("hamgr.app.databases.server._REPLICATION_S", 0.2))
+    server.sql("DROP USER bi;")  # It has no password.
+    log_in("first")
+    with patch("hamgr.app.node.database_client.await_pooler"):
+        context = Mock(app=app, password="second", secrets=Mock(value=lambda _: "second"))
+        task_runner.execute(tasks.SetPassword(ends_sessions=True), context)
+    wait_for(lambda: not sessions(), "the end of the primary's sessions")
+    log_in("second")
+    assert problems_of_setup("third"), "a replica that lags"
+    server.set_owner("third")
+    assert not problems_of_setup("third")
+    wait_for(lambda: not sessions(), "the end of a member's sessions")
+    log_in("third")
+    assert not problems_of_setup("third") and sessions() == 2
+    server.lock_own_logins()

@@ -159,6 +159,19 @@ def test_changed_password_is_reported_while_the_pool_still_works(pooler, keys):
     wait_working(pooler)
 
 
+def test_client_with_a_replaced_password_is_disconnected(pooler, keys):
+    pooler.start(keys())
+    wait_working(pooler)
+    with connect() as client:
+        client.execute("SELECT 1")
+        pooler.configure(keys(password="wrong"))
+        wait_until(lambda: "crm" in pooler.details.problem, "the other password is in use")
+        pooler.configure(keys())
+        wait_working(pooler)
+        with pytest.raises(psycopg.OperationalError):
+            client.execute("SELECT 1")
+
+
 def test_rejected_settings_leave_the_pooler_working(pooler, keys, files):
     pooler.start(keys())
     with connect() as client:

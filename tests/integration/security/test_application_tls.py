@@ -47,6 +47,28 @@ from hamgr.app.node.applied import read_application
 _, app, secrets = read_application("crm")
 print(secrets.value("admin.password"), app.vip)
 """
+HOLD_SESSION = f"""
+import select, sys
+from systemd import daemon
+from hamgr.app.node.applied import read_application
+from hamgr.config.apps.application import DATABASE_PASSWORD
+_, app, secrets = read_application("crm")
+port = int(sys.argv[2])
+login = dict(port=port, user=app.database_user, password=secrets.value(DATABASE_PASSWORD))
+if app.product == "postgresql":
+    import psycopg
+    host = sys.argv[1] if port == {DATABASE} else "127.0.0.1"
+    session = stream = psycopg.connect(host=host, dbname=app.database_name, **login)
+else:
+    import pymysql
+    own = "/run/mysqld/app-crm.sock" if port == {DATABASE} else None
+    session = pymysql.connect(host="127.0.0.1", unix_socket=own, **login)
+    stream = session._sock
+daemon.notify("READY=1")
+hangup = select.poll()
+hangup.register(stream, select.POLLRDHUP)
+hangup.poll()
+"""
 SHORT_SETUP = f"""
 from datetime import timedelta
 from pathlib import Path
@@ -311,6 +333,20 @@ def test_certificate_from_an_acme_server(app: App, tmp_path: Path) -> None:
     app.log_in()
 
 
+def open_sessions(node: Node) -> Iterator[str]:
+    """Log in at the node's pooler and at its member. Yield units that end with their sessions."""
+    node.write("/srv/session.py", HOLD_SESSION)
+    for port in (DATABASE, DATABASE + 1):
+        unit = f"session-{port}"
+        command = f"{PYTHON} -I /srv/session.py {node.address} {port}"
+        node.run(f"systemd-run --collect --unit={unit} --service-type=notify {command}")
+        yield unit
+
+
+def is_active(node: Node, unit: str) -> bool:
+    return not node.attempt(f"systemctl is-active {unit}").returncode
+
+
 def test_key_rotation_fails_no_request_and_revokes_a_node_s_disk(app: App) -> None:
     first, second, _ = app.cluster.site.nodes
 
@@ -325,7 +361,10 @@ def test_key_rotation_fails_no_request_and_revokes_a_node_s_disk(app: App) -> No
     staff.assert_no_failure()
     assert opens_zookeeper("/etc/hamgr")
     assert not opens_zookeeper("stolen")
+    sessions = [(node, unit) for node in app.cluster.site.nodes for unit in open_sessions(node)]
+    assert all(is_active(*each) for each in sessions)
     insist(first, "hamgr app rotate-secrets --yes")
+    wait_for(lambda: not any(is_active(*each) for each in sessions), "the end of the sessions")
     assert first.attempt("cmp stolen/apps/secrets.key /etc/hamgr/apps/secrets.key").returncode == 1
     app.log_in().write("rotated")
     app.cluster.wait_healthy()

@@ -145,6 +145,9 @@ class Setup(_Part):
     def revert_local_code(self, target: float) -> None:
         pass
 
+    def end_database_sessions(self) -> None:
+        require(not self.site.has_stale_password, "the former password opens new sessions")
+
     def rotate_secrets(self) -> None:
         self.site.has_stale_password = True
 
