@@ -34,9 +34,15 @@ FILES = 7505
 WEB = 7506
 TLS_OFFSET = 10000
 LIFETIME_S = 180
-"""The last ZooKeeper server has a sixth of this time to notice the expiry and to restart."""
+NODE_LIFETIME_S = 3600
+NODE_LIFETIME_FILE = "/srv/node-lifetime"
+"""What the timer takes for the lifetime of ZooKeeper's certificates, in seconds.
+
+The servers restart in turn, which takes minutes on a busy machine, so a lifetime like LIFETIME_S
+would end first. Each round multiplies this number instead, until only an eighth of it remains.
+"""
 ACME_LIFETIME_S = 100
-PERIOD_S = 10
+PERIOD_S = 20
 PYTHON = "/usr/lib/hamgr/current/bin/python3"
 JOB = "hamgr job run crm-db/certificate"
 USERS_FILE = "/etc/hamgr/apps/crm/certificate.pem"
@@ -82,7 +88,7 @@ Path("/srv/renew-now").unlink(missing_ok=True)
 """
 SHORT_COMMANDS = {
     "hamgr-apps": f"{PYTHON} -I /srv/short-setup.py",
-    "hamgr-certificate": f"{PYTHON} -I -m hamgr.admin.provision.renewal {LIFETIME_S}",
+    "hamgr-certificate": f"xargs -a {NODE_LIFETIME_FILE} {PYTHON} -Im hamgr.admin.provision.renewal",
 }
 SHORTEN_NODE = f"""
 from datetime import timedelta
@@ -91,7 +97,7 @@ from hamgr.admin.provision import files, host, node
 changes = files.Changes(Path("/"))
 config = node.in_use(changes)
 name = host.local_node(config, None)
-node.renew(changes, name, config, timedelta(seconds={LIFETIME_S}))
+node.renew(changes, name, config, timedelta(seconds={NODE_LIFETIME_S}))
 list(changes.write())
 assert host.restart_server(config, host.zookeeper.server_id(config, name))
 """
@@ -250,6 +256,7 @@ def renew_twice(app: App, sources: Callable[[Node], list[str]]) -> None:
         # A database member's certificate is due when its first line is not that of this year.
         for node in filter(sources, running()):
             node.run(f"sed -i '1s/:.*/: last year/' {MEMBER_FILE}")
+            node.write(NODE_LIFETIME_FILE, str(8 * int(node.read(NODE_LIFETIME_FILE))))
         deadline = time.monotonic() + 2 * LIFETIME_S
         pending = {*before}
         while pending or is_restarting():
@@ -291,10 +298,12 @@ def test_certificates_that_hamgr_issues(app: App) -> None:
 
     site = app.cluster.site
     timer = f"[Timer]\nOnActiveSec=1\nOnUnitInactiveSec={PERIOD_S}\nAccuracySec=1\n"
-    run_python(site.nodes[0], SHORTEN_USERS)
     try:
         for node in site.nodes:
             run_python(node, SHORTEN_NODE)
+        run_python(site.nodes[0], SHORTEN_USERS)
+        for node in site.nodes:
+            node.write(NODE_LIFETIME_FILE, str(NODE_LIFETIME_S))
             node.write("/srv/short-setup.py", SHORT_SETUP)
             node.write("/srv/renew-now", "")
             for unit, command in SHORT_COMMANDS.items():
