@@ -35,7 +35,7 @@ WEB = 7506
 TLS_OFFSET = 10000
 LIFETIME_S = 180
 NODE_LIFETIME_S = 3600
-NODE_LIFETIME_FILE = "/srv/node-lifetime"
+LIFETIME_FILE = "/srv/node-lifetime"
 """What the timer takes for the lifetime of ZooKeeper's certificates, in seconds.
 
 The servers restart in turn, which takes minutes on a busy machine, so a lifetime like LIFETIME_S
@@ -88,7 +88,7 @@ Path("/srv/renew-now").unlink(missing_ok=True)
 """
 SHORT_COMMANDS = {
     "hamgr-apps": f"{PYTHON} -I /srv/short-setup.py",
-    "hamgr-certificate": f"xargs -a {NODE_LIFETIME_FILE} {PYTHON} -Im hamgr.admin.provision.renewal",
+    "hamgr-certificate": f"xargs -a {LIFETIME_FILE} {PYTHON} -Im hamgr.admin.provision.renewal",
 }
 SHORTEN_NODE = f"""
 from datetime import timedelta
@@ -256,7 +256,7 @@ def renew_twice(app: App, sources: Callable[[Node], list[str]]) -> None:
         # A database member's certificate is due when its first line is not that of this year.
         for node in filter(sources, running()):
             node.run(f"sed -i '1s/:.*/: last year/' {MEMBER_FILE}")
-            node.write(NODE_LIFETIME_FILE, str(8 * int(node.read(NODE_LIFETIME_FILE))))
+            node.write(LIFETIME_FILE, str(8 * int(node.read(LIFETIME_FILE))))
         deadline = time.monotonic() + 2 * LIFETIME_S
         pending = {*before}
         while pending or is_restarting():
@@ -303,7 +303,7 @@ def test_certificates_that_hamgr_issues(app: App) -> None:
             run_python(node, SHORTEN_NODE)
         run_python(site.nodes[0], SHORTEN_USERS)
         for node in site.nodes:
-            node.write(NODE_LIFETIME_FILE, str(NODE_LIFETIME_S))
+            node.write(LIFETIME_FILE, str(NODE_LIFETIME_S))
             node.write("/srv/short-setup.py", SHORT_SETUP)
             node.write("/srv/renew-now", "")
             for unit, command in SHORT_COMMANDS.items():
