@@ -354,7 +354,9 @@ class AppBackupRun:
         last = self._last()
         used = self._used_directories()
         if last and not allows_empty:
-            for name in {*last.value("used").split()}.intersection(app.saved_directories) - used:
+            # Exempt directories of code, or uninstalling the only plugin would stop all backups.
+            data = {name for name in app.saved_directories if not app.profile.directory[name].code}
+            for name in data.intersection(last.value("used").split()) - used:
                 raise AppError(
                     f"{app.files}/{name} has become empty",
                     "run `hamgr app restore`, or `hamgr app backup --accept-deletion`",

@@ -48,6 +48,15 @@ def test_a_restore_has_each_file_as_it_was_between_two_backups(own: SavedApplica
         own.repository().point(at - 3600)
 
 
+def test_backups_continue_when_the_only_plugin_is_uninstalled(own: SavedApplication) -> None:
+    own.profile = own.profile.replace("uploads = {}", 'uploads = { path = "/a", code = true }')
+    write(own, plugin="installed")
+    own.back_up(CREATE)
+    (own.uploads / "plugin").unlink()
+    own.back_up()
+    assert restored(own, time.time()) == contents(own.uploads)
+
+
 def test_a_restore_has_no_code_from_after_its_time(own: SavedApplication) -> None:
     def moment() -> tuple[float, Any]:
         at = time.time()
