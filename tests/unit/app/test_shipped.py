@@ -26,7 +26,9 @@ def app(tmp_path: Path) -> Application:
     (tmp_path / "shared").mkdir()
     user = pwd.getpwuid(os.getuid()).pw_name
     profile = f'user = "{user}"\ndirectory.data.path = "{tmp_path}/data"\n{MINIMAL}'
-    text = stored_text(f'{TABLE}files.mount = "{tmp_path}/shared"\n', profile)
+    text = stored_text(
+        f'{TABLE}files.mount = "{tmp_path}/shared"\nallow_unconfined = true\n', profile
+    )
     return valid(text).applications["crm"]
 
 

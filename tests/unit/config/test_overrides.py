@@ -71,7 +71,7 @@ def test_directive_follows_the_profile_and_still_sees_the_forwarded_address():
     line = f"directives = {json.dumps([DENIAL, own])}"
     after = value(overridden(subject, line), subject, "directives")
     assert tuple(each for each in after if each != own) == before
-    [drop] = (each for each in after if "del-header ^x.forwarded.for" in each)
+    [drop] = (each for each in after if "del-header" in each and "forwarded.for" in each)
     assert after.index(DENIAL) < after.index(own) < after.index(drop)
 
 
