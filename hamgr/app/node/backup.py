@@ -590,11 +590,14 @@ class AppBackupRun:
         is_due = is_urgent or bool(self._expired(now, days + 1))
         # Select the redundant snapshots to remove. Keep the first and last snapshot of each
         # recoverable period. Also keep one per hour: a restore adds the files of the first snapshot
-        # after its target time, and should not add files from many hours later.
+        # after its target time, and should not add files from many hours later. Keep the
+        # successor of an expired snapshot, because it may have the only usable code for a point.
+        expired_ids = {each.id for each in expired}
         redundant = [
             each
             for before, each, after in zip(saved, saved[1:], saved[2:], strict=False)
             if each.id[:8] in self._growth.redundant
+            and before.id not in expired_ids
             and before.value("since") == after.value("since")
             and before.began // HOUR_S == each.began // HOUR_S
             and not stored.is_expired_between(each, after)

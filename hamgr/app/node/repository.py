@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, partial
 from itertools import pairwise
@@ -110,8 +110,21 @@ class RestorePoint:
     deleted before the scan for `base` reached them."""
     newer: ResticSnapshot | None = None
     warning: str = ""
+    code_sources: dict[str, str] | None = None
+    """The ID of the snapshot for each directory of code that does not come from `base`.
+    `AppRepository.with_code_sources` sets this and `code_warning`."""
     code_warning: str = ""
-    """The result of `AppRepository.code_warning`, which is too slow for a list of points."""
+    """Which directories of code may lack something that they had at the target time."""
+
+    @classmethod
+    def of_snapshot(cls, snapshot: ResticSnapshot) -> "RestorePoint":
+        """Return the point that restores exactly the contents of one snapshot."""
+        return cls(snapshot.began, snapshot, code_sources={})
+
+    def has_code_from(self, snapshot: ResticSnapshot, name: str) -> bool:
+        """Return whether `snapshot` supplies the directory of code `name`."""
+        assert self.base is not None and self.code_sources is not None
+        return self.code_sources.get(name, self.base.id) == snapshot.id
 
     @property
     def saved_at(self) -> float:
@@ -393,23 +406,29 @@ class AppRepository:
             warning = "a clock was set back, so that time has occurred twice; check the files"
         return RestorePoint(at, base, older, newer, warning)
 
-    def code_warning(self, point: RestorePoint) -> str:
-        """Return which directories of code may not be as they were at `point.target`, or ""."""
+    def with_code_sources(self, point: RestorePoint) -> RestorePoint:
+        """Return `point` with a snapshot chosen for each directory of code, unless it has them.
+
+        This lists all code in up to three snapshots, so call it before users have to wait. Raises
+        AppError if a directory is only saved with changes from after the target time.
+        """
+        if point.code_sources is not None:
+            return point
         if point.base is None or point.target == math.inf:
-            return ""
+            return replace(point, code_sources={})
+        sources = {}
         notes = []
         for name in self._code_directories:
-            if point.newer and self._changed_at(point.newer, name) <= point.target:
-                continue
             source = self._code_source(point, name)
-            if point.target < self._changed_at(source, name) < math.inf:
-                notes.append(f"the only backup of {name} has code from after that time; check it")
-            elif point.newer or source is not point.base:
+            if source is not point.base:
+                sources[name] = source.id
+            is_changed = point.newer and self._changed_at(point.newer, name) > point.target
+            if is_changed or source is point.older:
                 notes.append(
                     f"{name} has changed after that time, so it returns to its backup of "
                     f"{format_time(int(source.began))}; install again what it lacks"
                 )
-        return "; ".join(notes)
+        return replace(point, code_sources=sources, code_warning="; ".join(notes))
 
     @property
     def _code_directories(self) -> list[str]:
@@ -420,19 +439,32 @@ class AppRepository:
     def _code_source(self, point: RestorePoint, name: str) -> ResticSnapshot:
         """Return the one snapshot that supplies the directory of code `name`.
 
-        It is the latest in which nothing there has changed after the target time, or else `base`.
-        A merge would run an intruder's later files, or mix two versions of a plugin.
+        It is the latest in which nothing there has changed after the target time. A merge would
+        run an intruder's later files, or mix two versions of a plugin. Raises AppError.
         """
-        assert point.base is not None
-        if point.target == math.inf:
-            return point.base
+        base = point.base
+        assert base is not None
         if point.newer and (changed := self._changed_at(point.newer, name)) <= point.target:
-            return point.base if changed < point.base.began else point.newer
+            return base if changed < base.began else point.newer
+        changed = self._changed_at(base, name)
+        if changed <= point.target:
+            return base
         # The scan for `base` may have reached the directory after the target time.
-        if point.older and self._changed_at(point.base, name) > point.target:
-            is_earlier = self._changed_at(point.older, name) <= point.target
-            return point.older if is_earlier else point.base
-        return point.base
+        older = point.older
+        if changed == math.inf:
+            return older if older and self._changed_at(older, name) <= point.target else base
+        if older:
+            # A site ends one scan before it begins the next. A later ctime in `older` is therefore
+            # from a wrong clock. It stays in all backups, and must not prevent every restore.
+            ended = base.began if _site(older) == _site(base) else math.inf
+            if not point.target < self._changed_at(older, name) < ended:
+                return older
+        following = point.newer.began if point.newer and point.newer is not base else changed
+        raise AppError(
+            f"the only backup of {name} for that time has code that was changed afterwards",
+            "choose an earlier point of `hamgr app backup --list`; if you trust that code, give "
+            f"the time {format_time(math.ceil(min(changed, following)))}",
+        )
 
     def _changed_at(self, snapshot: ResticSnapshot, name: str) -> float:
         """Return the latest ctime in a directory of code, or infinity if the snapshot lacks it.
@@ -499,6 +531,7 @@ class AppRepository:
         result of `covering_paths`, limits the restore to those paths.
         """
         assert self.app is not None
+        point = self.with_code_sources(point)
         owner = pwd.getpwnam(self.app.user)
         # Run restic's commands in parallel: each spends half a second on deriving its key.
         with _private_directory(target) as own, ThreadPoolExecutor() as pool:
@@ -511,7 +544,7 @@ class AppRepository:
                     self._add(point, point.base, own, [*map(_pattern, paths)])
                 for snapshot, patterns in zip(others, differences, strict=True):
                     for name in () if paths else self._code_directories:
-                        if self._code_source(point, name) is snapshot:
+                        if point.has_code_from(snapshot, name):
                             patterns.append(_pattern(name))
                     if patterns:
                         self._add(point, snapshot, own, patterns)
@@ -550,7 +583,7 @@ class AppRepository:
         self.restic.run(*command, timeout_s=None)
         hard_links.separate(self.restic, snapshot.id, fresh)
         for name in {*self._code_directories}.intersection(os.listdir(fresh)):
-            if self._code_source(point, name) is not snapshot:
+            if not point.has_code_from(snapshot, name):
                 _remove(fresh / name)
         _merge(fresh, target, is_better)
         shutil.rmtree(fresh)

@@ -59,6 +59,8 @@ class PendingScan(Struct, frozen=True, kw_only=True):
     copy_id: str
     snapshots: tuple[ResticSnapshot | None, ResticSnapshot | None, ResticSnapshot | None]
     """The snapshots `base`, `older` and `newer` of the `RestorePoint` that is being restored."""
+    code_sources: dict[str, str] | None = None
+    """That point's `code_sources`, so that users need not wait while they are chosen again."""
 
 
 class PlanHeader(Struct, frozen=True):

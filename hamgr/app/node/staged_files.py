@@ -10,7 +10,6 @@ Each task can be repeated after an interruption, also on another node, and none 
 The functions raise HamgrError or OSError.
 """
 
-import dataclasses
 import fcntl
 import math
 import os
@@ -78,7 +77,7 @@ def choose_point(
             jobs.run(RUN_DIR, app.group("backup"), FILES_JOB)
             repository = AppRepository.open(config, app)
             point = repository.point(target)
-    return repository, dataclasses.replace(point, code_warning=repository.code_warning(point))
+    return repository, repository.with_code_sources(point)
 
 
 def _require_version(app: Application, saved: str) -> None:
@@ -193,7 +192,7 @@ class StagedFiles:
         files = self._files
         for snapshot in self._repository.snapshots if files.snapshot else ():
             if snapshot.id.startswith(files.snapshot):
-                return RestorePoint(snapshot.began, snapshot)
+                return RestorePoint.of_snapshot(snapshot)
         _, point = choose_point(
             self._config, self._app, files.target, accepts_version=files.accepts_version
         )
@@ -267,9 +266,10 @@ class StagedFiles:
             lists=secrets.token_hex(8),
             copy_id=source.copy_id,
             snapshots=(point.base, point.older, point.newer),
+            code_sources=point.code_sources,
         )
         with self._comparison(pending, source) as comparison:
-            if snapshot and point.base and point == RestorePoint(point.base.began, point.base):
+            if snapshot and point.base and point == RestorePoint.of_snapshot(point.base):
                 comparison.load(self._repository.entries(point.base.id))
                 if point.base.value("source") != source.copy_id:
                     comparison.foreign_since = point.base.began
@@ -297,8 +297,8 @@ class StagedFiles:
             self._directory.write_plan(header, comparison.changes())
 
     def _complete_plan(self, note: str, pending: PendingScan, source: CurrentFiles) -> None:
-        target = self._files.target
-        point = RestorePoint(math.inf if target is None else target, *pending.snapshots)
+        target = math.inf if self._files.target is None else self._files.target
+        point = RestorePoint(target, *pending.snapshots, code_sources=pending.code_sources)
         self._directory.withdraw_plan()
         with self._comparison(pending, source) as comparison:
             self._stage_changed(comparison, point)

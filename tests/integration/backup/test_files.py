@@ -65,7 +65,7 @@ def test_a_restore_has_no_code_from_after_its_time(own: SavedApplication) -> Non
 
     def is_warned(at: float) -> bool:
         source = own.repository()
-        return bool(source.code_warning(source.point(at)))
+        return bool(source.with_code_sources(source.point(at)).code_warning)
 
     own.profile = own.profile.replace("uploads = {}", 'uploads = { path = "/a", code = true }')
     write(own, kept="old", removed="old")
@@ -81,12 +81,31 @@ def test_a_restore_has_no_code_from_after_its_time(own: SavedApplication) -> Non
     own.back_up()
     assert restored(own, at) == expected and is_warned(at)
     assert restored(own, installed) == expected and not is_warned(installed)
-    # The last backup stands for one that began before the time, and reached the code after it.
+
+
+@pytest.mark.parametrize("has_future_ctime", [False, True])
+def test_code_that_was_planted_during_a_scan_is_never_restored(
+    own: SavedApplication, monkeypatch: pytest.MonkeyPatch, has_future_ctime: bool
+) -> None:
+    own.profile = own.profile.replace("uploads = {}", 'uploads = { path = "/a", code = true }')
+    write(own, plugin="installed")
+    # With a clock that has been set back, the plugin seems newer than any of the backups.
+    with clock_ahead(-1 if has_future_ctime else 0):
+        own.back_up(CREATE)
+        planting = f"sleep 2; touch -d yesterday {own.uploads}/shell; {backup._WITHOUT_LINKS}"
+        monkeypatch.setattr(backup, "_WITHOUT_LINKS", planting)
+        own.back_up()
     source = own.repository()
-    *_, older, slow = source.part("files")
-    source.restore(repository.RestorePoint(at, slow, older), own.mount / "slow")
-    assert contents(own.mount / "slow/uploads") == expected
-    assert source.code_warning(repository.RestorePoint(at, slow))
+    *earlier, slow = source.part("files")
+    at = slow.began + 1
+    assert restored(own, at) == {"plugin": "installed"}
+    source.restic.run("forget", *(each.id for each in earlier))
+    with pytest.raises(AppError):
+        restored(own, at)
+    assert "shell" in restored(own, None)
+    # The rollback of an upgrade names its snapshot, so no clock can prevent it.
+    source.restore(repository.RestorePoint.of_snapshot(slow), own.mount / "rollback")
+    assert contents(own.mount / "rollback/uploads") == contents(own.uploads)
 
 
 def test_a_restore_ends_the_period_of_the_files_that_it_replaces(own: SavedApplication) -> None:

@@ -96,7 +96,11 @@ def test_differences_are_replaced_and_returned(volume: RestoredVolume, replacing
 
 
 @pytest.mark.nightly
-def test_late_change_returns_to_a_time_between_two_backups(volume: RestoredVolume) -> None:
+@pytest.mark.parametrize("table", ["{}", '{ path = "/a", code = true }'], ids=["data", "code"])
+def test_late_change_returns_to_a_time_between_two_backups(
+    volume: RestoredVolume, table: str
+) -> None:
+    volume.saved.profile = volume.saved.profile.replace("uploads = {}", f"uploads = {table}")
     change(volume.uploads, "echo newer >later")
     volume.wanted = state(volume.brick / "uploads")
     volume.target = time.time()
@@ -105,7 +109,9 @@ def test_late_change_returns_to_a_time_between_two_backups(volume: RestoredVolum
         volume.saved.back_up()
         change(volume.uploads, DAMAGE)
         files.stage()
-        change(volume.uploads, LATE)
+    change(volume.uploads, LATE)
+    # Users wait during this step, so it must not list a snapshot.
+    with volume.on(0) as files, patch.object(AppRepository, "entries", side_effect=AssertionError):
         files.replace("7")
     volume.assert_restored()
 

@@ -100,6 +100,20 @@ def test_promised_points_exist_throughout_a_year(tmp_path: Path) -> None:
         catalogs.files.point(expired)
 
 
+def test_thinning_during_an_expiry_leaves_a_point_its_earlier_snapshot(tmp_path: Path) -> None:
+    catalogs = Catalogs(tmp_path)
+    [at] = points_between(FIRST, FIRST + WEEK_S)
+    for began in (*range(at - 301, at + 300, 60), *range(at + DAY_S, at + 20 * DAY_S, DAY_S)):
+        catalogs.last = began - SCAN_S
+        catalogs._record(began, is_backup=False)
+    older = catalogs.files.point(at).older
+    assert older
+    catalogs.job._growth.redundant = [older.id]
+    catalogs.job._restic = restic = Mock()
+    catalogs.job.remove_obsolete(catalogs.last)
+    assert older.id not in restic.remove.call_args.args[0]
+
+
 def test_point_has_the_size_of_the_backups_that_restore_it() -> None:
     backups = [
         Backup(label="", is_full=not day, finished_at=at, database_bytes=0, stored_bytes=10**day)
