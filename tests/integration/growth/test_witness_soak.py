@@ -104,6 +104,7 @@ def fail_during_catch_up(
     note(f"power cut of {current}, before {late} has caught up")
     current.power_off()
     undo()
+    late.wait_booted()
     wait_for(is_named, f"a status that names {current}")
     note(late.attempt("hamgr status").stdout)
 
