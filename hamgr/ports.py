@@ -738,6 +738,11 @@ class AppReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """During the installation: a hash of the files with which the shared directories start."""
     missing_modules: tuple[str, ...] = ()
     """While an adoption tries the new servers: the old installation's modules that are absent."""
+    sessions_ended_for: str = ""
+    """The ID of a rotation of the secrets, once no database session with a former password is left
+    on this node."""
+    must_end_sessions: bool = False
+    """The database server lags or does not run, so the node will try again to end such sessions."""
     problems: tuple[Finding, ...] = ()
     is_unfinished: bool = False
     """`hamgr app install` has begun, but has not started the servers."""

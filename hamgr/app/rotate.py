@@ -20,6 +20,7 @@ class RotateState(Struct, forbid_unknown_fields=True):
     """The state that a rotation of the secrets saves between its steps."""
 
     former_order: StopOrder | None = None
+    absent_members: tuple[str, ...] = ()
 
 
 class RotateSteps(StepList["RotateSecrets", RotateState]):
@@ -35,6 +36,8 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         yield Step("changing the database's passwords", self.set_password)
         yield Step("ending the former database sessions", self.cluster.setup.end_database_sessions)
         yield Step("starting the application, unless it was stopped", self.finish)
+        # This step is the last, so that a lagging replica does not keep the application stopped.
+        yield Step("verifying that the former sessions have ended", self.verify)
 
     def note_stop_order(self) -> None:
         """Record whether the application is stopped already, so that it stays stopped afterwards.
@@ -69,9 +72,19 @@ class RotateSteps(StepList["RotateSecrets", RotateState]):
         order = self.state.former_order
         self.cluster.downtime.abandon(None if order and order.until else order)
 
+    def verify(self) -> None:
+        """Fail if a running member of the database may still have a former session."""
+        self.state.absent_members = self.cluster.setup.await_ended_sessions()
+
     def after_success(self) -> str:
         """Return the message for a successful rotation."""
-        return f"{self.request.app} has new secrets"
+        text = f"{self.request.app} has new secrets"
+        if absent := ", ".join(self.state.absent_members):
+            text += (
+                f"; warning: the database is stopped or unreachable on {absent}, and keeps the "
+                "former passwords and sessions there until it has caught up"
+            )
+        return text
 
     def after_undo(self) -> str:
         """Say that the old secrets still work."""

@@ -122,6 +122,24 @@ class SetupActions:
         """Have each member of the database end the sessions of the logins that hamgr manages."""
         self._apply(lambda text: edits.with_changed_passwords(text, self.name, self.run.id))
 
+    def await_ended_sessions(self) -> tuple[str, ...]:
+        """Fail unless each running node confirms `end_database_sessions` within SETTLE_S.
+
+        Return the nodes that will end the sessions later: they or their database servers are down.
+        """
+        nodes = self._application().nodes
+
+        def obstacle(inputs: StatusInputs) -> str:
+            found = reports(inputs, self.name)
+            ended = {node for node, each in found.items() if each.sessions_ended_for == self.run.id}
+            late = ", ".join(n for n in nodes if n not in ended and not is_down(inputs, n))
+            return f"database sessions with a former password may remain on {late}" if late else ""
+
+        if cause := self.run.poll(obstacle, min(self.run.timeout_s, SETTLE_S)):
+            raise OperationError(f"the secrets have changed, but {cause}")
+        found = reports(self.run.inputs(), self.name)
+        return tuple(node for node in nodes if node not in found or found[node].must_end_sessions)
+
     def revert_local_code(self, target: float) -> None:
         """Have each node set aside what `writable_code` has gained since a Unix time."""
         if self._application().profile.writable_code:

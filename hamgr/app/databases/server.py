@@ -253,7 +253,7 @@ class LocalServer(ABC):
         if wait_while(lambda: not self._has_password(password), _REPLICATION_S):
             raise AppError(
                 "this member of the database lacks the new password",
-                "see `hamgr database status`, and then run `systemctl start hamgr-apps` there",
+                "see `hamgr database status`, and repair its replication",
             )
         self.sql("\n".join(map(self._termination, self._own_logins)))
         return True

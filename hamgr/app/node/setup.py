@@ -59,8 +59,9 @@ _COMMAND_S = 30.0
 _MANIFEST = "manifest.json"
 _VERSION_CHARS_MAX = 200
 _FREQUENT_RUNS = GeneratedFile("[Timer]\nOnUnitInactiveSec=30s\n", 0o644, needs_restart=False)
-"""A timer drop-in that runs this module every 30 seconds on the machine that is being adopted. The
-original installation still serves the users there, and each run restarts its failed units."""
+"""A timer drop-in that runs this module every 30 seconds. On the machine that is being adopted,
+each run restarts the failed units of the original installation, which still serves the users. After
+a rotation of the secrets, each run tries to end the former database sessions."""
 
 
 class Manifest(Struct, kw_only=True):
@@ -392,7 +393,9 @@ def _set_up_member(
     _create_database_directories(config, app)
     own = NodeFiles(app.name)
     problems += _follow_restores(own, app, user.pw_uid)
-    problems += _follow_passwords(own.manifest, config, app, secrets)
+    session_problems = [*_follow_passwords(own.manifest, config, app, secrets)]
+    problems += session_problems
+    must_end_sessions = _must_end_sessions(own.manifest, app)
     units = {*prerequisites.unprivileged_units(app)}
     wanted = image_files(app) | generated.generated_files(app, secrets, units)
     links = {} if app.image() else generated.links(app)
@@ -402,7 +405,6 @@ def _set_up_member(
         # directories, files and units in place.
         links = {}
         wanted = beside_old_installation(app, wanted, own.manifest.hashes)
-        wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
         old_installation.keep_serving(app)
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
@@ -411,6 +413,8 @@ def _set_up_member(
         # a node that has served users, such a directory could contain uploads, and `link` reports
         # it as a problem instead.
         own.keep_shipped(links)
+    if must_end_sessions or not is_free:
+        wanted[f"{generated.UNITS}/hamgr-apps.timer.d/{app.name}.conf"] = _FREQUENT_RUNS
     identity = peer_files(app, node, cluster_keys(config))
     tls_files = tls_server.server_files(app, node)
     wanted = identity | tls_files | wanted
@@ -452,6 +456,8 @@ def _set_up_member(
         user_id=user_id,
         shipped=content,
         missing_modules=_missing_modules(app),
+        sessions_ended_for="" if session_problems else app.state.passwords_changed_by,
+        must_end_sessions=must_end_sessions,
         problems=tuple(problems),
     )
 
@@ -463,17 +469,20 @@ def _follow_restores(own: NodeFiles, app: Application, user_id: int) -> Iterator
         yield explained("code that is newer than its restored data cannot be set aside", error)
 
 
+def _must_end_sessions(manifest: Manifest, app: Application) -> bool:
+    return app.state.passwords_changed_by not in ("", manifest.passwords_changed_by)
+
+
 def _follow_passwords(
     manifest: Manifest, config: Config, app: Application, secrets: AppSecrets
 ) -> Iterator[Finding]:
     """End this member's database sessions once after each rotation. A new node has none."""
-    operation = app.state.passwords_changed_by
-    if operation in ("", manifest.passwords_changed_by):
+    if not _must_end_sessions(manifest, app):
         return
     server = databases.managed_server(config, app)
     try:
         if not manifest.hashes or server.end_former_sessions(secrets.value(DATABASE_PASSWORD)):
-            manifest.passwords_changed_by = operation
+            manifest.passwords_changed_by = app.state.passwords_changed_by
     except (HamgrError, OSError) as error:
         yield explained("database sessions with a former password cannot be ended", error)
 
