@@ -2,7 +2,7 @@
 
 Each kind of work only says what it interrupts, as a `Work`. One rule then decides for all of them.
 The problems keep their severity, so the health is unchanged. Only their remedy and their alerts
-differ. All work has a time limit, after which its problems count like any others.
+differ. The alert of a planned warning is delayed for a limited time, even if the work never ends.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -42,7 +42,7 @@ ADOPTED_START_SHARE = 0.2
 """The fraction of a step's timeout within which an adopted database must start under hamgr. With
 the default timeout, this is 2 minutes."""
 FIRST_INSTALLATION_S = 6 * 3600
-"""An installation or adoption raises an alert if it takes longer than this. The limit is generous,
+"""An installation or adoption counts as planned work for at most this time. The limit is generous,
 because an adoption has to copy all data."""
 
 
@@ -62,7 +62,7 @@ class SetupActions:
         return self._application().backup is not None
 
     def announce(self, *, in_use: Collection[str], is_brief: bool = False) -> None:
-        """Mark the installation as planned work, so that its unfinished parts raise no alerts.
+        """Mark the installation as planned work, which delays alerts about its unfinished parts.
 
         `in_use` has the suffixes, such as "db", of the groups that users already depend on. An
         outage of these groups still raises an alert. The mark expires after FIRST_INSTALLATION_S,

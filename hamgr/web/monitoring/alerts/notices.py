@@ -24,11 +24,18 @@ OVERFLOW = "too_many_alerts"
 """The key of the condition that stands for those beyond the size of the delivery record."""
 _LISTED_MAX = 20
 _OUTAGES = {code for code in ProblemCode if code.has(Trait.OUTAGE)}
-_SLOW = (ProblemCode.PENDING_RESTART, ProblemCode.NOT_REPLICATING, ProblemCode.NOT_RECOVERABLE)
+_SLOW = (
+    ProblemCode.PENDING_RESTART,
+    ProblemCode.NOT_REPLICATING,
+    ProblemCode.NOT_RECOVERABLE,
+    ProblemCode.NODE_INELIGIBLE,
+    ProblemCode.APP_SETUP,
+)
 STEP_GRACE_S = 300.0
 """Added to the delay for a problem that a step of planned work causes."""
 PENDING_GRACE_S = 1800.0
-"""Added to the delay for an automatic restart, a replica's first copy, or the first backup."""
+"""Added to the delay for an automatic restart, a replica's first copy, the first backup, or the
+installation or upgrade of an application."""
 
 
 class Notice(Struct, frozen=True, kw_only=True):
@@ -164,8 +171,8 @@ def recovery_text(key: str) -> str:
 def _grace_s(key: str) -> float:
     if (code := split_key(key)[0]) in _OUTAGES:
         return math.inf  # The status stops calling it planned when the operation overruns.
-    if code in (ProblemCode.NODE_INELIGIBLE, ProblemCode.APP_SETUP):
-        return math.inf  # The rehearsal of an upgrade lasts as long as a restore.
+    # Each warning needs a limit here, because an operation waits for its tasks without one, and the
+    # status cannot tell the operation's warnings from unrelated ones of the same kind.
     return PENDING_GRACE_S if code in _SLOW else STEP_GRACE_S
 
 

@@ -161,6 +161,18 @@ def test_effect_of_a_step_that_stalls_or_fails_is_reported(is_planned: bool, wit
     assert cluster.sent == {("firing", problem.key): 1}
 
 
+def test_operation_that_never_ends_delays_warnings_by_half_an_hour() -> None:
+    cluster = Cluster()
+    cluster.problems = [
+        planned(ProblemCode.APP_SETUP, "crm/n2"),
+        planned(ProblemCode.NODE_INELIGIBLE, "crm-app/n3"),
+    ]
+    cluster.run(1800)
+    assert not cluster.sent
+    cluster.run(15)
+    assert cluster.sent == {("firing", each.key): 1 for each in cluster.problems}
+
+
 def test_problem_that_ends_just_after_the_planned_work_is_not_reported() -> None:
     cluster = Cluster()
     problem = planned(ProblemCode.NODE_NOT_READY, "n3")
