@@ -299,6 +299,7 @@ def _create_cluster(
         if not ssh:
             bundles.check_destination(destination)
         if _is_new_node(root):
+            _check_hooks(config, local)
             _check_adoption(config, local)
         if ensemble is not None and is_live:
             _try_ensemble(config, access, is_new=config.cluster.key_file in changes.pending)
@@ -614,6 +615,14 @@ def _check_memory(config: Config, local: NodeName) -> None:
 
     for problem in missing_memory(config, local, read_machine()):
         raise ProvisionError(f"{problem}", "after a change of the settings, write a new bundle")
+
+
+def _check_hooks(config: Config, local: NodeName) -> None:
+    """Refuse a hook whose script starts work that could run on two nodes. Raises ProvisionError."""
+    from hamgr.agent.reconfigure.config_test import escaping_hooks
+
+    if errors := escaping_hooks(config, local):
+        raise ProvisionError("\n".join(sorted(errors)))
 
 
 def _check_adoption(config: Config, local: NodeName) -> None:

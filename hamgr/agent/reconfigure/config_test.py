@@ -104,21 +104,28 @@ def examine(old: Config, new: Config, node: NodeName, directory: Path) -> Examin
         all_errors += (f"{name}: {error}" for error in errors)
         notes += (f"{name}: {note}" for note in found.notes)
     all_errors += sorted(_all_job_errors(new, node) - _all_job_errors(old, node))
-    all_errors += sorted(_escaping_hooks(new, node) - _escaping_hooks(old, node))
+    all_errors += sorted(escaping_hooks(new, node) - escaping_hooks(old, node))
     return Examination(all_errors, notes)
 
 
-def _escaping_hooks(config: Config, node: NodeName) -> set[str]:
-    """Apply rule 14.7 to the scripts of hooks, which only their node can read."""
+def escaping_hooks(config: Config, node: NodeName) -> set[str]:
+    """Return the `script_errors` of all services of a node, each with its service's name."""
     return {
-        f"{name}/{service.name}: {script} uses `{words}`, which hamgr cannot kill, so it could run "
-        f'on two nodes; set stop_within to {CLEANUP_TIME} or more, or set fencing = "required"'
-        for name, group in config.group.items()
-        if node in group.nodes and moves_before_cleanup(config, name)
-        for service in group.service
-        if isinstance(service.settings, HookSettings)
-        for script, words in script_escapes(service.settings)
+        f"{'/'.join(service.key)}: {error}"
+        for service in service_configs(config)
+        if node in service.nodes
+        for error in script_errors(service, config)
     }
+
+
+def script_errors(service: Service, config: Config) -> Iterator[str]:
+    """Apply rule 14.7 to the scripts of a hook, which only their node can read."""
+    if isinstance(service.settings, HookSettings) and moves_before_cleanup(config, service.group):
+        for script, words in script_escapes(service.settings):
+            yield (
+                f"{script} uses `{words}`, which hamgr cannot kill, so it could run on two nodes; "
+                f'set stop_within to {CLEANUP_TIME} or more, or set fencing = "required"'
+            )
 
 
 def _adoption_test(

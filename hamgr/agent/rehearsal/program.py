@@ -151,6 +151,7 @@ def _service(service: Service, config: Config, directory: Path) -> RehearsalOutc
     user = as_change_test(driver).test_user(service.settings)
     found = config_test.run_as(user, partial(_in_time, test))
     errors = list(config_test.secret_errors(service, None))
+    errors += config_test.script_errors(service, config)
     if issubclass(driver, UnitDriver) and not (_TRANSIENT_UNITS / unit_name(service.key)).exists():
         errors += config_test.listener_errors(service, config, set())
     named = [service.settings, service.monitor, dict(service.secrets)]

@@ -55,7 +55,7 @@ def test_script_that_runs_its_own_program_may_stop_quickly(tmp_path):
     "line",
     [
         pytest.param("exit 1", marks=known_limitation("S18")),
-        pytest.param("docker run -d app", marks=known_limitation("L440")),
+        "docker run -d app",
     ],
 )
 def test_rehearsal_reports_a_harmful_edit(line, tmp_path):
