@@ -54,7 +54,13 @@ def _broken_instance(
     remedy = f"read the log of service {check.service} on {node}, and repair its software"
     spec = inputs.spec.group(check.group) if inputs.spec else None
     if is_excluded and spec and not spec.clone:
-        remedy += f"; then test it with `hamgr switchover {check.group} --to {node}`"
+        # Name all such nodes, because the status and the alert may show only the first remedy.
+        commands = " and ".join(
+            f"`hamgr switchover {check.group} --to {name}`"
+            for name, agent in sorted(inputs.agents.items())
+            if any(each.name == check.name and each.state in _FAILED for each in agent.checks)
+        )
+        remedy += f" or the settings; the warning stays until you test that with {commands}"
     return degraded(
         ProblemCode.CHECK_FAILING,
         f"{check.name}/{node}",
