@@ -381,8 +381,7 @@ def _set_up_member(
     problems = list(prerequisites.missing_software(app))
     is_complete = not problems
     problems += sizing.missing_memory(config, node, read_machine())
-    if not app.profile.user:
-        _create_user(app)
+    _create_user(app)
     if (user := _user(app.user)) is None:
         return AppReport(problems=tuple(problems))
     _create_directory(app.home, user)
@@ -555,7 +554,7 @@ def _user(name: str) -> pwd.struct_passwd | None:
 
 
 def _create_user(app: Application) -> None:
-    if _user(app.user) is None:
+    if not app.profile.user and _user(app.user) is None:
         # Do not register the writable home directory: the mail server would run the commands of a
         # .forward file there outside the sandbox, and sshd would accept its keys.
         line = f'u {app.user} {app.state.user_id} "Application {app.name}" /nonexistent'
