@@ -26,6 +26,7 @@ from tests.integration.app.harness import App
 from tests.integration.app.products import PRODUCTS, Product
 from tests.integration.app.single_servers import HOST, PASSWORD
 from tests.integration.app.users import ERRORS, Browser
+from tests.integration.install.cluster import status
 from tests.integration.install.nodes import Site, wait_for
 from tests.integration.security.wiretap import ALL_PROTOCOLS, captured
 from tests.lab import netns
@@ -34,8 +35,12 @@ Actions = Mapping[str, Callable[[], object]]
 Turn = dict[str, list[float]]
 """The milliseconds of each action between two switches."""
 _TARGET_PERCENT = 10
-_PERIOD_S = 140
+_PERIOD_S = 200
 _TURN_S = 3
+_WARM_UP_S = 2
+"""A switch reloads the proxies, which lose their TLS sessions. Their first health checks then make
+full handshakes, which a running cluster rarely does, and which would slow only the mode with TLS.
+"""
 _SET_PASSWORD = {
     "notes": f"psql -Xc \"UPDATE admin SET password = '{PASSWORD}'\"",
     "wordpress": (
@@ -59,6 +64,9 @@ def compare(site: Site, user: User, actions: Actions, period_s: float) -> Iterat
     server = site[json.loads(user.browser.request(Product.probe()))["node"]]
     is_remote = not server.has_address(_users_address(site))
     yield Figure("hamgr", "The server is on another node than the address", int(is_remote), "")
+    active = {group["name"]: group["active"] for group in status(server)["groups"]}
+    is_apart = server.name not in active["crm-db"]
+    yield Figure("hamgr", "The server is on another node than the primary", int(is_apart), "")
     log("stopping the agents, and creating the volumes")
     server.run("hamgr maintenance on --yes")
     switches = {node: TlsSwitch(node) for node in site.nodes}
@@ -71,7 +79,8 @@ def compare(site: Site, user: User, actions: Actions, period_s: float) -> Iterat
         site.each(lambda node: switches[node].close_other_sessions(is_encrypted))
         wait_for(lambda: _succeed(actions), "answers after the switch", 30)
         _verify(site, user, is_encrypted)
-        turn = _measure(actions)
+        _measure(actions, _WARM_UP_S)
+        turn = _measure(actions, _TURN_S)
         medians = ", ".join(f"{title} {median(values):.1f}" for title, values in turn.items())
         log(f"TLS {'on' if is_encrypted else 'off'}: {medians} ms")
         return turn
@@ -130,9 +139,9 @@ def _verify(site: Site, user: User, is_encrypted: bool) -> None:
     assert count == 0 if is_encrypted else count >= 4, f"the upload was readable {count} times"
 
 
-def _measure(actions: Actions) -> Turn:
+def _measure(actions: Actions, duration_s: float) -> Turn:
     turn: Turn = {title: [] for title in actions}
-    deadline = time.monotonic() + _TURN_S
+    deadline = time.monotonic() + duration_s
     while time.monotonic() < deadline:
         for title, action in actions.items():
             turn[title].append(1000 * timed(action))
