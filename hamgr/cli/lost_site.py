@@ -4,7 +4,7 @@ import math
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -40,7 +40,7 @@ from hamgr.cli.app import ask_s3_keys, complete_installation, obtain_certificate
 from hamgr.cli.app_access import app_changes
 from hamgr.cli.operation import await_earlier, complete_operation
 from hamgr.client.agent import RUN_DIR
-from hamgr.config.apps.application import ADMIN_PASSWORD, DATABASE_PASSWORD
+from hamgr.config.apps.application import ADMIN_PASSWORD, DATABASE_PASSWORD, Application
 from hamgr.config.apps.table import RUNNING, AppFiles
 from hamgr.files import write_file
 from hamgr.options.times import format_time
@@ -59,6 +59,7 @@ class RecoveryOptions:
 
     old_site_down: bool = False
     accept_version: bool = False
+    accept_former_files: bool = False
     keep_passwords: bool = False
     rehearse: bool = False
     backup: str | None = None
@@ -181,8 +182,20 @@ def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
     if name in present and present[name].is_installed and options.backup:
         screen.echo(f"{name} is installed here already, so nothing is restored")
     screen.echo("\n".join(_description(lost)))
-    if options.rehearse:
-        return lost
+    if not options.rehearse:
+        _require_down(lost, old, present, options)
+        if unfinished:  # The old site may have run until the operator's confirmation.
+            unfinished.fill()
+    # When the command is repeated, this cluster itself may have saved only its database.
+    if name not in present and not options.accept_former_files:
+        lost.require_matching_files(options.to)
+    return lost
+
+
+def _require_down(
+    lost: LostSite, old: ObjectStore, present: Mapping[str, Application], options: RecoveryOptions
+) -> None:
+    name = lost.saved.app
     if not options.old_site_down:
         request = "Verify this list, and that all old nodes are down and cannot start"
         if not screen.is_interactive():
@@ -195,9 +208,6 @@ def examine_site(keys: dict[str, Any], options: RecoveryOptions) -> LostSite:
         within_s = silence_s(lost.config.application(name))
         screen.echo(f"watching for {within_s:.0f} s whether a site still writes to {old}")
         require_unused(old, within_s)
-    if unfinished:  # The old site may have run until the operator's confirmation.
-        unfinished.fill()
-    return lost
 
 
 def with_new_repository(draft: AppDraft) -> AppDraft:

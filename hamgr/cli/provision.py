@@ -35,6 +35,7 @@ from hamgr.options.values import TimeSpan
 _RECOVERY_OPTIONS = (
     "old_site_down",
     "accept_version",
+    "accept_former_files",
     "keep_passwords",
     "rehearse",
     "backup",
@@ -187,6 +188,11 @@ node_options = with_options(
     help="With --backup: leave the users' passwords and API keys valid, even if they were stolen.",
 )
 @click.option("--accept-version", is_flag=True, help="Recover with another version installed.")
+@click.option(
+    "--accept-former-files",
+    is_flag=True,
+    help="Recover the database of a lost survivor that had not yet backed up its files.",
+)
 @ssh_options
 @bundle_option
 @_as_option

@@ -4,6 +4,7 @@ The functions raise HamgrError or OSError.
 """
 
 import os
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
@@ -12,11 +13,12 @@ from typing import Any
 from msgspec import structs
 
 from hamgr.adapters.rclone import ObjectStore
-from hamgr.app.node.repository import SUBDIRECTORY, require_mounted
+from hamgr.adapters.restic import MissingRepository
+from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, database_key, require_mounted
 from hamgr.app.node.second_repository import SecondRepository
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
-from hamgr.config.apps.table import AppBackup
+from hamgr.config.apps.table import POSTGRESQL, AppBackup
 from hamgr.files import make_directory
 from hamgr.model.types import SECOND
 from hamgr.options.backup import validate
@@ -55,6 +57,30 @@ def silence_s(app: Application) -> float:
     """
     assert app.backup is not None
     return app.backup.archive_interval / SECOND + _UPLOAD_S
+
+
+def database_site(app: Application, backup: AppBackup, texts: Mapping[str, str]) -> int:
+    """Return the highest `backup.site` with which the database has been saved, or 0.
+
+    `texts` has the content of each secret file that `backup` names, by path.
+    """
+    stanza = app.database_backup["stanza"]
+    if app.product == POSTGRESQL:
+        name = f"database/hamgr/{stanza}.site"
+        with tempfile.TemporaryDirectory() as directory:
+            ObjectStore(backup, texts).copy_objects(ObjectStore.directory(directory), [name])
+            file = Path(directory, name)
+            sites = [file.read_text(errors="replace")] if file.exists() else []
+    else:
+        restic = AppRepository(backup, texts).restic
+        key = database_key(restic.secrets["encryption_key_file"])
+        secrets = {**restic.secrets, "encryption_key_file": key}
+        restic = replace(restic, secrets=secrets, subdirectory=f"database/mariadb/{stanza}")
+        try:
+            sites = [each.value("site") for each in restic.snapshots()]
+        except MissingRepository:
+            return 0
+    return max((int(each) for each in sites if each.isdecimal()), default=0)
 
 
 def require_unused(store: ObjectStore, within_s: float) -> None:

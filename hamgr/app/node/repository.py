@@ -301,6 +301,11 @@ class AppRepository:
         """
         return max(map(_site, self.snapshots), default=0)
 
+    @property
+    def files_site(self) -> int:
+        """The number of the last cluster that has completed a backup of the files."""
+        return max(map(_site, self.part(FILES)), default=0)
+
     def require_owner(self, app: Application, secrets: AppSecrets) -> None:
         """Raise AppError if this cluster must not add or remove snapshots.
 

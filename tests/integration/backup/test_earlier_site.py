@@ -23,6 +23,7 @@ from hamgr.app.node.repository import AppRepository
 from hamgr.app.secrets import AppError
 from hamgr.cli import lost_site
 from hamgr.cli.lost_site import RecoveryOptions
+from hamgr.config.apps.table import AppBackup
 from hamgr.databases.mariadb.backup.archive import LogArchive
 from hamgr.databases.mariadb.driver import MariadbDriver
 from hamgr.model.database.backups import TaskKind
@@ -121,6 +122,15 @@ def test_repository_of_a_running_site_is_refused(protected: ObjectStore) -> None
         while not watch.done():
             request(protected, "PUT", f"crm/database/{moment()}", body=b"log")
     assert isinstance(watch.exception(), AppError)
+
+
+def test_site_of_the_database_is_read_from_a_bucket(protected: ObjectStore) -> None:
+    app = site().config.application("crm")
+    backup = AppBackup(**structs.asdict(protected.settings))
+    assert request(protected, "PUT", "crm/application/config", body=b"identity").ok
+    assert old_repository.database_site(app, backup, protected.texts) == 0
+    assert request(protected, "PUT", "crm/database/hamgr/crm.site", body=b"7").ok
+    assert old_repository.database_site(app, backup, protected.texts) == 7
 
 
 def test_each_node_reports_a_lost_protection(

@@ -116,7 +116,9 @@ class LogArchive:
 
     async def store(self, entry: ArchiveEntry, directory: Path) -> None:
         """Store the contents of a directory."""
-        tags = restic.tag_options(**{k: v for k, v in asdict(entry).items() if v})
+        # A recovery compares the site with that of the application's files (rule 28.7).
+        values = asdict(entry) | {"site": self.table.site}
+        tags = restic.tag_options(**{k: v for k, v in values.items() if v})
         limit_s = TIMEOUT_S + entry.size / _SLOWEST_BYTES_PER_S
         await self.run(
             "backup", "-q", "--force", *tags, ".", directory=directory, timeout_s=limit_s
