@@ -69,6 +69,8 @@ class Manifest(Struct, kw_only=True):
 
     hashes: dict[str, str] = {}
     """The SHA-256 of each file as hamgr has written it."""
+    intended: dict[str, list[str]] = {}
+    """The further hashes that each file can have because a run has not finished."""
     copies: list[str] = []
     """The paths in `hashes` that are copies of the operator's own files. hamgr never deletes
     them."""
@@ -97,9 +99,43 @@ class NodeFiles:
             self.manifest = Manifest()
         self.changed: list[str] = []
         """The files that `write` has created or replaced."""
+        self._unrecorded = {
+            name: found
+            for name, hashes in self.manifest.intended.items()
+            if os.path.isfile(root / name[1:]) and (found := _file_hash(root / name[1:])) in hashes
+        }
+        """The hash of each file that an interrupted run has written."""
+
+    @property
+    def written(self) -> set[str]:
+        """The paths of the files that hamgr has written, even in an interrupted run."""
+        return {*self.manifest.hashes, *self._unrecorded}
+
+    def _record_interrupted_run(self) -> None:
+        if self.manifest.intended:
+            self.manifest.hashes |= self._unrecorded
+            self.manifest.intended = {}
+
+    def _save_intention(self, wanted: dict[str, GeneratedFile]) -> None:
+        """Save the new hashes, so that the run after a power cut does not take them for edits.
+
+        The other saved fields stay, because they tell that run which steps it must repeat.
+        """
+        saved = json.decode(self._saved or b"{}", type=Manifest)
+        saved.intended = {name: [found] for name, found in self._unrecorded.items()}
+        for name, file in wanted.items():
+            saved.intended.setdefault(name, []).append(_hash(file.text.encode()))
+            if file.is_copy and name not in saved.copies:
+                saved.copies.append(name)
+        self._store(saved)
+
+    def _store(self, manifest: Manifest) -> None:
+        make_directory(self._file.parent, 0o755)
+        write_file(self._file, json.encode(manifest))
 
     def write(self, wanted: dict[str, GeneratedFile], group: int) -> Iterator[Finding]:
-        """Create or update the files. Yield a problem for each that has been edited."""
+        """Create or update the files, all in one call. Yield a problem for each edited one."""
+        self._record_interrupted_run()
         for name, file in wanted.items():
             path = self._root / name[1:]
             content = file.text.encode()
@@ -111,6 +147,8 @@ class NodeFiles:
                     yield _edited(name, file)
                 continue
             if found != _hash(content):
+                if not self.changed:
+                    self._save_intention(wanted)
                 make_directory(path.parent, 0o755)
                 write_file(path, content, file.mode)
                 self.changed.append(name)
@@ -150,7 +188,7 @@ class NodeFiles:
         Each path in `names` is renamed by appending ADOPTED_SUFFIX. Paths that hamgr has created
         are skipped.
         """
-        for name in {*names} - {*self.manifest.hashes, *self.manifest.links}:
+        for name in {*names} - {*self.written, *self.manifest.links}:
             _set_aside(self._root / name[1:], ADOPTED_SUFFIX)
 
     def keep_shipped(self, names: Iterable[str]) -> None:
@@ -182,6 +220,7 @@ class NodeFiles:
 
         Files that somebody has edited, and copies of the operator's own files, are kept.
         """
+        self._record_interrupted_run()
         manifest = self.manifest
         for name in [each for each in manifest.hashes if each not in paths]:
             path = self._root / name[1:]
@@ -200,9 +239,8 @@ class NodeFiles:
 
     def save(self) -> None:
         """Write the manifest to disk. If it lists no files, delete it and its empty directory."""
-        if self.manifest.hashes:
-            make_directory(self._file.parent, 0o755)
-            write_file(self._file, json.encode(self.manifest))
+        if self.manifest.hashes or self.manifest.intended:
+            self._store(self.manifest)
             return
         with suppress(OSError):
             self._file.unlink()
@@ -403,7 +441,7 @@ def _set_up_member(
         # The installation that is being adopted still serves users on this node, so leave its
         # directories, files and units in place.
         links = {}
-        wanted = beside_old_installation(app, wanted, own.manifest.hashes)
+        wanted = beside_old_installation(app, wanted, own.written)
         old_installation.keep_serving(app)
     elif node == app.old_server:
         own.keep_old([*links, *wanted.keys() & app.profile.templates])
@@ -435,6 +473,8 @@ def _set_up_member(
     _finish(own, {*wanted, *links}, may_delete)
     if tls_server.unit_file(app.name) in wanted:
         has_changed = any(former.get(path) != own.manifest.hashes.get(path) for path in tls_files)
+        # The proxy may have started with the files of an interrupted run, which are now undone.
+        has_changed |= any(path in tls_files for path in own.changed)
         certificates = " ".join(_file_hash(Path(path)) for path in identity)
         problems += tls_server.keep_current(app.name, certificates, has_changed=has_changed)
     try:
@@ -534,7 +574,7 @@ def _replace_units(app: Application, disabled: list[str], is_free: bool) -> None
 def _finish(own: NodeFiles, wanted: Container[str], may_delete: bool) -> None:
     if may_delete:
         unit_file = tls_server.unit_file(own.name)
-        if unit_file in own.manifest.hashes and unit_file not in wanted:
+        if unit_file in own.written and unit_file not in wanted:
             systemctl.attempt("stop", tls_unit(own.name))
         own.retain(wanted)
     if not own.is_saved:

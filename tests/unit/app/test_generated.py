@@ -188,6 +188,45 @@ def test_files_follow_the_revision_unless_they_were_edited(tmp_path: Path) -> No
     assert converge(tmp_path, b="3") == [] and b.read_text() == "3"
 
 
+def interrupt(root: Path, **texts: str) -> None:
+    """Write the files, and fail at a further one."""
+    (root / "directory").mkdir(exist_ok=True)
+    wanted = {f"/etc/{name}": GeneratedFile(text, 0o640) for name, text in texts.items()}
+    wanted["/directory"] = GeneratedFile("", 0o640)
+    with pytest.raises(IsADirectoryError):
+        list(NodeFiles("crm", root).write(wanted, os.getegid()))
+    (root / "directory").rmdir()
+
+
+@pytest.mark.parametrize("last", ["1", "2", "3", "4"])
+def test_interrupted_runs_are_not_taken_for_edits(tmp_path: Path, last: str) -> None:
+    converge(tmp_path, a="1", b="1", edited="1")
+    interrupt(tmp_path, a="2", b="2", edited="2", added="2")
+    interrupt(tmp_path, a="3")
+    (tmp_path / "etc/edited").write_text("own")
+    assert len(converge(tmp_path, a=last, b=last, edited=last)) == 1
+    found = {path.name: path.read_text() for path in tmp_path.glob("etc/*") if path.is_file()}
+    assert found == {"a": last, "b": last, "edited": "own"}
+    own = NodeFiles("crm", tmp_path)
+    assert list(own.write({"/etc/edited": GeneratedFile("5", 0o640)}, os.getegid()))
+    assert own.is_saved
+
+
+def test_interrupted_first_run_leaves_a_new_node_that_knows_its_files(tmp_path: Path) -> None:
+    wanted = {"/a": GeneratedFile("1", 0o640), "/copy": GeneratedFile("1", 0o600, is_copy=True)}
+    for _ in range(2):
+        own = NodeFiles("crm", tmp_path)
+        assert not own.manifest.hashes
+        own.keep_old(wanted)
+        assert not list(own.write(wanted, os.getegid()))
+        assert not own.is_saved
+    NodeFiles("crm", tmp_path).save()
+    own = NodeFiles("crm", tmp_path)
+    own.retain(())
+    own.save()
+    assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["copy"]
+
+
 def test_link_replaces_only_an_empty_directory(tmp_path: Path) -> None:
     for name in ("empty/from-package", "used"):
         (tmp_path / name).mkdir(parents=True)
