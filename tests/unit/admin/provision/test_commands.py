@@ -522,3 +522,19 @@ def test_renewal_waits_for_a_step_of_a_rotation() -> None:
             with pytest.raises(TimeoutError):
                 renewal.result(0.5)
         renewal.result()
+
+
+@pytest.mark.parametrize("accepted", ["", 'stop_within = "0s"', 'stop_within = "15s"'])
+def test_init_refuses_a_hook_script_that_could_run_on_two_nodes(
+    accepted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hamgr.cli.provision._is_new_node", lambda _: True)
+    script, source = tmp_path / "start", tmp_path / "cluster.toml"
+    script.write_text("#!/bin/sh\nsystemctl start app\n")
+    text = f'{PREPARED}service = [{{ name = "a", start = "{script}", stop = "/bin/true" }}]\n'
+    source.write_text(f'{text}stop_within = "5s"\n')
+    before = snapshot()
+    assert str(script) in run("n1", "init", "--from-file", str(source), status=1).output
+    assert snapshot() == before
+    source.write_text(f"{text}{accepted}\n")
+    run("n1", "init", "--from-file", str(source))
