@@ -7,6 +7,7 @@ import click
 from click.core import ParameterSource
 
 from hamgr.admin import backups
+from hamgr.app.drafts.old_repository import require_matching_files
 from hamgr.app.node import copy as copies
 from hamgr.app.node.applied import read_application
 from hamgr.app.node.copy import AppCopy
@@ -39,6 +40,9 @@ COPY_PORT = 8443
 )
 @click.option("--hostname", default="", help="A name of this node's address, for the copy's URL.")
 @click.option("--accept-version", is_flag=True, help="Accept the data of another version.")
+@click.option(
+    "--accept-former-files", is_flag=True, help="Accept files from before `hamgr recover`."
+)
 @click.option("--database-only", is_flag=True, help="Keep the present files.")
 @click.option("--remove-copy", is_flag=True, help="Only stop and delete the copy on this node.")
 @operation_options
@@ -89,10 +93,34 @@ def restore(
                 procedure, port or COPY_PORT, hostname, options["run_dir"], options["as_json"]
             )
             return
+        if not (options.pop("accept_former_files") or procedure.database_only):
+            _check_files(app, procedure.target, options["run_dir"])
         if not options["yes"]:  # The operation finds the same errors without this delay.
             _confirm(procedure, config, app, options["run_dir"], options["as_json"])
     options["yes"] = True
     run_operation(procedure, **options)
+
+
+def _check_files(app: Application, target: float | None, run_dir: Path) -> None:
+    """On a recovered cluster, refuse its database with the former cluster's files (rule 28.7).
+
+    The operation cannot do this: without a primary, it reads the backups of the files only after it
+    has replaced the database.
+    """
+    if not (app.backup and app.state.site):
+        return
+    try:
+        _, _, secrets = read_application(app.name)
+        files_site = AppRepository(app.backup, secrets.copies, app).files_site
+    except (HamgrError, OSError) as error:
+        # Only a witness may be unable to read the repository.
+        if agent.status(run_dir).node in app.nodes:
+            raise
+        screen.echo(f"warning: this node cannot tell whether the files match: {error}", err=True)
+        return
+    # Reading the database's site can need rclone, which an ordinary restore must not depend on.
+    if files_site < app.state.site:
+        require_matching_files(app, app.backup, secrets.copies, target)
 
 
 def _confirm(

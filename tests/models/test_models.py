@@ -73,6 +73,8 @@ BUGS = {
     "claim_not_tested_again": "timelines",
     "site_not_tested_again": "timelines",
     "files_before_database": "timelines",
+    "former_files_restored": "timelines",
+    "only_last_takeover_refused": "timelines",
     "key_file_first": "authorities",
     "restart_judged_by_identity": "authorities",
     "late_start_ignored": "authorities",

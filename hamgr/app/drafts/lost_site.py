@@ -26,7 +26,7 @@ from hamgr.app.drafts.changes import (
     hosts_of,
     validated,
 )
-from hamgr.app.drafts.old_repository import backup_settings, database_site
+from hamgr.app.drafts.old_repository import backup_settings, require_matching_files
 from hamgr.app.edits import ALERTS_FILE, with_keys
 from hamgr.app.health import check_health
 from hamgr.app.node.repository import AppRepository, SavedConfiguration, database_key
@@ -47,7 +47,6 @@ from hamgr.config.expansion import generated_names
 from hamgr.config.load import parse
 from hamgr.config.schema import Config
 from hamgr.files import write_file
-from hamgr.options.times import format_time
 
 OLD_CONFIGURATION = Path(f"{files.CONFIG}.lost-site")
 _CONNECT_S = 3
@@ -141,27 +140,9 @@ class LostSite:
         return structs.replace(secrets, values=values)
 
     def require_matching_files(self, at: float | None) -> None:
-        """Raise AppError if the database of the Unix time `at` is of a later site than the files.
-
-        None selects the latest. A survivor saves its database before its files. If it had missed
-        writes, its records refer to files that the former nodes have since changed or deleted.
-        Raises HamgrError or OSError if the repository cannot be read.
-        """
+        """Apply `old_repository.require_matching_files` to a recovery to the Unix time `at`."""
         app = self.config.application(self.saved.app)
-        if not (app.backup and app.saved_directories):
-            return
-        backup = backup_settings(self.access)
-        site = database_site(app, backup, self.texts)
-        # A `backup.site` that the operator has set is recorded only by the database.
-        if site <= app.backup.site or (at is not None and at < site):
-            return
-        if AppRepository(backup, self.texts).files_site < site:
-            raise AppError(
-                f"the cluster that took over at {format_time(site)} has saved its database but no "
-                "files, so the former cluster's files may not match the records",
-                "give --to an earlier time for the former cluster's data, or add "
-                "--accept-former-files, and take missing files from `hamgr app restore --copy`",
-            )
+        require_matching_files(app, backup_settings(self.access), self.texts, at)
 
     def require_revocable(self) -> None:
         """Raise AppError if the users' passwords should be revoked, and the profile cannot."""

@@ -14,7 +14,13 @@ from msgspec import structs
 
 from hamgr.adapters.rclone import ObjectStore
 from hamgr.adapters.restic import MissingRepository
-from hamgr.app.node.repository import SUBDIRECTORY, AppRepository, database_key, require_mounted
+from hamgr.app.node.repository import (
+    FILES,
+    SUBDIRECTORY,
+    AppRepository,
+    database_key,
+    require_mounted,
+)
 from hamgr.app.node.second_repository import SecondRepository
 from hamgr.app.secrets import AppError
 from hamgr.config.apps.application import Application
@@ -24,6 +30,7 @@ from hamgr.model.types import SECOND
 from hamgr.options.backup import validate
 from hamgr.options.convert import convert
 from hamgr.options.issues import Issues
+from hamgr.options.times import format_time
 from hamgr.waiting import wait_while
 
 _UPLOAD_S = 30
@@ -81,6 +88,37 @@ def database_site(app: Application, backup: AppBackup, texts: Mapping[str, str])
         except MissingRepository:
             return 0
     return max((int(each) for each in sites if each.isdecimal()), default=0)
+
+
+def require_matching_files(
+    app: Application, backup: AppBackup, texts: Mapping[str, str], at: float | None
+) -> None:
+    """Raise AppError if the database of the Unix time `at` can be of a later site than the files.
+
+    None selects the latest. A survivor saves its database before its files. If it had missed
+    writes, its records refer to files that the former nodes have since changed or deleted (rule
+    28.7).
+    """
+    if not (app.backup and app.saved_directories):
+        return
+    site = database_site(app, backup, texts)
+    # A `backup.site` that the operator has set is recorded only by the database.
+    if site <= app.backup.site:
+        return
+    repository = AppRepository(backup, texts)
+    files = repository.part(FILES)
+    if not files or repository.files_site >= site:
+        return
+    # Only the last takeover is known. Another can have happened since the files were saved.
+    safe_until = min(site - 1, files[-1].began)
+    if at is None or at > safe_until:
+        raise AppError(
+            f"the cluster that took over at {format_time(site)} has saved its database but no "
+            "files, so the former cluster's files may not match the records",
+            "if it still runs, use `hamgr app restore --database-only`; otherwise give --to "
+            f"{format_time(int(safe_until))} for the former cluster's data, or add "
+            "--accept-former-files, and take missing files from `hamgr app restore --copy`",
+        )
 
 
 def require_unused(store: ObjectStore, within_s: float) -> None:
