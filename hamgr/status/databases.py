@@ -101,6 +101,11 @@ def _forced_promotion(summary: Summary) -> str:
             f"All nodes answer, and {summary.newest} has the newest data. To continue with that "
             "data and give up any commits that it lacks, run {}"
         )
+    if missing := " and ".join(each.node for each in summary.members if each.state is None):
+        return (
+            f"{missing} may have newer data than {summary.newest}. Bring {missing} back. If that "
+            "is impossible, make sure that the power stays off, and give up that data with {}"
+        )
     return (
         f"Of the nodes that could be compared, {summary.newest} has the newest data. A node that "
         "is missing or has lost its state directory may have later commits. Bring the missing "

@@ -58,9 +58,9 @@ AWAITS_COPY = (
     "commits wait until another member has copied the restored data; if none can, repair one, or "
     "run `hamgr standby` for each, to commit without a second copy"
 )
+_RUNNING_BEHIND = "no running member has all the data that the database has committed"
 _ALL_BEHIND = (
-    "no running member has all the data that the database has committed, as after a restore from "
-    "a snapshot or with a missing or wrong volume"
+    f"{_RUNNING_BEHIND}, as after a restore from a snapshot or with a missing or wrong volume"
 )
 
 
@@ -917,7 +917,7 @@ def summarize(
         behind = [reports[n] for n in member.members if n in reports and reports[n].is_behind]
         return replace(
             summary,
-            obstacle=_ALL_BEHIND,
+            obstacle=_ALL_BEHIND if len(behind) == len(member.members) else _RUNNING_BEHIND,
             is_empty=not any(each.server.transactions or any(each.progress) for each in behind),
             newest=max(behind, key=lambda report: report.progress, default=member.report).node,
             all_compared=len(behind) == len(member.members) and not member.absent_voters(now),

@@ -57,3 +57,11 @@ def test_forced_promotion_is_not_advised_while_another_node_sees_a_primary(state
     agents = {n: Mock(databases={"crm": {"db": s}}) for n, s in (("n1", own), ("n2", other))}
     [problem] = database_problems(Mock(agent=agents["n1"], agents=agents), "crm")
     assert ("accept-loss" in problem.text + problem.remedy) is (state is not State.PRIMARY)
+
+
+def test_advice_names_the_missing_member_before_the_forced_promotion():
+    members = (MemberSummary(node="n1", state=State.WAITING), MemberSummary(node="n2", state=None))
+    summary = Summary(members=members, obstacle="data is missing", newest="n1")
+    agent = Mock(databases={"crm": {"db": summary}})
+    [problem] = database_problems(Mock(agent=agent, agents={"n1": agent}), "crm")
+    assert "n2" in problem.text.partition("accept-loss")[0]
